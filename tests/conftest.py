@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import signal
+import sys
 
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from tests.slow import HUNT
+
+# Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # hypothesis also draws constants that it finds in our imported modules. Without this, the values that a test tries
 # would depend on the tests that ran before it in the same process. (HUNT=20000 tries other values.)
