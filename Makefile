@@ -12,15 +12,25 @@ BIN := $(VENV)/bin
 
 .PHONY: demo test test-all test-signals-ignored test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
-# torch first, with its exact version, so that no other package installs another one.
-$(VENV)/.installed: pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) $(CONSTRAINTS) '$(TORCH)'
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) $(CONSTRAINTS) --editable '.[torch,dev,trainers]'
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) $(CONSTRAINTS) --no-deps torchx
-	touch $@
+# Many container images set this variable. Each process would then compile the source of this checkout again.
+unexport PYTHONDONTWRITEBYTECODE
 
-demo: $(VENV)/.installed  ## train on two nodes, kill a worker and a node, and recover
+INSTALL = $(BIN)/python -m pip install --disable-pip-version-check $(PIP_FLAGS) $(CONSTRAINTS)
+
+$(VENV)/.installed-demo: pyproject.toml constraints.txt
+	@echo "Installing rendezvousd, torch and scikit-learn in $(VENV). The first time, this takes a few minutes."
+	$(PYTHON) -m venv $(VENV)
+	$(INSTALL) '$(TORCH)' --editable '.[torch,demo]'
+	@touch $@
+
+$(VENV)/.installed: pyproject.toml constraints.txt
+	@echo "Installing rendezvousd, torch and the test tools in $(VENV). The first time, this takes a few minutes."
+	$(PYTHON) -m venv $(VENV)
+	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo,dev,trainers]'
+	$(INSTALL) --quiet --no-deps torchx
+	@touch $@ $(VENV)/.installed-demo
+
+demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
 	$(BIN)/python examples/demo.py
 
 test: $(VENV)/.installed  ## run all tests but the slow ones
