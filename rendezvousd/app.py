@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 import rendezvousd
+from rendezvousd import aio
 from rendezvousd.config import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.kv import KvLimits
@@ -123,7 +124,7 @@ async def running(
             _serving_http(config, leader_gate, metrics, tokens),
             logging_events(config.event_log, leader_gate),
             tracing(os.environ, leader_gate),
-            asyncio.TaskGroup() as group,
+            aio.TaskGroup() as group,
         ):
             tasks = [
                 group.create_task(serve_terms(config, services, advertised(config, addresses))),

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Callable
 
-from rendezvousd import logging_setup
+from rendezvousd import aio, logging_setup
 from rendezvousd.config import CannotListen, ConfigError, load
 
 AGAIN, USAGE = 1, 2  # systemd starts the daemon again after the first, and not after the second
@@ -24,18 +24,14 @@ def main() -> None:
         from rendezvousd.app import serve
 
         logging_setup.setup(config.log_level, config.log_format)
-        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+        with aio.Runner(loop_factory=_loop_factory()) as runner:
             runner.run(serve(config))
-    except* ConfigError as errors:
-        error = _first(errors)
+    except (ConfigError, aio.BaseExceptionGroup) as raised:
+        error, *_ = errors = aio.leaves(raised)
+        if not all(isinstance(each, ConfigError) for each in errors):
+            raise
         print(f"rendezvousd: error: {error}", file=sys.stderr)
         sys.exit(AGAIN if isinstance(error, CannotListen) else USAGE)
-
-
-def _first(errors: BaseException) -> BaseException:
-    while isinstance(errors, BaseExceptionGroup):
-        errors = errors.exceptions[0]
-    return errors
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:

@@ -156,7 +156,10 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Given]:
 
 
 def _from_file(path: str) -> dict[str, _Given]:
-    import tomllib  # most daemons start without a file
+    if sys.version_info >= (3, 11):
+        import tomllib  # most daemons start without a file
+    else:
+        import tomli as tomllib
 
     try:
         with open(path, "rb") as file:

@@ -25,7 +25,7 @@ ANSWER_A_NODE_S = 0.0005
 ANSWER_HEARTBEATS, ANSWER_MAX_S = 0.5, 2.5
 
 
-@dataclass(eq=False, slots=True, weakref_slot=True)
+@dataclass(eq=False)  # weak references to it rule out slots on Python 3.10
 class JobEntry:
     """One job with its durable state, as other parts of the daemon see it."""
 

@@ -19,6 +19,7 @@ import logging
 import time
 from collections.abc import AsyncIterator
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd import DEFAULT_PREFIX
 from rendezvousd.backends.etcd_client import EtcdClient, pauses_s
 from rendezvousd.backends.etcd_errors import EtcdCompacted, EtcdError, EtcdRefused, lease_ended
@@ -97,14 +98,14 @@ class Election:
         try:
             term = await self._win()
             log.info("leads now", extra={"revision": term.revision})
-            async with asyncio.TaskGroup() as group:
+            async with aio.TaskGroup() as group:
                 renewing = group.create_task(self._renew_for_ever(term))
                 try:
                     yield term
                 finally:
                     term.ended = term.ended or "this term has ended"
                     renewing.cancel()
-        except BaseExceptionGroup as errors:  # raise what the task group's exception contains
+        except aio.BaseExceptionGroup as errors:  # raise what the task group's exception contains
             _, others = errors.split(NotLeader)
             raise _first(others or errors) from None
         finally:
@@ -181,7 +182,7 @@ class Election:
         """
         with contextlib.suppress(TimeoutError, EtcdCompacted):
             async with (
-                asyncio.timeout(self._renewal_s),
+                aio.timeout(self._renewal_s),
                 contextlib.aclosing(self._client.watch(self._key, after=revision)) as changes,
             ):
                 async for events in changes:
@@ -194,7 +195,7 @@ class Election:
         """Raises NotLeader when the term has ended."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(max(0.0, term.valid_until - boottime())):
+                async with aio.timeout(max(0.0, term.valid_until - boottime())):
                     await self._renew(term)
                     await asyncio.sleep(self._renewal_s)
             term.check()
@@ -226,13 +227,13 @@ class Election:
         lease, self._lease = self._lease, None
         if lease is not None:
             with contextlib.suppress(EtcdError, TimeoutError):
-                async with asyncio.timeout(RESIGN_S):
+                async with aio.timeout(RESIGN_S):
                     await self._client.revoke(lease.number)
 
 
-def _first(group: BaseExceptionGroup[BaseException]) -> BaseException:
+def _first(group: aio.BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception that is not a group."""
     error: BaseException = group
-    while isinstance(error, BaseExceptionGroup):
+    while isinstance(error, aio.BaseExceptionGroup):
         error = error.exceptions[0]
     return error

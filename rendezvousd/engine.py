@@ -17,6 +17,7 @@ from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
+from rendezvousd import aio
 from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.cordons import Cordons
 from rendezvousd.cordons import explain as explain_cordons
@@ -259,7 +260,7 @@ class Engine:
         for job_entry in self.job_entries.values():
             self.history.takes_over(job_entry.job, "another daemon leads from now on")
         try:
-            async with asyncio.TaskGroup() as group:
+            async with aio.TaskGroup() as group:
                 group.create_task(self._fold_for_ever())
                 group.create_task(self._tick_for_ever())
         finally:
@@ -310,7 +311,7 @@ class Engine:
 
     async def _fold_for_ever(self) -> None:
         loop = asyncio.get_running_loop()
-        async with asyncio.TaskGroup() as group:
+        async with aio.TaskGroup() as group:
             folded_at = -math.inf
             while True:
                 await self._arrivals.wait()

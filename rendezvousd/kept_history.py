@@ -18,6 +18,7 @@ from typing import TypeAlias
 
 import msgspec
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.core.errors import NotLeader
@@ -65,7 +66,7 @@ class KeptHistories:
     async def load(self, jobs: Iterable[Job]) -> None:
         """Load the histories of these jobs. Without them, histories begin again. Only before the term serves."""
         try:
-            async with asyncio.timeout(LOAD_S):
+            async with aio.timeout(LOAD_S):
                 found = await self._stores.load_all()
         except (TimeoutError, EtcdError) as error:
             log.warning("the histories of jobs cannot be read: %s", str(error) or "it takes too long")
@@ -116,7 +117,7 @@ class KeptHistories:
             task.cancel()
             await asyncio.wait([task])
             with contextlib.suppress(TimeoutError, NotLeader):
-                async with asyncio.timeout(END_S):
+                async with aio.timeout(END_S):
                     await self._write_changes()
 
     async def _keep(self, uids: Iterable[JobUid] | None) -> None:

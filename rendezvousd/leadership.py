@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from rendezvousd import aio
 from rendezvousd.backends.base import Shared, Stores
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets
@@ -69,15 +70,14 @@ async def _serve_elected(config: Config, services: Services, address: str) -> No
         while True:
             services.leader_gate.close("no daemon leads yet")
             # Each term has its own task, because a task group whose task fails at its end leaves `cancelling()` above 0
-            # in Python 3.11 and 3.12. That would look like the end of the daemon.
+            # before Python 3.13. That would look like the end of the daemon.
             term = asyncio.create_task(_serve_term(config, services, client, election))
             try:
                 await term
             except NotLeader as reason:
                 log.warning("no longer leads: %s", reason)
-                task = asyncio.current_task()
                 # the end of the term has hidden a cancellation at the same moment
-                if task is not None and task.cancelling():
+                if aio.is_cancelling():
                     raise asyncio.CancelledError from reason
     finally:
         await client.close()

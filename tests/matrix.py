@@ -68,7 +68,7 @@ class Cell:
                 ended_calls.update(made.program("python"), made.tests)
         except subprocess.CalledProcessError:
             return "**fails**"
-        return f"passes, {datetime.datetime.now(datetime.UTC):%Y-%m-%d}"
+        return f"passes, {datetime.datetime.now(datetime.timezone.utc):%Y-%m-%d}"
 
     def _install(self, made: Environment, wheel: str) -> None:
         if self.torch != "none":

@@ -6,10 +6,10 @@ InvariantChecker compares the daemon's job with these records, which come from t
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import assert_never
 
 from msgspec.structs import replace
 
+from rendezvousd.backports import assert_never
 from rendezvousd.core.events import (
     CloseRequested,
     Event,

@@ -11,6 +11,8 @@ import selectors
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from rendezvousd import aio
+
 T = TypeVar("T")
 
 
@@ -40,5 +42,5 @@ class SimLoop(asyncio.SelectorEventLoop):
 
 def simulate(main: Coroutine[Any, Any, T]) -> T:
     """Run `main` to its end on a new loop."""
-    with asyncio.Runner(loop_factory=SimLoop) as runner:
+    with aio.Runner(loop_factory=SimLoop) as runner:
         return runner.run(main)

@@ -22,6 +22,7 @@ from typing import Any
 
 import grpc
 
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 
@@ -88,7 +89,7 @@ async def _send(target: Target, *parts: bytes, pause_s: float = 0.0, stay: bool 
             await writer.drain()
             await asyncio.sleep(pause_s)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(None if stay else 1.0):
+            async with aio.timeout(None if stay else 1.0):
                 while await reader.read(1 << 16):
                     pass
     finally:

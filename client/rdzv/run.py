@@ -42,27 +42,26 @@ def main() -> int:
     if text := problem(options, os.environ):
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
-    import asyncio
-
     from rdzv.launcher.launcher import Launcher
+    from rendezvousd import aio
 
-    asyncio.run(run_node(options, began_at, Launcher, _terminal if os.isatty(2) else None))
+    aio.run(run_node(options, began_at, Launcher, _terminal if os.isatty(2) else None))
 
 
 def run_joined() -> None:
     """Run the launcher of a process that has called `rdzv.join()`. Arguments: the descriptor of the socket to it, its
     pid, and options of rdzvrun."""
-    import asyncio
     import socket
     from functools import partial
 
     from rdzv.cli.options import parse
     from rdzv.launcher.joined import JoinedNode
+    from rendezvousd import aio
 
     began_at = time.monotonic()
     fd, pid, *argv = sys.argv[1:]
     make = partial(JoinedNode, sock=socket.socket(fileno=int(fd)), pid=int(pid))
-    asyncio.run(run_node(parse(argv, os.environ), began_at, make, None))
+    aio.run(run_node(parse(argv, os.environ), began_at, make, None))
 
 
 def _exit_on_signals() -> None:

@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 
 import grpc
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_errors import EtcdError, classify, stale_token
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
@@ -239,8 +240,7 @@ def _only_rpc_errors(
     try:
         yield
     except asyncio.CancelledError:
-        task = asyncio.current_task()
-        if task is not None and task.cancelling():
+        if aio.is_cancelling():
             raise
         raise rpc_error(code, details) from None
     except grpc.aio.UsageError as error:

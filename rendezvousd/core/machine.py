@@ -6,10 +6,9 @@ expired waits, the root cause of a broken round, the end of the job, growth, sea
 
 from __future__ import annotations
 
-from typing import assert_never
-
 from msgspec.structs import replace
 
+from rendezvousd.backports import assert_never
 from rendezvousd.core.counts import drop_node, update_node
 from rendezvousd.core.events import (
     CloseRequested,

@@ -12,6 +12,7 @@ from typing import Any
 
 from aiohttp import web
 
+from rendezvousd import aio
 from rendezvousd.config import Address, CannotListen
 from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
@@ -134,7 +135,7 @@ class Pages:
         """Answer a request within its time."""
         self._busy.add(request.protocol)
         try:
-            async with asyncio.timeout(None if request.path == STREAM else REQUEST_S):
+            async with aio.timeout(None if request.path == STREAM else REQUEST_S):
                 return await handler(request)
         except TimeoutError:
             raise web.HTTPRequestTimeout from None
@@ -184,7 +185,7 @@ class Pages:
                 await reply.write(b": alive\n\n" if data == last else b"data: " + data + b"\n\n")
                 last = data
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(REFRESH_S):
+                    async with aio.timeout(REFRESH_S):
                         await self._closing.wait()
         except ConnectionError:
             pass  # the page was closed

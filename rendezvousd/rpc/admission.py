@@ -17,6 +17,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
+from rendezvousd import aio
 from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit
@@ -152,7 +153,7 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         """Return the request of a call."""
         data = grpc.aio.EOF
         try:
-            async with asyncio.timeout(REQUEST_S):
+            async with aio.timeout(REQUEST_S):
                 data = await context.read()
             return parse(data)
         except TimeoutError:

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 import grpc
 
+from rendezvousd import aio
 from rendezvousd.backends.base import Stores
 from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
@@ -363,7 +364,7 @@ async def _all_there(space: Space, keys: Sequence[str], there: Callable[[str], o
     if all(map(there, keys)):
         return
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
+        async with aio.timeout(timeout_ms / 1000):
             while not all(map(there, keys)):
                 # One key after the other, so that a caller waits for one key at a time.
                 for key in keys:
@@ -378,7 +379,7 @@ async def _all_there(space: Space, keys: Sequence[str], there: Callable[[str], o
 async def pop_item(space: Space, key: str, op_id: str, timeout_ms: int) -> bytes:
     """Return the next item of an empty queue. Raises WaitTimedOut, and the reason if the namespace ends."""
     try:
-        async with asyncio.timeout(timeout_ms / 1000):
+        async with aio.timeout(timeout_ms / 1000):
             while (value := space.kv.queue_pop(key, op_id)) is None:
                 await _next_item(space, key, op_id)
     except TimeoutError:

@@ -27,6 +27,7 @@ import grpc
 import psutil
 import uvloop
 
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
 from tests.bench.streams import Http2Connection, connect
@@ -82,7 +83,7 @@ class Milestones:
         """Return the instant (perf_counter, s) at which all nodes were there. Raises BenchFailed after
         PHASE_BOUND_S."""
         try:
-            async with asyncio.timeout(PHASE_BOUND_S):
+            async with aio.timeout(PHASE_BOUND_S):
                 await self._event(milestone).wait()
         except TimeoutError:
             counted = f"{self._reached[milestone]} of {self._count}"
@@ -328,7 +329,7 @@ async def measure(kind: str, port: int, server: ServerProcess, size: int, idle_s
     gc.disable()  # this process is short
 
     own_cpu_s = time.process_time()
-    async with asyncio.TaskGroup() as group:
+    async with aio.TaskGroup() as group:
         group.create_task(until(swarm.failed))
         meter, began = Meter(swarm, server), time.perf_counter()
         tasks = [group.create_task(keep_speaking(nodes))] if kind == "daemon" else []
@@ -402,7 +403,7 @@ async def watched(port: int, http_port: int, server: ServerProcess, figures: Fig
     assert watchers.stdin is not None
     assert watchers.stdout is not None
     try:
-        async with asyncio.timeout(PHASE_BOUND_S):
+        async with aio.timeout(PHASE_BOUND_S):
             if not await watchers.stdout.readline():
                 raise BenchFailed("the watchers have ended")
         await asyncio.sleep(min(idle_s, 2.0))
@@ -431,11 +432,11 @@ def main() -> None:
     try:
         server = ServerProcess(int(pid))
         figures = uvloop.run(measure(kind, int(port), server, int(size), float(idle_s), int(http_port)))
-    except* (BenchFailed, TimeoutError, OSError) as failures:
-        first: BaseException = failures
-        while isinstance(first, BaseExceptionGroup):
-            first = first.exceptions[0]
-        sys.exit(f"swarm: {first!r} (and {len(failures.exceptions) - 1} more)")
+    except (BenchFailed, OSError, aio.BaseExceptionGroup) as failures:
+        first, *others = aio.leaves(failures)
+        if not isinstance(first, BenchFailed | OSError):
+            raise
+        sys.exit(f"swarm: {first!r} (and {len(others)} more)")
     print(json.dumps(asdict(figures)))
 
 

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from rdzv.processes.facts import ProcessFact, WorkerCommand
 from rdzv.processes.supervisor import Supervisor
+from rendezvousd import aio
 
 F = TypeVar("F", bound=ProcessFact)
 
@@ -40,7 +41,7 @@ class SupervisedNode:
 
     async def fact(self, kind: type[F]) -> F:
         """Return the next fact, which must be of this kind."""
-        fact = await asyncio.wait_for(self.facts.get(), LIMIT_S)
+        fact = await aio.wait_for(self.facts.get(), LIMIT_S)
         assert isinstance(fact, kind), fact
         return fact
 

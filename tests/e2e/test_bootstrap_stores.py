@@ -23,6 +23,7 @@ from rdzv.processes.facts import HelperEnded
 from rdzv.processes.ports import NoPort
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
+from rendezvousd import aio
 from tests.e2e.harness import JobHarness
 from tests.e2e.processes_harness import LIMIT_S, SupervisedNode, cmdline, fds, marked, node, script, until
 from tests.ports import own_ports
@@ -55,7 +56,7 @@ class Client:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(b"%d\n" % port)
-        return int(await asyncio.wait_for(self._process.stdout.readline(), LIMIT_S))
+        return int(await aio.wait_for(self._process.stdout.readline(), LIMIT_S))
 
 
 @asynccontextmanager

@@ -78,7 +78,7 @@ def test_workers_of_an_older_python_start_without_a_zygote(jobs: JobHarness) -> 
     script.write_text("print('ran')\n")
     launcher = jobs.run("host", "--start-method=zygote", str(script), env={"PYTHON_EXEC": older})
     assert launcher.ends() == 0
-    launcher.prints("^warning: PYTHON_EXEC is Python 3.9: workers start without a zygote, which needs 3.11$")
+    launcher.prints("^warning: PYTHON_EXEC is Python 3.9: workers start without a zygote, which needs 3.10$")
     assert "ran\n" in launcher.text()
 
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvousd import aio
 from tests.e2e import difficult_worker
 from tests.e2e.processes_harness import LIMIT_S, comm, marked, state, until
 from tests.in_thread import in_thread
@@ -64,7 +65,7 @@ async def launcher(*, isolate: str = "", wrapper: Iterable[str] = ()) -> AsyncIt
     with _start(argv, env) as process:
         try:
             assert process.stdout is not None
-            line = await asyncio.wait_for(in_thread(process.stdout.readline), LIMIT_S)
+            line = await aio.wait_for(in_thread(process.stdout.readline), LIMIT_S)
             assert line, "it does not start"
             self = LauncherTree(mark, json.loads(line))
             await until(lambda: len(marked(mark)) >= PROCESSES, "all have started")

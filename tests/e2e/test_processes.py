@@ -15,6 +15,7 @@ import pytest
 
 from rdzv.processes import supervisor
 from rdzv.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
+from rendezvousd import aio
 from tests.e2e import difficult_worker
 from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, script, until
 from tests.in_thread import in_thread
@@ -317,7 +318,7 @@ def test_a_hanging_spawner_delays_no_stop(monkeypatch: pytest.MonkeyPatch) -> No
             await n.supervisor.spawn("r1", [n.worker(0, sys.executable, DIFFICULT, "deaf")])
             await until(lambda: len(marked(n.mark)) >= difficult_worker.PROCESSES, "all have started")
             os.kill(n.supervisor.spawner_pid, signal.SIGSTOP)
-            assert await asyncio.wait_for(n.supervisor.stop(grace_s=0.1), LIMIT_S) == 0
+            assert await aio.wait_for(n.supervisor.stop(grace_s=0.1), LIMIT_S) == 0
             assert marked(n.mark) == []
             await n.fact(SpawnerEnded)
 

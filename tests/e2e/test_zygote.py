@@ -25,6 +25,7 @@ from rdzv.processes.facts import (
     WorkerExited,
     ZygoteEnded,
 )
+from rendezvousd import aio
 from tests.e2e import difficult_worker
 from tests.e2e.harness import JobHarness
 from tests.e2e.processes_harness import (
@@ -177,7 +178,7 @@ def test_a_module_that_hangs_is_reported_and_then_left_out(tmp_path: Path) -> No
         async with warm(tmp_path, "textwrap", "module", too_slow_s=1.0) as n:
             await n.supervisor.spawn("r1", [n.forked(0, n.script("exits.py", "raise SystemExit(4)"))])
             reported: list[str] = []
-            while not isinstance(fact := await asyncio.wait_for(n.facts.get(), LIMIT_S), WorkerExited):
+            while not isinstance(fact := await aio.wait_for(n.facts.get(), LIMIT_S), WorkerExited):
                 assert isinstance(fact, SlowImport | NotPreloaded)
                 reported.append(fact.name if isinstance(fact, SlowImport) else fact.text)
             slow = reported.index("module")
@@ -385,7 +386,7 @@ def test_a_hanging_zygote_delays_no_stop(tmp_path: Path) -> None:
             await until(lambda: n.supervisor.alive() == 1, "the worker is ordered")
             stop = asyncio.create_task(n.supervisor.stop(grace_s=0.0))
             with pytest.raises(SpawnFailed, match="stopped before it was started"):
-                await asyncio.wait_for(spawn, LIMIT_S)
+                await aio.wait_for(spawn, LIMIT_S)
             assert await stop == 0
             assert (await n.fact(ZygoteEnded)).text == "signal 9 (SIGKILL)"
 

@@ -20,6 +20,7 @@ import pytest
 
 from rdzv.processes.facts import WorkerCommand, WorkerExited, ZygoteEnded, ZygotePlan
 from rdzv.processes.supervisor import Supervisor
+from rendezvousd import aio
 from tests.e2e.fidelity.cases import SCRIPTS
 from tests.e2e.processes_harness import LIMIT_S
 from tests.slow import slow
@@ -170,7 +171,7 @@ class Runs:
         done, _ = await asyncio.wait([waiting], timeout=self._limits.get(name, LIMIT_S))
         if not done:
             kill()
-            await asyncio.wait_for(waiting, LIMIT_S)
+            await aio.wait_for(waiting, LIMIT_S)
         return waiting.result() if done else None
 
     def _on_fact(self, fact: object) -> None:

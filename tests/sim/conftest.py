@@ -9,7 +9,7 @@ import os
 import pytest
 
 SEEDS = int(os.environ.get("SEEDS", "400"))
-TODAY = datetime.datetime.now(datetime.UTC).date().toordinal() * 2000
+TODAY = datetime.datetime.now(datetime.timezone.utc).date().toordinal() * 2000
 # It is set in the environment because the run has several processes, and midnight may pass between their starts.
 FIRST_SEED = int(os.environ.setdefault("FIRST_SEED", str(TODAY)))
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Self, TypeVar
+from typing import TypeVar
 
 from rdzv.agent.facts import DesiredStateReceived, Fact, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
 from rdzv.agent.model import Assignment, DesiredState, JobWatermark, Status, Waiting, WaitReason
 from rdzv.agent.orders import Order
 from rdzv.agent.step import Config, begin, step
+from rendezvousd.backports import Self
 
 T = TypeVar("T")
 GATHERING = Waiting(reason=WaitReason.GATHERING)

@@ -10,6 +10,7 @@ import pytest
 
 from rdzv.cli.chaos import Chaos, Fault, parse_chaos, run_chaos, schedule
 from rdzv.cli.options import UsageError, parse
+from rendezvousd import aio
 
 HOUR_S = 3600.0
 
@@ -95,7 +96,7 @@ def test_each_fault_hits_one_worker_and_is_printed() -> None:
 
         chaos = parse_chaos("kill-worker=100ms,stop-worker=100ms,seed=5")
         striking = asyncio.create_task(run_chaos(chaos, victims, write))
-        await asyncio.wait_for(all_gone.wait(), 120)
+        await aio.wait_for(all_gone.wait(), 120)
         striking.cancel()
         await asyncio.wait([striking])
         return victims

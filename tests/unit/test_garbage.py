@@ -6,7 +6,7 @@ import weakref
 
 import pytest
 
-from rendezvousd import garbage
+from rendezvousd import aio, garbage
 
 
 class Call:
@@ -23,7 +23,7 @@ def test_garbage_is_not_kept_until_the_next_full_collection(monkeypatch: pytest.
         keeper = asyncio.create_task(garbage.keep_collector_away())
         await asyncio.sleep(0)
         call = weakref.ref(Call())
-        async with asyncio.timeout(60):
+        async with aio.timeout(60):
             while call() is not None:  # noqa: ASYNC110 -- no event tells of it
                 await asyncio.sleep(0.01)
         keeper.cancel()

@@ -12,6 +12,7 @@ from rdzv.daemon.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import tls_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.listener import Listener
+from rendezvousd import aio
 
 OURS = ("10.0.0.1", "fd00::1", "127.0.0.1", "127.0.1.1")
 NAMES = {
@@ -96,7 +97,7 @@ def test_silence_never_makes_a_host(network: dict[str, Listener]) -> None:
 
     async def story() -> None:
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.5):
+            async with aio.timeout(0.5):
                 await find_host(rule, 0.0)
         network["10.0.0.1"] = Listener.NONE
         assert await find_host(rule, 0.0) == (Endpoint("10.0.0.1", 1),)

@@ -93,7 +93,7 @@ def test_a_package_may_define_where_its_modules_are(tmp_path: Path, monkeypatch:
     [
         ("3 11 1 1", None),
         ("3 11 1 0", "no rdzv in {}: --progress=optimizer has no effect; install rendezvousd there"),
-        ("3 10 1 1", "PYTHON_EXEC is Python 3.10: --progress=optimizer has no effect, because it needs 3.11"),
+        ("3 9 1 1", "PYTHON_EXEC is Python 3.9: --progress=optimizer has no effect, because it needs 3.10"),
     ],
 )
 def test_an_interpreter_that_cannot_report_the_steps_of_optimizers_is_named(

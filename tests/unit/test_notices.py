@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.launcher import notices
+from rendezvousd import aio
 
 
 class Metadata(BaseHTTPRequestHandler):
@@ -63,7 +64,7 @@ def test_a_provider_that_does_not_answer_gives_no_notice(monkeypatch: pytest.Mon
 
     async def wait() -> None:
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(0.2):
+            async with aio.timeout(0.2):
                 await notices.notice("gcp", {notices.GCP[0]: "127.0.0.1:1"})
 
     asyncio.run(wait())

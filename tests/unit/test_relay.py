@@ -18,6 +18,7 @@ import pytest
 
 from rdzv.output.relay import TAIL_BYTES, Copy, Relay, Stream, channel
 from rdzv.output.writer import Writer
+from rendezvousd import aio
 from tests.in_thread import in_thread
 
 PATIENCE_S = 60.0  # for conditions that must hold, on the busiest machine
@@ -64,7 +65,7 @@ async def relaying() -> AsyncIterator[tuple[Relay, Writer, PipeReader]]:
 
 def run(story: Callable[[], Coroutine[Any, Any, None]]) -> None:
     async def bounded() -> None:
-        async with asyncio.timeout(PATIENCE_S):
+        async with aio.timeout(PATIENCE_S):
             await story()
 
     asyncio.run(bounded())

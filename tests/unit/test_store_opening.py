@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
+from rendezvousd import aio
 from rendezvousd.core.model import JobUid
 from rendezvousd.rpc.store import StoreService
 from rendezvousd.v1 import store_pb2 as pb
@@ -59,7 +60,7 @@ def test_a_store_that_loads_slowly_blocks_only_its_own_job_and_is_loaded_once() 
 
         waiting = [asyncio.create_task(add("large")) for _ in range(3)]
         await stores.asked.wait()
-        async with asyncio.timeout(20):
+        async with aio.timeout(20):
             assert await add("small") == 2
         assert not any(task.done() for task in waiting)
         stores.may_load.set()

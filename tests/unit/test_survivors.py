@@ -9,6 +9,7 @@ from typing import Any
 
 from rdzv.launcher.survivors import Survivors
 from rdzv.processes.bare.wire import Channel
+from rendezvousd import aio
 
 PAUSE_S, LIMIT_S = 0.01, 60.0
 
@@ -25,7 +26,7 @@ class FakeWorker:
         self._channel.post({"is": word, "round": ""})
 
     async def receives(self) -> dict[str, Any]:
-        async with asyncio.timeout(LIMIT_S):
+        async with aio.timeout(LIMIT_S):
             while True:
                 if frames := self._channel.receive():
                     return frames[0][0]

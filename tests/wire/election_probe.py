@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import sys
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.election import Election, Term, boottime
@@ -40,4 +41,4 @@ def write_line(*words: object) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    aio.run(main(*sys.argv[1:]))

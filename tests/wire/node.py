@@ -12,6 +12,7 @@ from typing import Any
 import grpc
 
 from rdzv.net import credentials
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 JOIN = "/rendezvousd.v1.Rendezvous/Join"
@@ -92,7 +93,7 @@ class WireNode:
             assert self.error is None, self.error
             self._news.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._news.wait(), 0.3)
+                await aio.wait_for(self._news.wait(), 0.3)
             if not self._news.is_set():
                 await self.report()
         return self.desired_state
@@ -100,14 +101,14 @@ class WireNode:
     async def answered(self, reports: int = 1) -> None:
         """Wait for the answer to one of the next reports, which another task sends."""
         wanted = self.state.seq + reports
-        async with asyncio.timeout(WAIT_S):
+        async with aio.timeout(WAIT_S):
             while self.desired_state.ack_seq < wanted:
                 self._news.clear()
                 await self._news.wait()
 
     async def ended(self) -> grpc.aio.AioRpcError:
         """Wait until the daemon has ended the stream. Return the status."""
-        async with asyncio.timeout(WAIT_S):
+        async with aio.timeout(WAIT_S):
             while self.error is None:
                 self._news.clear()
                 await self._news.wait()
@@ -181,7 +182,7 @@ async def healthy(make: Any) -> AsyncIterator[list[WireNode]]:
             assert node.error is None, node.error
             assert node.desired_state.active_round_uid == round_uid
 
-    async with asyncio.TaskGroup() as group:
+    async with aio.TaskGroup() as group:
         beats = [group.create_task(live(node)) for node in nodes]
         yield nodes
         for node in nodes:  # the daemon still replies, and has not noticed the rest

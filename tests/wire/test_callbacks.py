@@ -10,6 +10,7 @@ import pytest
 
 from rdzv.agent.orders import LogLine, Topic
 from rdzv.daemon.driver import CallbackFailed, NodeDriver, WorkerOrder
+from rendezvousd import aio
 from tests.daemon import daemon
 
 METHOD = "/rendezvousd.v1.Rendezvous/GetDaemon"
@@ -42,7 +43,7 @@ def test_a_node_ends_if_its_own_code_fails(arguments: tuple[str, ...]) -> None:
         node = IdleNode()
         asyncio.get_running_loop().call_soon(node._time_passed, *arguments)  # type: ignore[arg-type]
         with pytest.raises(CallbackFailed, match=r"this launcher has a bug and cannot continue: \w+Error"):
-            await asyncio.wait_for(node._exit, 5)
+            await aio.wait_for(node._exit, 5)
         assert node.lines == []
 
     asyncio.run(story())
@@ -71,5 +72,5 @@ def test_a_node_ignores_errors_of_grpc_for_another_loop_and_prints_one_warning(t
         other = asyncio.new_event_loop()
         calls = [other.run_until_complete(begin(served.endpoint)) for _ in range(CALLS)]
         other.close()
-        asyncio.run(asyncio.wait_for(story(served.endpoint), 10))
+        asyncio.run(aio.wait_for(story(served.endpoint), 10))
         assert calls

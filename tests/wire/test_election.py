@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.core.errors import NotLeader
@@ -105,7 +106,7 @@ def test_one_leads_and_the_others_know_it_and_take_over_when_it_exits(tmp_path: 
         assert len(a.began) + len(b.began) + len(c.began) == 2
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_term_is_renewed_while_etcd_confirms_it_and_counts_from_the_request(tmp_path: Path) -> None:
@@ -122,7 +123,7 @@ def test_a_term_is_renewed_while_etcd_confirms_it_and_counts_from_the_request(tm
             assert not (await client.range(LEADER)).kvs
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_two_prefixes_are_independent(tmp_path: Path) -> None:
@@ -135,7 +136,7 @@ def test_two_prefixes_are_independent(tmp_path: Path) -> None:
             assert (one.key, two.key) == (b"/one/leader", b"/two/leader")
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_an_exception_inside_a_term_is_passed_on(tmp_path: Path) -> None:
@@ -156,7 +157,7 @@ def test_an_exception_inside_a_term_is_passed_on(tmp_path: Path) -> None:
                 term.check()
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # --------------------------------------------------------------------------------------------------- taken from it
@@ -184,7 +185,7 @@ def test_a_leader_whose_key_is_taken_stops_and_campaigns_again(tmp_path: Path, h
                 a.terms[0].check()
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -205,7 +206,7 @@ def test_a_leader_that_is_cut_off_stops_before_the_next_one_begins(tmp_path: Pat
             assert a.ended == ["etcd has not confirmed this daemon's leadership in time"]
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_without_etcd_no_daemon_leads_and_then_one_does(tmp_path: Path) -> None:
@@ -222,7 +223,7 @@ def test_without_etcd_no_daemon_leads_and_then_one_does(tmp_path: Path) -> None:
         one_at_a_time(a, b)
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -243,7 +244,7 @@ def test_any_member_of_etcd_may_stop_or_die(tmp_path: Path, program: Path | None
         one_at_a_time(a, b, overlap_s=TTL_S)
 
     with etcd(tmp_path, members=3, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_an_election_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
@@ -267,7 +268,7 @@ def test_an_election_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
                 assert await backend.load(0.0) == []
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # ------------------------------------------------------------------------------------------------------ real deaths
@@ -316,7 +317,7 @@ def test_a_killed_leader_is_replaced(tmp_path: Path, program: Path | None) -> No
                 assert a.times("acts")[-1] < b.times("leads")[0]
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_leader_that_was_stopped_past_its_term_sends_nothing_when_it_continues(tmp_path: Path) -> None:
@@ -333,7 +334,7 @@ def test_a_leader_that_was_stopped_past_its_term_sends_nothing_when_it_continues
                 await until(lambda: len(a.times("leads")) == 2)
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_candidate_whose_lease_expired_before_it_could_use_it_campaigns_again(tmp_path: Path) -> None:
@@ -358,4 +359,4 @@ def test_a_candidate_whose_lease_expired_before_it_could_use_it_campaigns_again(
             await client.close()
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
 from rendezvousd.config import ConfigError, load
@@ -84,7 +85,7 @@ def test_an_expired_token_is_renewed_for_calls_leases_and_watches(tmp_path: Path
                 assert [event.kv.key for event in await following] == [PREFIX + b"2"]
 
     with etcd(tmp_path, "--auth-token-ttl=2", "--logger=zap", program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -109,7 +110,7 @@ def test_a_wrong_password_a_missing_one_and_a_forbidden_key_have_different_error
             assert caught.value.trouble is Trouble.DENIED
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_changed_password_is_read_again(tmp_path: Path) -> None:
@@ -125,7 +126,7 @@ def test_a_changed_password_is_read_again(tmp_path: Path) -> None:
             assert (await client.txn(put(b"a"))).succeeded
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # -------------------------------------------------------------------------------------------------------------- TLS
@@ -222,7 +223,7 @@ def test_each_tls_mistake_has_its_own_error_text(tmp_path: Path, program: Path |
         await reports_tls_error(member, tls_access(member, ca.pem, late), "refuses")
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster.members[0]))
+        aio.run(story(cluster.members[0]))
 
 
 @PROGRAMS
@@ -248,7 +249,7 @@ def test_certificates_may_be_replaced_while_the_daemon_runs(tmp_path: Path, prog
             for _ in range(3):
                 assert isinstance(await failing(client, put(PREFIX + b"2")), EtcdError)
             install(new, "daemon.key")
-            async with asyncio.timeout(PATIENCE_S):
+            async with aio.timeout(PATIENCE_S):
                 await client.persist(lambda: client.txn(put(PREFIX + b"2")))
             await until(lambda: PREFIX + b"2" in seen)
 
@@ -258,7 +259,7 @@ def test_certificates_may_be_replaced_while_the_daemon_runs(tmp_path: Path, prog
     with etcd(tmp_path, program=program) as cluster:
         (member,) = cluster.members
         speak_tls(member, old.directory / "etcd", clients=old)
-        asyncio.run(story(member))
+        aio.run(story(member))
 
 
 def test_unusable_files_are_refused_at_start(tmp_path: Path) -> None:
@@ -310,7 +311,7 @@ def test_a_daemon_without_access_to_etcd_logs_the_reason_and_serves_when_it_has_
         speak_tls(member, ca.sign("good"))
         options = (f"--etcd-endpoints={member.endpoint}", f"--etcd-ca={trusted}", "--log-format=json")
         with daemon(tmp_path, "--backend=etcd", *options) as served:
-            asyncio.run(story(member, served))
+            aio.run(story(member, served))
 
 
 @contextlib.asynccontextmanager

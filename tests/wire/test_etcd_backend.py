@@ -12,6 +12,7 @@ import pytest
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
@@ -55,7 +56,7 @@ def test_jobs_are_written_found_again_and_removed(tmp_path: Path, program: Path 
             assert await keys(client) == []
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_each_write_builds_on_the_last_and_leaves_no_old_parts(tmp_path: Path) -> None:
@@ -74,7 +75,7 @@ def test_each_write_builds_on_the_last_and_leaves_no_old_parts(tmp_path: Path) -
             assert (await stored(client))["run"].round == again(broken).round
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def failed(of: Job) -> WorkerGroupStatus:
@@ -108,7 +109,7 @@ def test_fields_that_are_not_stored_cause_no_write(tmp_path: Path) -> None:
             assert (await client.range(b"x")).header.revision == revision
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -133,7 +134,7 @@ def test_ten_thousand_nodes_fit(tmp_path: Path, program: Path | None) -> None:
             assert len(await keys(client)) == 1 + len(record_writer.dump(found).parts)
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_an_interrupted_large_write_leaves_the_record_unchanged(tmp_path: Path) -> None:
@@ -164,7 +165,7 @@ def test_an_interrupted_large_write_leaves_the_record_unchanged(tmp_path: Path) 
             assert set(await keys(witness)) == before
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # ------------------------------------------------------------------------------------------- another daemon leads now
@@ -190,7 +191,7 @@ def test_late_writes_of_a_deposed_leader_are_refused(tmp_path: Path, program: Pa
             assert all(key.startswith(b"/rendezvousd/jobs/small/") for key in left)
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_record_that_another_writer_changed_is_not_overwritten(tmp_path: Path) -> None:
@@ -210,7 +211,7 @@ def test_a_record_that_another_writer_changed_is_not_overwritten(tmp_path: Path)
             assert (await stored(client))["run"].arrivals == 6
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_unfinished_writes_of_a_dead_leader_are_removed(tmp_path: Path) -> None:
@@ -224,7 +225,7 @@ def test_unfinished_writes_of_a_dead_leader_are_removed(tmp_path: Path) -> None:
             assert await keys(client) == whole
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_an_unreadable_record_is_named_and_kept_and_the_other_jobs_are_found(tmp_path: Path) -> None:
@@ -257,7 +258,7 @@ def test_an_unreadable_record_is_named_and_kept_and_the_other_jobs_are_found(tmp
         return backend.unreadable["a/b"]
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_fields_of_a_newer_daemon_are_kept_when_an_older_one_writes(tmp_path: Path) -> None:
@@ -290,7 +291,7 @@ def test_fields_of_a_newer_daemon_are_kept_when_an_older_one_writes(tmp_path: Pa
             assert (await client.range(b"/rendezvousd/jobs/run/parts/history/0@1")).kvs[0].value == b"?"
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # --------------------------------------------------------------------------------------------------- etcd in trouble
@@ -313,7 +314,7 @@ def test_a_write_that_timed_out_and_was_applied_later_counts_once(tmp_path: Path
             assert (await stored(client))["run"].arrivals == 6
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_write_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
@@ -338,7 +339,7 @@ def test_a_write_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
             await removing
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_slow_writer_never_overwrites_a_later_write(tmp_path: Path) -> None:
@@ -361,7 +362,7 @@ def test_a_slow_writer_never_overwrites_a_later_write(tmp_path: Path) -> None:
                 assert (await stored(client))["run"].arrivals == 7
 
     with etcd(tmp_path, members=3) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_writes_wait_for_a_quorum_a_restart_and_a_new_leader_of_etcd_and_none_is_lost(tmp_path: Path) -> None:
@@ -402,7 +403,7 @@ def test_writes_wait_for_a_quorum_a_restart_and_a_new_leader_of_etcd_and_none_is
 
     # etcd 3.5.0 to 3.5.2 can lose data when all members restart
     with etcd(tmp_path, members=3, program=binaries()[0]) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_write_waits_until_there_is_space(tmp_path: Path) -> None:
@@ -424,7 +425,7 @@ def test_a_write_waits_until_there_is_space(tmp_path: Path) -> None:
             assert (await stored(client))["run"].arrivals == 5
 
     with etcd(tmp_path, "--quota-backend-bytes=8388608") as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # -------------------------------------------------------------------------------------------------------- neighbours
@@ -450,4 +451,4 @@ def test_an_operator_reads_our_keys_with_another_client_and_a_manually_removed_r
                     await backend.write(job("my/run", arrivals=5), expected=revision)
                 assert await keys(client) == []
 
-        asyncio.run(story())
+        aio.run(story())

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
@@ -71,7 +72,7 @@ def test_keys_transactions_and_leases(tmp_path: Path, program: Path | None) -> N
             assert client.health.describe() == ""
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_requests_that_etcd_does_not_accept_are_refused_at_once(tmp_path: Path) -> None:
@@ -91,7 +92,7 @@ def test_requests_that_etcd_does_not_accept_are_refused_at_once(tmp_path: Path) 
             assert len((await client.range(PREFIX, prefix_end(PREFIX))).kvs) == 6  # more than gRPC's own 4 MB
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_the_end_of_a_prefix() -> None:
@@ -121,7 +122,7 @@ def test_one_member_down_costs_one_failed_call(tmp_path: Path) -> None:
             first.start()
 
     with etcd(tmp_path, members=3) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_the_client_changes_from_a_stopped_member_to_another_within_the_deadline(tmp_path: Path) -> None:
@@ -137,7 +138,7 @@ def test_the_client_changes_from_a_stopped_member_to_another_within_the_deadline
             assert (await client.txn(put(b"b"))).succeeded
 
     with etcd(tmp_path, members=3) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_watch_on_a_stopped_member_continues_on_another_one(tmp_path: Path) -> None:
@@ -155,11 +156,11 @@ def test_a_watch_on_a_stopped_member_continues_on_another_one(tmp_path: Path) ->
             await until(lambda: seen == keys)
             first.freeze()
             keys += await put_many(writer, 1, start=1)
-            async with asyncio.timeout(45):  # 13 s; gRPC's own limit is a minute
+            async with aio.timeout(45):  # 13 s; gRPC's own limit is a minute
                 await until(lambda: seen == keys)
 
     with etcd(tmp_path, members=3) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -180,7 +181,7 @@ def test_a_learner_is_reported_and_replaced_by_a_voting_member(tmp_path: Path, p
         try:
             voter.ask("cluster/member/add", peerURLs=[f"http://127.0.0.1:{learner.peer_port}"], isLearner=True)
             learner.start()
-            asyncio.run(story(learner, voter))
+            aio.run(story(learner, voter))
         finally:
             learner.end()
 
@@ -208,7 +209,7 @@ def test_close_ends_current_and_later_calls(tmp_path: Path) -> None:
         await client.close()
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_killed_leader_of_three_loses_no_write_under_load(tmp_path: Path) -> None:
@@ -223,7 +224,7 @@ def test_a_killed_leader_of_three_loses_no_write_under_load(tmp_path: Path) -> N
             assert seen == keys
 
     with etcd(tmp_path, members=3) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -244,7 +245,7 @@ def test_a_missing_quorum_is_reported_and_a_watch_continues_after_it(tmp_path: P
             await until(lambda: client.health.describe() == "")
 
     with etcd(tmp_path, members=3, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_unreachable_slow_and_healthy_are_told_apart(tmp_path: Path) -> None:
@@ -264,7 +265,7 @@ def test_unreachable_slow_and_healthy_are_told_apart(tmp_path: Path) -> None:
             await until(lambda: client.health.trouble is not Trouble.UNREACHABLE)
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 @PROGRAMS
@@ -291,7 +292,7 @@ def test_without_space_writes_are_refused_and_it_is_reported_until_there_is_spac
             assert client.health.describe() == ""
 
     with etcd(tmp_path, "--quota-backend-bytes=8388608", program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 async def make_room(client: EtcdClient, member: EtcdMember) -> None:
@@ -324,7 +325,7 @@ def test_a_watch_that_is_cut_repeatedly_sees_every_change_once_and_in_order(
             assert seen == keys
 
     with etcd(tmp_path, program=program) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_watch_that_is_cut_right_after_its_creation_misses_nothing(tmp_path: Path) -> None:
@@ -352,7 +353,7 @@ def test_a_watch_that_is_cut_right_after_its_creation_misses_nothing(tmp_path: P
                 assert seen == keys
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_watch_from_before_a_compaction_reports_it(tmp_path: Path) -> None:
@@ -371,7 +372,7 @@ def test_a_watch_from_before_a_compaction_reports_it(tmp_path: Path) -> None:
                 await until(lambda: seen == keys)
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 def test_a_large_response_arrives_in_fragments_and_is_complete(tmp_path: Path) -> None:
@@ -389,7 +390,7 @@ def test_a_large_response_arrives_in_fragments_and_is_complete(tmp_path: Path) -
             assert all(size % 4 == 0 for size in sizes), "a transaction was split"
 
     with etcd(tmp_path) as cluster:
-        asyncio.run(story(cluster))
+        aio.run(story(cluster))
 
 
 # --------------------------------------------------------------------------------------------------------- neighbours
@@ -407,5 +408,5 @@ def test_another_client_reads_and_writes_the_same_keys(tmp_path: Path) -> None:
         (member,) = cluster.members
         with etcd3.client(host="127.0.0.1", port=member.client_port) as theirs:
             theirs.put("theirs", "2")
-            asyncio.run(ours(cluster.access()))
+            aio.run(ours(cluster.access()))
             assert theirs.get("ours")[0] == b"1"

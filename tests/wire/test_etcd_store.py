@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from rendezvousd import aio
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
 from rendezvousd.backends.etcd_store import EtcdStores
@@ -58,7 +59,7 @@ def test_the_next_leader_finds_all_durable_data_and_calls_count_once(tmp_path: P
                 assert kv.queue_pop("q", "pop") == b"0" * 1000
                 assert kv.queue_pop("q", "another") == b"1" * 1000
 
-    asyncio.run(story())
+    aio.run(story())
 
 
 def test_many_callers_share_writes(tmp_path: Path) -> None:
@@ -79,7 +80,7 @@ def test_many_callers_share_writes(tmp_path: Path) -> None:
                 kv, _ = await opened(await next_leader(client))
                 assert kv.get("n") == b"500"
 
-    asyncio.run(story())
+    aio.run(story())
 
 
 def test_a_deposed_leader_writes_nothing_and_reports_it_to_all_callers(tmp_path: Path) -> None:
@@ -97,7 +98,7 @@ def test_a_deposed_leader_writes_nothing_and_reports_it_to_all_callers(tmp_path:
                 kv, _ = await opened(await next_leader(client))
                 assert kv.get("k") == b"new"
 
-    asyncio.run(story())
+    aio.run(story())
 
 
 def test_a_write_waits_for_etcd_and_a_cancelled_call_breaks_nothing(tmp_path: Path) -> None:
@@ -116,7 +117,7 @@ def test_a_write_waits_for_etcd_and_a_cancelled_call_breaks_nothing(tmp_path: Pa
                 kv, _ = await opened(await next_leader(client))
                 assert kv.get("k") == b"v"
 
-    asyncio.run(story())
+    aio.run(story())
 
 
 def test_stores_of_removed_jobs_are_removed(tmp_path: Path) -> None:
@@ -135,7 +136,7 @@ def test_stores_of_removed_jobs_are_removed(tmp_path: Path) -> None:
                 with pytest.raises(NotLeader):
                     await stores.drop(JobUid("ba"))
 
-    asyncio.run(story())
+    aio.run(story())
 
 
 @pytest.mark.parametrize("slow", [False, True], ids=["in-time", "large-pages-take-too-long"])
@@ -165,4 +166,4 @@ def test_a_store_of_many_keys_is_read_in_few_pages_and_in_small_ones_if_necessar
                 assert await stores.load(JOB) == small | large
                 assert pages < 30
 
-    asyncio.run(story())
+    aio.run(story())

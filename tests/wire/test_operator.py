@@ -11,6 +11,7 @@ import pytest
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd import aio
 from rendezvousd.core.errors import NoSuchNode
 from rendezvousd.core.model import Job, JobSpec, JobUid, Node, NodeSpec, NodeUid
 from rendezvousd.rpc.operator import _chosen
@@ -223,7 +224,7 @@ def test_a_watcher_sees_the_job_change(tmp_path: Any) -> None:
             await asyncio.gather(a.report(), b.report())
             if not a.desired_state.active_round_uid and a.state.worker_group.phase != pb.STOPPED:
                 await a.hold(pb.STOPPED, 0)
-            view = await asyncio.wait_for(watch.read(), 60)
+            view = await aio.wait_for(watch.read(), 60)
         assert view.ended.exit_code == 3
         assert "rank 2" in view.ended.root_cause.text
 

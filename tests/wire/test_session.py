@@ -28,6 +28,7 @@ from rdzv.daemon import session
 from rdzv.daemon.convert import Identity
 from rdzv.daemon.session import METHOD, Session
 from rdzv.net.endpoints import Endpoint
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.in_thread import in_thread
 from tests.ports import free_port
@@ -126,7 +127,7 @@ async def attending(*ports: int, report: NodeReport | None = None) -> AsyncItera
 
 
 async def until(true: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE_S):
+    async with aio.timeout(PATIENCE_S):
         while not true():  # noqa: ASYNC110  # what is awaited happens in the code under test, which has no event for it
             await asyncio.sleep(0.005)
 

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from rdzv.net import credentials
+from rendezvousd import aio
 from tests.certificates import make_certificates
 from tests.daemon import daemon
 from tests.in_thread import in_thread
@@ -59,7 +60,7 @@ def refused_calls(port: int) -> int:
 
 async def besiege(target: Target, name: str, well: WireNode) -> None:
     """Let all strangers of this kind try, until this node has had some further answers to its heartbeats."""
-    async with besieged(target, [name]), asyncio.timeout(WAIT_S):
+    async with besieged(target, [name]), aio.timeout(WAIT_S):
         while target.tries[name] < STRANGERS[name][1] or (name in REFUSED and not target.replies):
             await well.answered()
         await well.answered(HEARTBEATS)

@@ -9,6 +9,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rdzv.torch_agent.driver import TorchNode
 from rdzv.torch_agent.settings import settings
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
 from tests.wire.node import cast
@@ -20,7 +21,7 @@ def test_a_finished_node_is_in_no_further_round(tmp_path: Path) -> None:
     async def story(endpoint: str) -> None:
         params = RendezvousParameters("rendezvousd", endpoint, "job", 1, 2, last_call_timeout=30)
         node = TorchNode(settings(params, None))
-        async with asyncio.TaskGroup() as group, cast(endpoint) as make:
+        async with aio.TaskGroup() as group, cast(endpoint) as make:
             group.create_task(node.run())
             # the round waits for both in any order, and its store is the real one
             other = make("job", "other", "1:2", node_rank=1, timeouts=pb.Timeouts(last_call_ms=30_000))

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import signal
 from dataclasses import replace
-from typing import assert_never
 
 from rdzv.agent import agreed_stop, messages
 from rdzv.agent.facts import (
@@ -80,6 +79,7 @@ from rdzv.agent.orders import (
 from rdzv.agent.rules import Step, lease_ends, lease_ends_at, settle, success_wait_s, wakes_at, watchdog_ends_at
 from rdzv.agent.state import Agent, Away, Config, StoreTrouble, material, report
 from rdzv.agent.text import cut
+from rendezvousd.backports import assert_never
 
 __all__ = ["Agent", "Config", "begin", "lease_ends", "lease_ends_at", "report", "step", "wakes_at", "watchdog_ends_at"]
 

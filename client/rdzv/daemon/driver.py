@@ -25,6 +25,7 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
 from rdzv.processes.ports import StoreError
+from rendezvousd import aio
 
 WorkerOrder: TypeAlias = (
     orders.Spawn
@@ -64,7 +65,7 @@ class NodeDriver(ABC):
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._loop.set_exception_handler(self._callback_failed)
-        self._tasks = asyncio.TaskGroup()
+        self._tasks = aio.TaskGroup()
         self._exit: asyncio.Future[orders.Exit] = self._loop.create_future()
         self._facts: deque[facts.Fact] = deque()
         self._applying = False

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeAlias
 
 from rdzv.net.endpoints import Endpoint, parse_endpoint
+from rendezvousd import aio
 
 READY_S = 30.0  # until it reports its port: 0.3 s, or much longer from a slow shared file system
 RESTART_S = 1.0  # between two attempts to restart it
@@ -26,6 +27,9 @@ SHOWN = ("warning", "error", "critical")  # levels that users see
 Command: TypeAlias = Callable[[int, int], list[str]]
 # Starts the daemon, with this descriptor as its stderr, and passes the other two. Raises NotServing.
 Start: TypeAlias = Callable[[Command, int, tuple[int, int]], Awaitable[None]]
+# The daemon must not import a file in the working directory that has the name of a module. Python 3.10 has no -P.
+_MAIN = "import sys; sys.path[:] = filter(None, sys.path); import rendezvousd.__main__"
+_DAEMON = ("-P", "-m", "rendezvousd") if sys.version_info >= (3, 11) else ("-c", _MAIN)
 
 
 class NotServing(Exception):
@@ -99,7 +103,7 @@ class OwnDaemon:
         """End the daemon. Return when it has ended, after END_S at most."""
         self.let_go()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(END_S):
+            async with aio.timeout(END_S):
                 await self._ended.wait()
 
     def let_go(self) -> None:
@@ -112,8 +116,7 @@ class OwnDaemon:
             self._ready = -1
 
     def _command(self, ready: int, until: int) -> list[str]:
-        # -P: the daemon must not import a file in the working directory that has the name of a module.
-        argv = [sys.executable, "-P", "-m", "rendezvousd", *(f"--listen={endpoint}" for endpoint in self._listen)]
+        argv = [sys.executable, *_DAEMON, *(f"--listen={endpoint}" for endpoint in self._listen)]
         return [*argv, f"--ready-fd={ready}", f"--control-fd={until}", *self._options]
 
     def _read_log(self, fd: int) -> None:
@@ -181,7 +184,7 @@ async def _first_line(fd: int) -> str:
 
     loop.add_reader(fd, more)
     try:
-        async with asyncio.timeout(READY_S):
+        async with aio.timeout(READY_S):
             return await ready
     except TimeoutError:
         return ""

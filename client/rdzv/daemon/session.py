@@ -33,6 +33,7 @@ from rdzv.net.channels import CONNECT_S
 from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 METHOD = "/rendezvousd.v1.Rendezvous/Join"
@@ -156,7 +157,7 @@ class Session:
         wanted = self._version
         self._send_now()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(within_s), self._progress:
+            async with aio.timeout(within_s), self._progress:
                 await self._progress.wait_for(lambda: self._acknowledged >= wanted or not self._open)
         return self._acknowledged >= wanted
 
@@ -200,7 +201,7 @@ class Session:
             delay_s = RETRY_MIN_S * 1.5 ** min(rounds, RETRY_GROWTHS_MAX)
             self._retry.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(random.uniform(0.1, 1.0) * min(self._retry_max_s, delay_s)):
+                async with aio.timeout(random.uniform(0.1, 1.0) * min(self._retry_max_s, delay_s)):
                     await self._retry.wait()
 
     # -------------------------------------------------------------------------------------------- one stream
@@ -226,7 +227,7 @@ class Session:
             writing.cancel()
             await self._notify_progress()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CLOSE_S):
+                async with aio.timeout(CLOSE_S):
                     await channel.close()
             await asyncio.wait([writing])
             if not writing.cancelled():
@@ -271,7 +272,7 @@ class Session:
         while not self._send_due:
             self._wake.clear()
             try:
-                async with asyncio.timeout(self._heartbeat_s if self._answered else None):
+                async with aio.timeout(self._heartbeat_s if self._answered else None):
                     await self._wake.wait()
             except TimeoutError:
                 return

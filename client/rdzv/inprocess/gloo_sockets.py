@@ -59,7 +59,7 @@ def _peer_port(descriptor: int) -> int:
     if _libc.getpeername(descriptor, address, ctypes.byref(ctypes.c_uint32(_ADDRESS_BYTES))):
         return 0
     family, port = _FAMILY_AND_PORT.unpack_from(address.raw)
-    return int.from_bytes(port) if family in (socket.AF_INET, socket.AF_INET6) else 0
+    return int.from_bytes(port, "big") if family in (socket.AF_INET, socket.AF_INET6) else 0
 
 
 def are_visible() -> bool:

@@ -167,7 +167,10 @@ class Groups:
     def explain(self, error: BaseException) -> None:
         """Add a note to the error of a collective if it may have used the group of an earlier round."""
         if held := [used.round for used in list(self._earlier) if used.idle_since is None and used.is_held]:
-            error.add_note(_STALE % held[0])
+            if sys.version_info >= (3, 11):
+                error.add_note(_STALE % held[0])
+            else:  # tracebacks show no notes
+                log.error(_STALE, held[0])
 
     def _leave_alone(self) -> None:
         """Let no destructor of a group run while the interpreter ends."""

@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from typing import TypeAlias, assert_never
+from typing import TypeAlias
 
 from rdzv.agent import facts, messages, model, orders
 from rdzv.launcher.notices import notice
 from rdzv.launcher.pages import Pages
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd.backports import assert_never
 
 StopOrder: TypeAlias = orders.PrepareStop | orders.StopAt | orders.OpenGate
 

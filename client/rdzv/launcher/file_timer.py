@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from rdzv.agent import messages
 from rdzv.processes.bare import proc_tree
 from rdzv.processes.scratch import Scratch
+from rendezvousd import aio
 
 ENABLED, FILE = "TORCHELASTIC_ENABLE_FILE_TIMER", "TORCHELASTIC_TIMER_FILE"
 READ_BYTES = 64 << 10  # what a pipe holds
@@ -56,7 +57,7 @@ class FileTimer:
             while True:
                 first = min((timer.at for timer in self._timers.values()), default=None)
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(None if first is None else max(0.0, first - time.time())):
+                    async with aio.timeout(None if first is None else max(0.0, first - time.time())):
                         await readable.wait()
                 readable.clear()
                 self._read()

@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
+from rendezvousd import aio
+
 REPLY = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nContent-Length: 3\r\nConnection: close\r\n\r\nok\n"
 REQUEST_S = 5.0
 
@@ -25,7 +27,7 @@ async def serve_health_check(port: int, failed: Callable[[str], None]) -> None:
 
 async def _reply(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     with contextlib.suppress(OSError, TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-        async with asyncio.timeout(REQUEST_S):
+        async with aio.timeout(REQUEST_S):
             await reader.readuntil(b"\r\n\r\n")
         writer.write(REPLY)
     writer.close()

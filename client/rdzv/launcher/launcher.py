@@ -14,7 +14,7 @@ import signal
 import uuid
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, assert_never
+from typing import TYPE_CHECKING
 
 from rdzv.agent import facts, messages, model, orders
 from rdzv.agent import step as agents
@@ -47,6 +47,8 @@ from rdzv.processes.ports import FreePorts, StoreError
 from rdzv.processes.scratch import remove_stale
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
+from rendezvousd import aio
+from rendezvousd.backports import assert_never
 
 if TYPE_CHECKING:
     from rdzv.daemon.session import Session
@@ -118,11 +120,14 @@ class Launcher(NodeDriver):
                 self._console.end_wait()
                 if self._host is not None:
                     await self._host.end()
-                raise _Finished  # noqa: TRY301  # it is how a task group's tasks are all cancelled
-        except* _Finished:
+                raise _Finished  # it is how a task group's tasks are all cancelled
+        except aio.BaseExceptionGroup as group:
+            errors = [error for error in aio.leaves(group) if not isinstance(error, _Finished)]
+            if not all(isinstance(error, NotServing | SpawnError | CallbackFailed) for error in errors):
+                raise
+            if errors:
+                raise errors[0] from None
             end = self._exit.result()
-        except* (NotServing, SpawnError, CallbackFailed) as group:
-            raise group.exceptions[0] from None
         finally:
             self._stop_timer()
             await self._stores.close()

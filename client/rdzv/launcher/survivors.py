@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 from rdzv.inprocess.launcher_link import VARIABLE
 from rdzv.processes.bare.wire import to_text
 from rdzv.processes.link import Link
+from rendezvousd import aio
 
 if TYPE_CHECKING:
     from rdzv.processes.bare.wire import Body
@@ -105,7 +106,7 @@ class Survivors:
         while self._in_phase(_Phase.TAKES_PART) and not self._hurry:
             self._changed.clear()
             try:
-                async with asyncio.timeout_at(until):
+                async with aio.timeout_at(until):
                     await self._changed.wait()
             except TimeoutError:
                 break

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import datetime, timezone
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -152,7 +152,9 @@ def post(environ: Mapping[str, str], status: Mapping[str, Any]) -> None:
     with open(environ.get(TOKEN_FILE, "")) as file:
         token = file.read().strip()
     context = ssl.create_default_context(cafile=environ.get(CA_FILE) or None)
-    body = json.dumps({"trainerStatus": {**status, "lastUpdatedTime": f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"}})
+    body = json.dumps(
+        {"trainerStatus": {**status, "lastUpdatedTime": f"{datetime.now(timezone.utc):%Y-%m-%dT%H:%M:%SZ}"}}
+    )
     # Neither a proxy nor another address to which a server leads may see the token.
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
     with closing(HTTPSConnection(url.hostname, url.port, timeout=SEND_S, context=context)) as connection:

@@ -8,6 +8,8 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
+from rendezvousd import aio
+
 T = TypeVar("T")
 
 SLOW_S = 3.0  # a longer call is worth a line
@@ -42,7 +44,7 @@ async def run_blocking(call: Callable[[], T], *, within_s: float | None) -> T:
             loop.call_soon_threadsafe(settle, result, error)
 
     threading.Thread(target=run, name="aside", daemon=True).start()
-    async with asyncio.timeout(within_s):
+    async with aio.timeout(within_s):
         return await future
 
 

@@ -21,7 +21,7 @@ NAMES_MAX = 3
 TRACEBACK_LINES = 4
 
 
-class Topic(enum.StrEnum):
+class Topic(str, enum.Enum):
     """The headings of docs/operations.md."""
 
     TOO_FEW = "too-few-nodes"
@@ -49,6 +49,9 @@ class Topic(enum.StrEnum):
     RUNNING = "a-round-that-runs"
     NOT_SERVED = "a-job-that-is-not-served"
     ENDED = "an-ended-job"
+
+    def __str__(self) -> str:
+        return self.value
 
 
 CAUSES = {

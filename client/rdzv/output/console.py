@@ -9,12 +9,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from signal import SIGINT
-from typing import TYPE_CHECKING, Protocol, assert_never
+from typing import TYPE_CHECKING, Protocol
 
 from rdzv.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.agent.orders import Exit, LogLine, Topic
 from rdzv.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.output.writer import Writer
+from rendezvousd.backports import assert_never
 
 if TYPE_CHECKING:
     from rdzv.output.terminal import Terminal

@@ -18,6 +18,7 @@ import contextlib
 import fcntl
 import os
 import select
+import struct
 import termios
 import threading
 import time
@@ -381,8 +382,8 @@ def columns_variable(stdout: int) -> dict[str, str]:
 
 def copy_size(terminal: int, to: int, columns_used: int = 0) -> None:
     """Set the size of the pseudo-terminal `to` to that of `terminal`, without the columns of the prefix."""
-    with contextlib.suppress(OSError, termios.error):
-        rows, columns = termios.tcgetwinsize(terminal)
-        size = (rows, max(0, columns - columns_used))
-        if termios.tcgetwinsize(to) != size:
-            termios.tcsetwinsize(to, size)
+    with contextlib.suppress(OSError):
+        columns, rows = os.get_terminal_size(terminal)
+        columns = max(0, columns - columns_used)
+        if os.get_terminal_size(to) != (columns, rows):
+            fcntl.ioctl(to, termios.TIOCSWINSZ, struct.pack("4H", rows, columns, 0, 0))

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from rdzv.cli.options import Options
 
 QUERY_S = 20.0  # an interpreter starts in some hundredths of a second, or in seconds from a slow shared file system
-RECENT = (3, 11)  # the oldest version for the zygote
+RECENT = (3, 10)  # the oldest version for the zygote
 _CODE = """
 import importlib.util, sys
 print(*sys.version_info[:2], *(int(importlib.util.find_spec(name) is not None) for name in ("torch", "rdzv")))

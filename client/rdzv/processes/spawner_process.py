@@ -21,6 +21,7 @@ from rdzv.processes.bare import proc_tree
 from rdzv.processes.bare.wire import INSTANT
 from rdzv.processes.exits import describe_exit
 from rdzv.processes.link import Link
+from rendezvousd import aio
 
 if TYPE_CHECKING:
     from rdzv.processes.bare.wire import Body
@@ -92,7 +93,7 @@ class SpawnerProcess:
     async def ready(self) -> None:
         """Return when the spawner accepts requests. Raises SpawnError if it died or takes too long."""
         try:
-            async with asyncio.timeout(READY_S):
+            async with aio.timeout(READY_S):
                 await asyncio.shield(self._ready)
         except TimeoutError:
             self.kill()
@@ -114,7 +115,7 @@ class SpawnerProcess:
         """Make the spawner kill everything below it, and return when it has ended."""
         self.link.close()
         try:
-            async with asyncio.timeout(CLOSE_S):
+            async with aio.timeout(CLOSE_S):
                 await self.ended.wait()
         except TimeoutError:
             self.kill()

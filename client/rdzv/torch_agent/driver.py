@@ -13,7 +13,6 @@ import os
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import assert_never
 
 from rdzv.agent import facts, messages, model, orders
 from rdzv.agent import step as agents
@@ -27,6 +26,7 @@ from rdzv.processes.scratch import Scratch
 from rdzv.torch_agent.bootstrap import Stores
 from rdzv.torch_agent.session_process import SessionProcess
 from rdzv.torch_agent.settings import Settings
+from rendezvousd.backports import assert_never
 
 log = logging.getLogger("rdzv.torchrun")
 

@@ -158,7 +158,7 @@ def _leave_at_exit(text: str) -> BaseException:
 
 def _why_it_ends() -> str:
     """Return why the agent ends. `shutdown` is called during the exception that ended it."""
-    problem = sys.exception()
+    problem = sys.exc_info()[1]
     failures = getattr(problem, "failures", None) or run_failures()
     if isinstance(failures, dict) and failures:
         rank, failure = min(failures.items(), key=lambda item: item[1].timestamp)

@@ -31,6 +31,7 @@ from rdzv.daemon.own_daemon import END_S, Command, NotServing, Warnings
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd import aio
 
 if TYPE_CHECKING:
     from rdzv.daemon.convert import Identity
@@ -101,7 +102,7 @@ class SessionProcess:
         self._flushes[self._flushed] = done
         self._post("flush", self._flushed, within_s)
         try:
-            async with asyncio.timeout(within_s):
+            async with aio.timeout(within_s):
                 return await done
         except TimeoutError:
             return False
@@ -203,7 +204,7 @@ def main() -> None:
     from rdzv.processes.bare.signal_state import ignore_signals
 
     ignore_signals()  # signals are meant for torchrun: this process must still report that its workers have stopped
-    asyncio.run(_main(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])))
+    aio.run(_main(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])))
 
 
 async def _main(sock: socket.socket, parent: int) -> None:

@@ -8,12 +8,14 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
+from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.agent.model import Assignment, Cause
 from rdzv.daemon.own_daemon import END_S
 from rdzv.output.wait import substance
 from rdzv.torch_agent.settings import Settings
+from rendezvousd import aio
 
 if TYPE_CHECKING:
     from rdzv.torch_agent.driver import TorchNode
@@ -118,7 +120,7 @@ class Node:
 
     def _run(self, ready: Future[TorchNode]) -> None:
         try:
-            asyncio.run(self._connect(ready))
+            aio.run(self._connect(ready))
         except Exception as problem:
             if not ready.done():
                 ready.set_exception(problem)
@@ -150,9 +152,11 @@ class Node:
             while True:
                 try:
                     return future.result(wait_s)
-                except TimeoutError:
-                    if not log_reason or future.done():
-                        raise
+                except FutureTimeoutError:  # not the built-in class on Python 3.10
+                    if future.done():
+                        return future.result()
+                    if not log_reason:
+                        raise TimeoutError from None
                     why = self._node.waits_for or "waiting for a daemon"
                     if substance(why) != printed or time.monotonic() >= repeat_at:
                         log.warning("rendezvousd: %s", why)

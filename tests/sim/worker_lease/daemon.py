@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
+from rendezvousd import aio
 from rendezvousd.backends.base import Shared
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.errors import NoSuchJob, NotLeader
@@ -79,8 +80,9 @@ class DaemonTerm:
         self._gate.open(engine)
         try:
             await engine.run()
-        except* NotLeader:
-            pass
+        except (NotLeader, aio.BaseExceptionGroup) as raised:
+            if not all(isinstance(error, NotLeader) for error in aio.leaves(raised)):
+                raise
         finally:
             self._gate.close(FOLLOWED)
             await self._joins.end_all(FOLLOWED)

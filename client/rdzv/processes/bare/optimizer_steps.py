@@ -70,7 +70,7 @@ class AfterImport:
 
 if __name__ == "__main__":
     PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}
-    if sys.flags.safe_path:
+    if getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
     if TYPE_CHECKING:
         from rdzv.processes.bare import proc_title

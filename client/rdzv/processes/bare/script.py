@@ -35,7 +35,7 @@ class Command:
         """Return the first entry of sys.path; None: there is none."""
         if self.holds_main:
             return self.file
-        if sys.flags.safe_path:
+        if getattr(sys.flags, "safe_path", False):
             return None
         return os.getcwd() if self.module is not None else os.path.dirname(os.path.realpath(self.script))
 

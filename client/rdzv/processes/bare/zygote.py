@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from rdzv.processes.bare.signal_state import Given, set_for_worker
     from rdzv.processes.bare.wire import Body, Channel, Gone, to_bytes
 else:  # run by path. The script must find neither this directory nor these modules.
-    if sys.flags.safe_path:
+    if getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
     import proc_title
     from import_environment import ImportEnvironment
