@@ -99,7 +99,7 @@ async def run_node(
     from rdzv.agent import messages
     from rdzv.agent.orders import LogLine, Topic
     from rdzv.daemon.driver import CallbackFailed
-    from rdzv.daemon.own_daemon import NotServing
+    from rdzv.hosting.own_daemon import NotServing
     from rdzv.net import credentials
     from rdzv.net.node_name import host_name
     from rdzv.output.console import Console

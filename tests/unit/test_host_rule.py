@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from rdzv.daemon import host_rule
-from rdzv.daemon.host_rule import CannotHost, HostRule, find_host
+from rdzv.hosting import host_rule
+from rdzv.hosting.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import tls_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.listener import Listener

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.daemon.host_rule import CannotHost, HostRule, find_host
+from rdzv.hosting.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.net.tls_problem import tls_problem

@@ -3,9 +3,6 @@
 driver.py       NodeDriver: the agent with its session and timer, shared by rdzvrun and the torchrun backend
 session.py      one Join stream at a time, to one of the endpoints
 convert.py      conversion between the agent's values and messages
-host_rule.py    decides whether this node hosts the daemon
-hosting.py      hosts it
-own_daemon.py   the process of a daemon that a launcher has started
 split_brain.py  refuses daemons that do not share a backend
 tls_check.py    looks for a problem with TLS
 worker_token.py the file with the workers' token

@@ -3,6 +3,5 @@
 launcher.py      executes the agent's orders with real workers and stores
 workers.py       prepares the workers of a round, and finds out why one failed
 worker_env.py    environment and command line of a worker
-daemon_log.py    the log of a daemon that this launcher has started
 oom.py           detects workers that were killed for lack of memory
 """

@@ -21,15 +21,15 @@ from rdzv.agent import step as agents
 from rdzv.cli.chaos import run_chaos
 from rdzv.cli.options import Options
 from rdzv.daemon.driver import CallbackFailed, NodeDriver, WorkerOrder
-from rdzv.daemon.host_rule import CannotHost
-from rdzv.daemon.hosting import DaemonHost
-from rdzv.daemon.own_daemon import Command, NotServing, OwnDaemon, alone
+from rdzv.hosting.daemon_log import DaemonLog
+from rdzv.hosting.host_plan import host_hint, host_plan
+from rdzv.hosting.host_rule import CannotHost
+from rdzv.hosting.hosting import DaemonHost
+from rdzv.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.launcher import draining, file_timer
 from rdzv.launcher.cpu_wait import CpuWait
-from rdzv.launcher.daemon_log import DaemonLog
 from rdzv.launcher.hang_guard import HangGuard
 from rdzv.launcher.health_check import serve_health_check
-from rdzv.launcher.host_plan import host_hint, host_plan
 from rdzv.launcher.pages import BASE
 from rdzv.launcher.train_job import report_progress
 from rdzv.launcher.worker_env import zygote_plan

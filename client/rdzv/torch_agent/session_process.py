@@ -25,9 +25,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rdzv.agent.model import DesiredState, NodeReport
-from rdzv.daemon.host_rule import CannotHost
-from rdzv.daemon.hosting import DaemonHost, HostPlan
-from rdzv.daemon.own_daemon import END_S, Command, NotServing, Warnings
+from rdzv.hosting.host_rule import CannotHost
+from rdzv.hosting.hosting import DaemonHost, HostPlan
+from rdzv.hosting.own_daemon import END_S, Command, NotServing, Warnings
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking

@@ -20,8 +20,8 @@ from rdzv.cli.rdzv_conf import (
     scheduler_submission,
 )
 from rdzv.daemon.convert import Identity
-from rdzv.daemon.host_rule import HostRule
-from rdzv.daemon.hosting import HostPlan
+from rdzv.hosting.host_rule import HostRule
+from rdzv.hosting.hosting import HostPlan
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints

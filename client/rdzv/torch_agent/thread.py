@@ -12,7 +12,7 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.agent.model import Assignment, Cause
-from rdzv.daemon.own_daemon import END_S
+from rdzv.hosting.own_daemon import END_S
 from rdzv.output.wait import substance
 from rdzv.torch_agent.settings import Settings
 from rendezvousd import aio

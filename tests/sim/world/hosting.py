@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from rdzv.daemon.own_daemon import NotServing, OwnDaemon
+from rdzv.hosting.own_daemon import NotServing, OwnDaemon
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.listener import Listener
 from rendezvousd.config import load
@@ -124,7 +124,7 @@ def _getaddrinfo(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.daemon import host_rule, hosting
+    from rdzv.hosting import host_rule, hosting
     from rendezvousd import hosted
 
     return [

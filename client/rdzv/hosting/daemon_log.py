@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from rdzv.daemon.own_daemon import Warnings
+from rdzv.hosting.own_daemon import Warnings
 from rdzv.output.log_files import append_to
 from rdzv.output.writer import Writer
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from rdzv.cli.options import Options
-from rdzv.daemon.host_rule import HostRule
-from rdzv.daemon.hosting import HostPlan
+from rdzv.hosting.host_rule import HostRule
+from rdzv.hosting.hosting import HostPlan
 
 
 def host_plan(options: Options) -> HostPlan | None:

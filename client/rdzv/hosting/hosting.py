@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from rdzv.agent import messages
-from rdzv.daemon.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host
-from rdzv.daemon.own_daemon import NotServing, OwnDaemon, Start
+from rdzv.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host
+from rdzv.hosting.own_daemon import NotServing, OwnDaemon, Start
 from rdzv.net import credentials
 from rdzv.net.endpoints import is_loopback
 

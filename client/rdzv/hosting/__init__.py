@@ -1,0 +1,8 @@
+"""A daemon that a launcher starts for its job.
+
+host_plan.py    derives from the options when this node hosts the daemon
+host_rule.py    decides whether it has to
+hosting.py      hosts it
+own_daemon.py   the daemon's process
+daemon_log.py   the daemon's log
+"""
