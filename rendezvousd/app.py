@@ -12,6 +12,7 @@ import signal
 import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -24,9 +25,10 @@ from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
 from rendezvousd.event_log import logging_events
 from rendezvousd.garbage import keep_collector_away
-from rendezvousd.hosted import no_longer_needed, starts
+from rendezvousd.hosted import bootstrap_store, no_longer_needed, starts
 from rendezvousd.leader_gate import LeaderGate
 from rendezvousd.leadership import Services, advertised, serve_terms
+from rendezvousd.rpc import shared_port
 from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
 from rendezvousd.rpc.daemon_info import About
@@ -92,7 +94,7 @@ async def running(
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
     leader_gate, health = LeaderGate(), Health()
-    hosting = Hosting(run_id=config.only_job, node=config.hosted_by)
+    hosting = Hosting(run_id=config.only_job, node=config.hosted_by, command=config.host_command)
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, hosting, shares)
     store = StoreService(leader_gate, _store_limits(config.limits))
@@ -113,7 +115,8 @@ async def running(
     health.add_to(server)
     add_reflection(server)
     credentials = server_credentials(config.tls_cert, config.tls_key, config.tls_client_ca)
-    addresses = [_bind(server, address, credentials, config.token) for address in config.addresses]
+    forwarding = contextlib.AsyncExitStack()
+    addresses = await _open_ports(server, config, credentials, leader_gate, connections, forwarding)
     services = Services(leader_gate, streams, store, health, lambda: _print_state("serves", config, addresses))
     if metrics is not None:
         services = replace(services, on_etcd_call=metrics.etcd.observe)
@@ -143,6 +146,7 @@ async def running(
                     task.cancel()  # the end of a daemon does not make any node lost
     finally:
         await server.stop(STOP_GRACE_S)
+        await forwarding.aclose()
 
 
 def _tokens(config: Config) -> Tokens | None:
@@ -235,11 +239,29 @@ def raise_descriptor_limit() -> int:
     return CONNECTIONS_MAX if hard == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, max(hard // 2, hard - OWN_FILES))
 
 
+async def _open_ports(
+    server: grpc.aio.Server,
+    config: Config,
+    credentials: grpc.ServerCredentials | None,
+    leader_gate: LeaderGate,
+    connections: int,
+    forwarding: contextlib.AsyncExitStack,
+) -> list[Address]:
+    """Listen, and return the addresses. A shared port is open until `forwarding` is closed. Raises CannotListen."""
+    if not (config.share_port and config.only_job) or credentials is not None:
+        return [_bind(server, address, credentials, config.token) for address in config.addresses]
+    listeners = [_listen(address, config.token) for address in config.addresses]
+    addresses = [Address(*listener.getsockname()[:2]) for listener in listeners]
+    port = _bind(server, Address(shared_port.LOOPBACK, 0), None, config.token).port
+    store = partial(bootstrap_store, leader_gate, config.only_job)
+    limit = connections // shared_port.FILES
+    await forwarding.enter_async_context(shared_port.forwarding(listeners, port, store, limit))
+    return addresses
+
+
 def _bind(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCredentials | None, token: str) -> Address:
-    """Listen on the address. If the host is `::` and IPv6 is off, listen on IPv4. Raises CannotListen."""
-    if address.host == "::" and not _has_ipv6():
-        address = Address("0.0.0.0", address.port)
-    _try_bind(address, token)  # gRPC does not report why it fails
+    """Let gRPC listen on the address. Raises CannotListen."""
+    address = _usable(address, token)
     try:
         if credentials is None:
             port = server.add_insecure_port(str(address))
@@ -248,6 +270,23 @@ def _bind(server: grpc.aio.Server, address: Address, credentials: grpc.ServerCre
     except RuntimeError as exc:
         raise CannotListen(f"cannot listen on {address}: {exc}") from exc
     return Address(address.host, port)
+
+
+def _listen(address: Address, token: str) -> socket.socket:
+    """Return a socket that listens on the address. Raises CannotListen."""
+    address = _usable(address, token)
+    try:
+        return shared_port.listen(address.host, address.port)
+    except OSError as exc:
+        raise CannotListen(f"cannot listen on {address}: {exc.strerror}") from exc
+
+
+def _usable(address: Address, token: str) -> Address:
+    """Return the address, or all IPv4 addresses if the host is `::` and IPv6 is off. Raises CannotListen."""
+    if address.host == "::" and not _has_ipv6():
+        address = Address("0.0.0.0", address.port)
+    _try_bind(address, token)  # gRPC does not report why it fails
+    return address
 
 
 def _has_ipv6() -> bool:

@@ -22,6 +22,7 @@ from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.cordons import Cordons
 from rendezvousd.cordons import explain as explain_cordons
 from rendezvousd.core.assignment import active_round_uid, urgent
+from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
 from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
@@ -413,6 +414,8 @@ class Engine:
                 return job
             case Instance.WAITS:
                 return None
+            case Instance.BESIDE:
+                raise BadRequest(OTHER_COMMAND)
             case Instance.SUPERSEDED:
                 raise NoSuchJob(f"job {run_id!r} was submitted again; the job that this node belongs to is over")
             case Instance.NEW:

@@ -1,4 +1,4 @@
-"""The end of a daemon that a launcher hosts. It serves until the other nodes can do without it."""
+"""A daemon that a launcher hosts. It serves until the other nodes can do without it."""
 
 from __future__ import annotations
 
@@ -39,6 +39,16 @@ async def no_longer_needed(fd: int, leader_gate: LeaderGate, streams: Rendezvous
         if _all_train(engine) or loop.time() >= until:
             return
         await asyncio.sleep(LOOK_S)
+
+
+def bootstrap_store(leader_gate: LeaderGate, run_id: str) -> tuple[str, int] | None:
+    """Return the address and port of the store of the running round. None: no round runs."""
+    try:
+        job_entry = leader_gate.engine.job_entries.get(run_id)
+    except NotLeader:
+        return None
+    round_ = None if job_entry is None else job_entry.job.running
+    return None if round_ is None else (round_.master.address, round_.master.port)
 
 
 async def _read(fd: int) -> bytes:

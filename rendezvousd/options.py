@@ -10,6 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import msgspec
+
+from rendezvousd.core.command import Command
 from rendezvousd.core.settings import Limits, Timing
 
 PREFIX = "RENDEZVOUSD_"
@@ -18,7 +21,18 @@ CONFIG_VARIABLE = f"{PREFIX}CONFIG"
 
 # Variables that rdzvrun sets for its workers. A worker may start a daemon.
 WORKER_VARIABLES = frozenset(
-    PREFIX + name for name in ("ENDPOINT", "RUN_ID", "JOB_UID", "ROUND", "ROUND_UID", "STORE_GENERATION", "PAGE")
+    PREFIX + name
+    for name in (
+        "ENDPOINT",
+        "RUN_ID",
+        "JOB_UID",
+        "ROUND",
+        "ROUND_UID",
+        "STORE_GENERATION",
+        "PAGE",
+        "CHANNEL",
+        "INHERITED",
+    )
 )
 # Variables of clients. A launcher that hosts a daemon has them, and its token is one of the daemon's.
 TOKEN_VARIABLE = PREFIX + "TOKEN"
@@ -82,6 +96,8 @@ class Config:
     ready_fd: int | None = None  # the bound addresses are written to this file descriptor, one on each line
     only_job: str = ""  # a run id; empty: all jobs
     hosted_by: str = ""  # the node whose launcher started this daemon
+    host_command: Command | None = None  # of that node
+    share_port: bool = False  # with the bootstrap store of the running round
     control_fd: int | None = None  # a pipe: the first byte starts the daemon, and its end ends it
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
@@ -190,6 +206,13 @@ def _prefix(text: str) -> str:
     return text
 
 
+def _command(text: str) -> Command:
+    try:
+        return msgspec.json.decode(text, type=Command)
+    except msgspec.DecodeError:
+        raise ValueError("expected a Command of the protocol as JSON") from None
+
+
 def _text(text: str) -> str:
     return text
 
@@ -296,6 +319,15 @@ OPTIONS: tuple[Option, ...] = (
         "NODE",
         "name of the node whose launcher started this daemon",
         _text,
+        in_file=False,
+    ),
+    Option("host-command", "host_command", "JSON", "command and user of that node", _command, in_file=False),
+    Option(
+        "share-port",
+        "share_port",
+        "",
+        "with --only-job, forward clients of torch's TCPStore to the round's store",
+        _yes,
         in_file=False,
     ),
     Option(

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rendezvousd.core.assignment import Assigned, DesiredState
+from rendezvousd.core.command import Command
 from rendezvousd.core.hang import Hang, WorkerEvidence
 from rendezvousd.core.model import (
     NO_PROMISE,
@@ -77,6 +78,7 @@ class FakeNode:
     cut_off: bool = False  # no message arrives, in either direction
     failed_at: dict[int, float] = field(default_factory=dict)  # by rank: failures that were not reported yet
     entry: str = ""
+    command: Command | None = None
     host: str = ""
     does: dict[str, Any] = field(default_factory=dict)  # what its workers do: fields of WorkerEvidence
     outbox: list[NodeReport] = field(default_factory=list)
@@ -283,6 +285,7 @@ class FakeNode:
             submission=self.submission,
             exclusive=self.exclusive and bool(self.submission),
             entry=self.entry,
+            command=self.command,
             host=self.host,
             uptime_s=now - self.started_at,
             watermark=self.watermark,

@@ -7,6 +7,7 @@ The checker compares the job with its own records of the events (report_records.
 from __future__ import annotations
 
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
+from rendezvousd.core.command import was_run
 from rendezvousd.core.events import (
     Event,
     NodeReported,
@@ -327,7 +328,8 @@ class InvariantChecker(ReportRecords):
         seats = [p for p in places.values() if isinstance(p, Assigned)]
         if job.ending is not None:
             assert active_round_uid(job) == ""
-            sent = [p for uid, p in places.items() if job.nodes[uid].leaving is None]
+            own = [it for it in job.nodes.values() if it.worker_group or was_run(it.command, job.ending.ran)]
+            sent = [places[it.uid] for it in own if it.leaving is None]
             assert all(p is job.ending for p in sent), "all print the same outcome"
             return
         assert {p.round.uid for p in seats} <= {active_round_uid(job)} - {""}

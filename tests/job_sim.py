@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.core.assignment import DesiredState, active_round_uid, desired_state, hang_check
+from rendezvousd.core.command import Command
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -112,6 +113,7 @@ class JobSim:
         submission: str = "",
         exclusive: bool = True,
         entry: str = "",
+        command: Command | None = None,
         host: str = "",
         **spec: object,
     ) -> list[FakeNode]:
@@ -125,6 +127,7 @@ class JobSim:
                 submission=submission,
                 exclusive=exclusive,
                 entry=entry,
+                command=command,
                 host=host,
                 started_at=self.now - age_s,
             )
@@ -151,7 +154,7 @@ class JobSim:
         match instance(self.job_or_none, report, self.now):
             case Instance.NEW:
                 self._new_job(report)
-            case Instance.SUPERSEDED:
+            case Instance.SUPERSEDED | Instance.BESIDE:
                 self.node(report.uid).refuse()
                 return
             case Instance.WAITS:

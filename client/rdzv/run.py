@@ -27,13 +27,22 @@ def main() -> int:
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
+    from rdzv.cli import nesting
     from rdzv.cli.options import UsageError, parse
 
+    outer = nesting.leave_outer_job(os.environ)
     try:
         options = parse(sys.argv[1:], os.environ)
+        nesting.check_own_job(options, outer, os.environ)
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         return USAGE
+    if outer:
+        from dataclasses import replace
+
+        from rdzv.agent.messages import nested
+
+        options = replace(options, notes=(nested(outer), *options.notes))
     # Some schedulers send a warning to all processes of a node. Workers inherit that they ignore it.
     for warning in {signal.Signals[name] for name in options.drain_signals} - set(STOPPED_BY):
         signal.signal(warning, signal.SIG_IGN)
@@ -118,6 +127,8 @@ async def run_node(
         if not options.standalone and options.run_id:
             why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
             console.log(LogLine(Topic.NEWS, messages.run_id(options.run_id, why)), began_at)
+        if options.is_default_endpoint:
+            console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
         for note in options.notes:
             console.log(LogLine(Topic.WARN, note), began_at)
         end = await make(options, os.environ, console, began_at).run()

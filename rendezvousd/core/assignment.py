@@ -7,8 +7,11 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from rendezvousd.core.command import NOT_RUN, was_run
+from rendezvousd.core.exit_codes import USAGE
 from rendezvousd.core.model import NO_ROUND, Departure, Ending, Grow, Job, NodeUid, Round, RoundUid, Seat
 from rendezvousd.core.rules import ending, growth, recover, sealing, worker_lease
+from rendezvousd.core.rules.admit import DAEMON
 
 
 class Wait(enum.Enum):
@@ -48,9 +51,10 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
     """Return the desired state of a node. An unknown node waits as a newcomer does."""
     if (departure := job.gone.get(uid)) is not None:
         return departure
-    if job.ending is not None:
-        return job.ending
     node = job.nodes.get(uid)
+    if job.ending is not None:
+        is_its_own = node is None or node.worker_group is not None or was_run(node.command, job.ending.ran)
+        return job.ending if is_its_own else Departure(by=DAEMON, reason=NOT_RUN, exit_code=USAGE)
     if node is not None and node.leaving is not None:
         return node.leaving
     round_ = job.running

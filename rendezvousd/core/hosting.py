@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from rendezvousd.core.command import Command, is_other_user, is_same
 from rendezvousd.core.errors import BadRequest, NotServed
 
 NO_RUN_ID = "--rdzv-id is missing: name this job, with the same name on all of its nodes"
+OTHER_PORT = "choose another one (--master-port, --rdzv-endpoint)"
 
 
 class Hosting(Struct, frozen=True, kw_only=True):
@@ -14,6 +16,20 @@ class Hosting(Struct, frozen=True, kw_only=True):
 
     run_id: str = ""  # the only job that it serves; empty: all jobs
     node: str = ""  # name of the node whose launcher started it
+    command: Command | None = None  # of that node; None: unknown
+
+    def refusal(self, command: Command | None) -> str:
+        """Return why a node with this command does not belong to the job of the host. Empty: it does."""
+        if self.command is None or command is None:
+            return ""
+        if is_other_user(self.command, command):
+            return f"another user's job has this port; {OTHER_PORT}; to share one job, set the same RENDEZVOUSD_TOKEN"
+        if command.own_run_id and not is_same(self.command, command):
+            return (
+                f"a job with another script or other arguments has this port; {OTHER_PORT}; "
+                "to run both as one job, give them the same --rdzv-id"
+            )
+        return ""
 
     def job_of(self, run_id: str) -> str:
         """Return the run id of the job that a node with this run id, which may be empty, belongs to. Raises BadRequest

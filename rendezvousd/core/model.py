@@ -12,6 +12,7 @@ from typing import NewType
 from immutables import Map
 from msgspec import Struct
 
+from rendezvousd.core.command import Command
 from rendezvousd.core.hang import Hang
 from rendezvousd.core.settings import Timing
 
@@ -179,6 +180,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     submission: str = ""
     exclusive: bool = False  # the user set the submission, or did not set the run id: see admit.kept_apart
     entry: str = ""  # digest of the script and its arguments; empty: unknown
+    command: Command | None = None  # None: unknown
     host: str = ""  # the address that it connects from; empty: unknown
     resumed: bool = False  # a daemon served it before
     uptime_s: float = 0.0  # how long its launcher has been running
@@ -258,6 +260,7 @@ class Node(Struct, frozen=True, kw_only=True):
     # For warnings. Each node reports these again to a new leader, so they are not stored.
     submission: str = ""
     entry: str = ""
+    command: Command | None = None
     host: str = ""
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
     cooling_until_at: float | None = None  # the end of its pause
@@ -411,6 +414,7 @@ class Ending(Struct, frozen=True, kw_only=True):
     cause: Cause | None = None
     may_exit: bool = False
     timed: bool = True  # False: it ended under an earlier daemon, some time before `at`
+    ran: tuple[Command, ...] = ()  # the commands that have succeeded; empty: unknown. Not stored
 
 
 class NodeCounts(Struct, frozen=True, kw_only=True):
@@ -471,6 +475,7 @@ class Job(Struct, frozen=True, kw_only=True):
     timed: bool = True  # False: it began under an earlier daemon, some time before `began_at`
     submission: str = ""  # token of the submission that began the job; empty: none
     exclusive: str = ""  # token of the first node whose token is exclusive; empty: none
+    command: Command | None = None  # of the first node that reported one to this daemon. Not stored
     nodes: Map[NodeUid, Node] = Map()
     arrivals: int = 0
     gone: Map[NodeUid, Departure] = Map()

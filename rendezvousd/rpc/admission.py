@@ -22,6 +22,7 @@ from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.permissions import Permissions
+from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.status import status_text
 
 log = logging.getLogger(__name__)
@@ -178,4 +179,4 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     def _record(self, code: grpc.StatusCode, text: str, context: Context) -> None:
         self._on_refusal(code.name)
-        log.warning("a call is refused: %s", text, extra={"peer": context.peer()})
+        log.warning("a call is refused: %s", text, extra={"peer": real_peer(context.peer())})

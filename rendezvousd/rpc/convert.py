@@ -10,11 +10,14 @@ from msgspec.structs import replace
 
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Wait, Waiting
+from rendezvousd.core.command import Command
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure, Outcome, RoundUid, WorkerGroupPhase
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.rpc.command import read_command
 from rendezvousd.rpc.hang import read_hang
+from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.version_skew import check_options
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -108,6 +111,7 @@ class Specs(Struct, frozen=True):
     entry: str = ""  # digest of the script and its arguments; empty: unknown
     host: str = ""  # the host's own name; empty: unknown
     unfit: str = ""  # why no job with these options may begin on this daemon
+    command: Command | None = None
 
 
 def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "") -> model.NodeReport:
@@ -131,6 +135,7 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         submission=state.submission,
         exclusive=state.submission_exclusive and bool(state.submission),
         entry=specs.entry,
+        command=specs.command,
         host=host,
         resumed=state.resumed,
         uptime_s=state.uptime_ms / 1000,
@@ -209,7 +214,7 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
         topology=spec.topology,
         stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
     )
-    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, "; ".join(unfit))
+    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, "; ".join(unfit), read_command(spec))
 
 
 def job_timing(timeouts: pb.Timeouts, timing: Timing) -> tuple[Timing, tuple[str, ...]]:
@@ -408,7 +413,7 @@ def cut(text: str, limit: int, *, one_line: bool = False) -> str:
 
 def peer_host(peer: str) -> str:
     """Return the address in gRPC's name of a peer, without the port. Empty: it has none."""
-    family, _, rest = unquote(peer).partition(":")
+    family, _, rest = unquote(real_peer(peer)).partition(":")
     return rest.rpartition(":")[0].strip("[]") if family in ("ipv4", "ipv6") else ""
 
 

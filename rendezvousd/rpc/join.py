@@ -17,8 +17,9 @@ import grpc
 from msgspec.structs import replace
 
 from rendezvousd.core.assignment import Assigned, Wait, Waiting, active_round_uid, desired_state, hang_check
+from rendezvousd.core.command import OTHER_COMMAND, Command
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
-from rendezvousd.core.exit_codes import RUN_AGAIN
+from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import Job, NodeUid
@@ -34,6 +35,7 @@ from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.convert import Specs, last_cause_pb, peer_host, read_report, read_spec, status_pb, watermark_pb
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.progress import read_end
+from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.status import refusals, status_text
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.waiting import Waiter
@@ -124,7 +126,7 @@ class Renderer:
 
     def refusal(self, text: str, exit_code: int, seq: bytes) -> bytes:
         """Return the answer to a node that is not in any job."""
-        removed = pb.Removed(by="rendezvousd", reason=text, exit_code=exit_code)
+        removed = pb.Removed(by="rendezvousd", reason=text, exit_code=exit_code, other_command=text == OTHER_COMMAND)
         engine = self.engine
         message = pb.DesiredState(
             term=engine.term,
@@ -300,8 +302,23 @@ class JoinStream:
             log.info("node %s is refused: %s", report.name, why, extra={"run_id": self.run_id})
             self.refuse(why, RUN_AGAIN)
             return
+        if not self.was_served and not self._check_command(report.command):
+            return
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
+
+    def _check_command(self, command: Command | None) -> bool:
+        """Return whether a new node with this command may report to the job of its run id. Raises NotServed."""
+        jobs = self._engine.job_entries
+        if why := self._renderer.hosting.refusal(command):
+            # A hosted daemon ends with its job, and the next command then gets the port.
+            self._passing = self.run_id in jobs and jobs[self.run_id].job.ending is not None
+            raise NotServed(why)
+        own = jobs.get(command.own_run_id) if command is not None else None
+        if own is not None and own.job.ending is None and own.job.nodes:  # the first job may have ended since
+            self.refuse(OTHER_COMMAND, USAGE)
+            return False
+        return True
 
     def _check_identity(self, state: pb.NodeReport) -> None:
         state.run_id = self._renderer.hosting.job_of(state.run_id)
@@ -392,7 +409,9 @@ class RendezvousStreams:
             await stream.serve()
             await stream.finish_writing()
         except BadRequest as refusal:
-            log.info("a node is refused: %s", refusal, extra={"run_id": stream.run_id, "peer": context.peer()})
+            log.info(
+                "a node is refused: %s", refusal, extra={"run_id": stream.run_id, "peer": real_peer(context.peer())}
+            )
             await stream.abort(grpc.StatusCode.INVALID_ARGUMENT, str(refusal))
         except Forbidden as refusal:
             await stream.abort(grpc.StatusCode.PERMISSION_DENIED, str(refusal))

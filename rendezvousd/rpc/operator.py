@@ -16,6 +16,7 @@ from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.engine import Engine
 from rendezvousd.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
+from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.stacks import get_stacks
 from rendezvousd.rpc.status import refusals
 from rendezvousd.rpc.views import Views
@@ -127,11 +128,11 @@ class OperatorService:
             if len(request.host.encode()) > engine.limits.name_bytes:
                 raise BadRequest(f"host: expected at most {engine.limits.name_bytes} bytes")
             if request.host and request.lift:
-                log.info("%s lifts the cordon of host %s", context.peer(), request.host)
+                log.info("%s lifts the cordon of host %s", real_peer(context.peer()), request.host)
                 await engine.cordons.lift(request.host)
             elif request.host:
                 reason = _reason(engine, request.reason)
-                log.info("%s cordons host %s: %s", context.peer(), request.host, reason)
+                log.info("%s cordons host %s: %s", real_peer(context.peer()), request.host, reason)
                 who = _caller(context)
                 await engine.cordons.add(request.host, f"{reason}, by {who}" if reason else f"by {who}")
             return pb.CordonReply(hosts=engine.cordons.hosts, durable=engine.shared is not None)
@@ -188,7 +189,7 @@ def _caller(context: Context) -> str:
 
 def _log_call(context: Context, method: str, request: Change, what: str = "") -> None:
     reason = f": {cut(request.reason, REASON_SHOWN_MAX, one_line=True)}" if request.reason else ""
-    log.info("%s calls %s%s%s", context.peer(), method, what, reason, extra={"run_id": request.run_id})
+    log.info("%s calls %s%s%s", real_peer(context.peer()), method, what, reason, extra={"run_id": request.run_id})
 
 
 def _reason(engine: Engine, text: str) -> str:

@@ -718,6 +718,7 @@ class Spec(google.protobuf.message.Message):
     HOST_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     OPTIONS_FIELD_NUMBER: builtins.int
+    COMMAND_FIELD_NUMBER: builtins.int
     min_nodes: builtins.int
     """(job)"""
     max_nodes: builtins.int
@@ -752,6 +753,10 @@ class Spec(google.protobuf.message.Message):
     def options(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The options of this node that need the daemon. A daemon that does not know one of them refuses the node."""
 
+    @property
+    def command(self) -> global___Command:
+        """absent: unknown"""
+
     def __init__(
         self,
         *,
@@ -770,12 +775,54 @@ class Spec(google.protobuf.message.Message):
         host: builtins.str = ...,
         version: builtins.str = ...,
         options: collections.abc.Iterable[builtins.str] | None = ...,
+        command: global___Command | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "role", b"role", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "role", b"role", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
+
+@typing.final
+class Command(google.protobuf.message.Message):
+    """What a node runs. The daemon only compares the texts, so they may be digests. Two nodes run the same command if they
+    have the same `script`, and either the same `step` or the same `arguments` and `directory`.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SCRIPT_FIELD_NUMBER: builtins.int
+    ARGUMENTS_FIELD_NUMBER: builtins.int
+    DIRECTORY_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    USER_FIELD_NUMBER: builtins.int
+    OWN_RUN_ID_FIELD_NUMBER: builtins.int
+    script: builtins.str
+    arguments: builtins.str
+    """empty: they may differ between the nodes of a job"""
+    directory: builtins.str
+    """of the script"""
+    step: builtins.str
+    """one call of the scheduler that has started several nodes, such as `srun`; empty: none"""
+    user: builtins.str
+    """USER@HOST. A hosted daemon without a token refuses the other users of its host"""
+    own_run_id: builtins.str
+    """Set if the user has not named the job, and other commands may have the same run id. The node then joins no job of
+    another command. It uses this run id instead: see Removed.other_command.
+    """
+    def __init__(
+        self,
+        *,
+        script: builtins.str = ...,
+        arguments: builtins.str = ...,
+        directory: builtins.str = ...,
+        step: builtins.str = ...,
+        user: builtins.str = ...,
+        own_run_id: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["arguments", b"arguments", "directory", b"directory", "own_run_id", b"own_run_id", "script", b"script", "step", b"step", "user", b"user"]) -> None: ...
+
+global___Command = Command
 
 @typing.final
 class Timeouts(google.protobuf.message.Message):
@@ -1362,18 +1409,22 @@ class Removed(google.protobuf.message.Message):
     BY_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     EXIT_CODE_FIELD_NUMBER: builtins.int
+    OTHER_COMMAND_FIELD_NUMBER: builtins.int
     by: builtins.str
     reason: builtins.str
     exit_code: builtins.int
     """as in Ended; 2: the node's options differ from the job's"""
+    other_command: builtins.bool
+    """Another command has this run id. Do not exit: join again with Command.own_run_id as run_id, and clear that field."""
     def __init__(
         self,
         *,
         by: builtins.str = ...,
         reason: builtins.str = ...,
         exit_code: builtins.int = ...,
+        other_command: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["by", b"by", "exit_code", b"exit_code", "reason", b"reason"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["by", b"by", "exit_code", b"exit_code", "other_command", b"other_command", "reason", b"reason"]) -> None: ...
 
 global___Removed = Removed
 

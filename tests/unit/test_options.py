@@ -343,8 +343,6 @@ def test_a_bad_endpoint_is_named(flag: str, text: str) -> None:
         (["--rdzv-id", "x" * 257], "257 bytes"),
         (["--rdzv-id", "a\nb"], "--rdzv-id=a\\nb: expected printable"),
         (["--role", "\udcff"], "UTF-8"),
-        (["--nnodes=2"], "--nnodes=2 needs an endpoint"),
-        (["--nnodes=1:4", "--master-port=5"], "--rdzv-endpoint=HOST[:PORT]"),
         (["--nnodes=2", "--standalone"], "--nnodes=2: --standalone is for one node"),
     ],
 )
@@ -461,7 +459,7 @@ def test_the_master_address_is_the_endpoint_if_there_is_no_other() -> None:
     for here in ("127.0.0.1", "localhost", os.uname().nodename):
         alone = options("--nnodes=1", f"--master-addr={here}", "--master-port=6001")
         assert alone.standalone, here
-        assert len(alone.notes) == 2
+        assert (alone.master, alone.notes) == (Endpoint(here, 6001), ())
     assert options("--master-addr=localhost", "--nnodes=2").endpoints == (Endpoint("localhost", 29400),)
 
 

@@ -69,6 +69,8 @@ INSTANTS = st.integers(0, 4000).map(lambda eighths: eighths / 8)  # differences 
 
 
 BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
+    "Command | None": st.none(),
+    "tuple[Command, ...]": st.just(()),
     "str": TEXT,
     "int": st.integers(0, 99),
     "bool": st.booleans(),
@@ -186,7 +188,7 @@ def as_stored(job: Job) -> Job:
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:
-        ending = replace(ending, at=NOW, timed=False, cause=ending.cause and replace(ending.cause, at=NOW))
+        ending = replace(ending, at=NOW, timed=False, ran=(), cause=ending.cause and replace(ending.cause, at=NOW))
     facts = replace(
         job,
         began_at=NOW,
@@ -209,6 +211,7 @@ def as_stored(job: Job) -> Job:
         lost_at=None if job.lost_at is None else NOW,
         hold_until_at=NOW + timing.recovery_s if job.lost_at is not None and job.nodes else None,
         provisional_until_at=0.0,
+        command=None,
     )
     nodes = {}
     for uid, node in job.nodes.items():
@@ -231,6 +234,7 @@ def as_stored(job: Job) -> Job:
             due_at=None,
             submission="",
             entry="",
+            command=None,
             host="",
             hosts_daemon=False,
             state_at=NOW,

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -60,6 +61,7 @@ def test_every_variable_has_its_value_from_the_assignment() -> None:
     assert environment(base) == {
         "PATH": "/bin",
         "RANK": "5",
+        "RENDEZVOUSD_INHERITED": ANY,
         "LOCAL_RANK": "1",
         "WORLD_SIZE": "6",
         "LOCAL_WORLD_SIZE": "2",

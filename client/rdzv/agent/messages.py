@@ -125,6 +125,18 @@ def hosted_by(node_name: str) -> str:
     return f"the rendezvous is hosted by {node_name}"
 
 
+def default_endpoint(endpoint: str) -> str:
+    return f"the nodes meet at {endpoint}; for several hosts, give each node --rdzv-endpoint=FIRST_HOST"
+
+
+def nested(run_id: str) -> str:
+    return f"nested in a worker of job {run_id}; this is a separate job, without that job's endpoint and token"
+
+
+def no_master_port(port: int, error: str) -> str:
+    return f"cannot use --master-port={port}: {error}; the workers meet on a free port"
+
+
 def only_local(endpoint: str) -> str:
     return f"only this machine can reach {endpoint}; other nodes need its address"
 
@@ -211,7 +223,8 @@ def no_train_job_status(error: Exception) -> str:
 def wrong_master_port(seat: Assignment, local_rank: int, host: str, port: str) -> str:
     return (
         f"rank {seat.first_rank + local_rank} waited for a store at {host} port {port}; "
-        f"the round's store is at port {seat.master_port}; use init_method='env://', and do not change MASTER_PORT"
+        f"the round's store is at port {seat.master_port}; use init_method='env://', and do not change MASTER_PORT; "
+        f"or give --master-port={port}"
     )
 
 

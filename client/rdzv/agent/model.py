@@ -164,7 +164,7 @@ class DesiredState:
     daemon_id: str = ""
     cause: Cause | None = None
     explain: str = ""
-    run_id: str = ""  # the only job of a daemon that a launcher hosts; empty: a standing daemon
+    run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher
     hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
     agreed_stop: AgreedStop | None = None

@@ -164,8 +164,9 @@ def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[str]:
     lines = ["the daemon is back"] if agent.away is not None and agent.away.reported else []
     if host and host != config.node_name and (old is None or old.hosted_by != host):
         lines.append(messages.hosted_by(host))
-    if not config.run_id and desired_state.run_id and old is None:
-        lines.append(messages.run_id(desired_state.run_id))
+    if desired_state.run_id not in ("", config.run_id) and (old is None or old.run_id != desired_state.run_id):
+        why = f" (another command runs as {config.run_id})" if config.run_id else ""
+        lines.append(messages.run_id(desired_state.run_id, why))
     return lines
 
 

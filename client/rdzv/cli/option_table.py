@@ -39,7 +39,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("max-restarts", "N", "worker failures that the whole job survives (0)"),
         Argument("rdzv-endpoint", "HOST[:PORT],...", "address of the daemon, or of a node that hosts it (port 29400)"),
         Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
-        Argument("standalone", None, "run one node without a daemon; the default without an endpoint"),
+        Argument("standalone", None, "run one node without a daemon; the default for one node without an endpoint"),
         Argument("module", None, "run a module, like python -m", short="-m"),
         Argument("log-dir", "DIR", "directory for log files of the workers"),
         Argument("tee", "STREAMS", "write output to log files and to the console: 1 stdout, 2 stderr, 3 both", "-t"),
@@ -55,8 +55,10 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         ),
         Argument("role", "NAME", "role of this node's workers (default)"),
         Argument("rdzv-conf", "KEY=VALUE,...", "settings of the job, see below"),
-        Argument("master-addr", "HOST", "host of node 0, if --rdzv-endpoint is not given"),
-        Argument("master-port", "PORT", "port there, if --rdzv-endpoint is not given (29400)"),
+        Argument("master-addr", "HOST", "host of node 0, if --rdzv-endpoint is not given (127.0.0.1)"),
+        Argument(
+            "master-port", "PORT", "port there, if --rdzv-endpoint is not given (29500; with --master-addr 29400)"
+        ),
         Argument(
             "host-daemon",
             "auto|always|never",

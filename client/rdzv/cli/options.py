@@ -12,6 +12,7 @@ from typing import Literal
 from rdzv.agent.progress_watch import Limits
 from rdzv.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.cli.chaos import Chaos, parse_chaos
+from rdzv.cli.command import Command, describe, scheduler_step
 from rdzv.cli.devices import DeviceError, count_devices, cpu_count, has_plugin_backends
 from rdzv.cli.numa import worker_cpus
 from rdzv.cli.rdzv_conf import (
@@ -21,6 +22,7 @@ from rdzv.cli.rdzv_conf import (
     scheduler_place,
     scheduler_submission,
 )
+from rdzv.cli.rendezvous import Rendezvous, find_rendezvous
 from rdzv.cli.values import (
     COUNT_MAX,
     Values,
@@ -49,7 +51,7 @@ from rdzv.cli.values import (
     reading,
     uninterruptible_limit,
 )
-from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint, parse_endpoints
+from rdzv.net.endpoints import Endpoint
 
 __all__ = ["Options", "UsageError", "digest_entry", "entry_digest", "parse"]
 
@@ -77,6 +79,9 @@ class Options:
     endpoints: tuple[Endpoint, ...]  # of the daemon; empty if standalone
     host_daemon: Literal["auto", "always", "never"]
     is_master_addr: bool  # the endpoint was given as the master's address, which is the host of node rank 0
+    is_default_endpoint: bool  # the user has named no host, so the nodes meet on this one
+    master: Endpoint | None  # if standalone, where the workers must meet; None: on any free port
+    command: Command
     run_id: str  # empty: a daemon that serves only one job knows it
     run_id_given: bool  # otherwise the scheduler's job id, or a random id if standalone
     rdzv_conf: RdzvConf
@@ -134,7 +139,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     values = Values(line.given)
     notes: list[str] = []
     nodes = values.take("nnodes", (1, 1), as_nnodes)
-    rendezvous = _rendezvous(values, environ, nodes, notes)
+    rendezvous = find_rendezvous(values, environ, nodes, notes)
     conf = values.take("rdzv_conf", RdzvConf(), reading(parse_rdzv_conf))
     notes += [f"--rdzv-conf: {note}" for note in conf.notes]
     if conf.node_name is not None:
@@ -157,6 +162,9 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         endpoints=rendezvous.endpoints,
         host_daemon=_host_daemon(values, conf),
         is_master_addr=rendezvous.is_master_addr,
+        is_default_endpoint=rendezvous.is_default,
+        master=rendezvous.master,
+        command=_command(values, line, rendezvous, environ),
         run_id=run_id or (scheduler_job(environ) if rendezvous.endpoints else _random_id()),
         run_id_given=bool(run_id),
         rdzv_conf=replace(conf, topology=conf.topology or scheduler_place(environ)),
@@ -207,6 +215,21 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         worker_cpus=(),
     )
     return _bound(options, values.given["numa_binding"], environ) if numa else options
+
+
+def _command(values: Values, line: CommandLine, rendezvous: Rendezvous, environ: Mapping[str, str]) -> Command:
+    """Return what this node runs. Other commands may have its run id if that comes from Slurm's allocation or from the
+    default endpoint. Nodes with a role are meant to run different commands."""
+    is_shared = rendezvous.is_default or bool(environ.get("SLURM_JOB_ID"))
+    is_shared = is_shared and not values.text("rdzv_id") and not values.text("role")
+    follows = rendezvous.is_default and values.take("node_rank", 0, as_whole(0)) > 0  # it means the job of node 0
+    return describe(
+        line.script,
+        None if follows else line.script_args,
+        directory=_working_directory(),
+        step=scheduler_step(environ) if rendezvous.nodes[1] > 1 else "",
+        shared_run_id=scheduler_job(environ) if is_shared else None,
+    )
 
 
 def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options:
@@ -402,79 +425,6 @@ def _count(given: Given, text: str, environ: Mapping[str, str]) -> int:
         name = {"gpu": "GPU", "xpu": "XPU"}.get(text, f"device of the kind {text}")
         given.refuse(f"this host has no {name} that torch can use{why}; give a number, cpu or auto")
     return count or cpu_count()
-
-
-# ------------------------------------------------------------------------------------------------ where
-
-
-@dataclass(frozen=True, slots=True)
-class _Rendezvous:
-    nodes: tuple[int, int]
-    endpoints: tuple[Endpoint, ...]  # empty: standalone
-    is_master_addr: bool = False
-
-
-def _rendezvous(values: Values, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> _Rendezvous:
-    """Return the daemon's endpoints, and how many nodes meet there."""
-    endpoints = values.text("rdzv_endpoint")
-    if values.flag("standalone"):
-        if nodes[0] > 1:
-            values.given["nnodes"].refuse("--standalone is for one node; leave it out, and give --rdzv-endpoint")
-        if nodes[1] > 1:
-            notes.append(f"--standalone is for one node: the maximum of --nnodes={nodes[0]}:{nodes[1]} has no effect")
-        if endpoints:
-            notes.append(f"{values.given['rdzv_endpoint'].source} has no effect: --standalone uses its own daemon")
-        return _Rendezvous((1, 1), ())
-    if endpoints:
-        notes += [
-            f"{values.given[dest].source} has no effect: --rdzv-endpoint is given"
-            for dest in ("master_addr", "master_port")
-            if dest in values.given
-        ]
-        return _at_endpoints(values.given["rdzv_endpoint"], nodes)
-    return _at_master(values, environ, nodes, notes)
-
-
-def _at_endpoints(given: Given, nodes: tuple[int, int]) -> _Rendezvous:
-    found = reading(lambda text: parse_endpoints(text, port_min=0))(given)
-    if all(endpoint.port for endpoint in found):
-        return _Rendezvous(nodes, found)
-    # torchrun's users write localhost:0 for a rendezvous of one node on any free port.
-    if nodes[1] == 1 and all(is_loopback(endpoint.host) for endpoint in found):
-        return _Rendezvous(nodes, ())
-    given.refuse("port 0 is not the port of a daemon; expected the port of rendezvousd")
-
-
-def _at_master(values: Values, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> _Rendezvous:
-    port = values.take("master_port", 0, as_whole(0, 65535)) or DEFAULT_PORT
-    address = values.given.get("master_addr")
-    if nodes[1] > 1 and not values.text("master_addr") and environ.get("MASTER_ADDR"):
-        # Schedulers set these for scripts that do not use torchrun.
-        address = Given(environ["MASTER_ADDR"], "MASTER_ADDR")
-        if "master_port" not in values.given and environ.get("MASTER_PORT"):
-            port = as_whole(1, 65535)(Given(environ["MASTER_PORT"], "MASTER_PORT"))
-    if address is not None and address.text:
-        endpoint = reading(lambda text: parse_endpoint(text, port))(address)
-        # Scripts for one node often name this host as the master, although no daemon runs there.
-        if nodes[1] > 1 or not _is_this_host(endpoint.host):
-            return _Rendezvous(nodes, (endpoint,), is_master_addr=True)
-    if nodes[1] > 1:
-        count = f"{nodes[0]}" if nodes[0] == nodes[1] else f"{nodes[0]}:{nodes[1]}"
-        raise UsageError(
-            f"--nnodes={count} needs an endpoint where the nodes meet: give all of them the same "
-            "--rdzv-endpoint=HOST[:PORT], one of the nodes or a host where rendezvousd runs"
-        )
-    notes += [
-        f"{values.given[dest].source} has no effect: one node needs no daemon, and its workers meet on a free port"
-        for dest in ("master_addr", "master_port")
-        if dest in values.given
-    ]
-    return _Rendezvous(nodes, ())
-
-
-def _is_this_host(host: str) -> bool:
-    name = os.uname().nodename
-    return is_loopback(host) or host in (name, name.partition(".")[0])
 
 
 # ------------------------------------------------------------------------------------------------ notes

@@ -153,17 +153,26 @@ def known_keys() -> tuple[str, ...]:
 
 
 def _pairs(text: str) -> list[tuple[str, str]]:
-    if not text.strip():
+    if not _unquoted(text):
         return []
     found: dict[str, str] = {}
-    for item in text.split(","):
-        key, equals, value = (part.strip() for part in item.partition("="))
+    for item in _unquoted(text).split(","):
+        key, equals, value = (part.strip() for part in _unquoted(item).partition("="))
+        if _READERS.get(key) is not _text:
+            value = _unquoted(value)
         if not key or not equals or not value:
             raise ValueError(f"'{item.strip()}' in '{text}' is not key=value: expected key=value,key=value,...")
         if key in found:
             raise ValueError(f"{key} is given twice, as {found[key]} and as {value}: give it once")
         found[key] = value
     return list(found.items())
+
+
+def _unquoted(text: str) -> str:
+    """Return the text without quotes around it. No shell removes them from a list of arguments, as in a manifest."""
+    text = text.strip()
+    is_quoted = text[:1] in ("'", '"') and text.find(text[0], 1) == len(text) - 1
+    return text[1:-1].strip() if is_quoted else text
 
 
 def _unknown(key: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from operator import attrgetter
 from typing import Any
 
@@ -104,6 +104,7 @@ def identity(options: Options, node_uid: str) -> Identity:
         host=os.uname().nodename,
         version=rdzv.__version__,
         options=_needs_daemon(options),
+        command=pb.Command(**asdict(options.command)),
     )
     return Identity(
         run_id=options.run_id,
@@ -113,6 +114,14 @@ def identity(options: Options, node_uid: str) -> Identity:
         exclusive=conf.submission is not None or not options.run_id_given,
         spec=spec,
     )
+
+
+def with_own_run_id(identity: Identity) -> Identity:
+    """Return the identity of a launcher whose first run id belongs to another command."""
+    spec = pb.Spec()
+    spec.CopyFrom(identity.spec)
+    spec.command.own_run_id = ""
+    return replace(identity, run_id=identity.spec.command.own_run_id, spec=spec)
 
 
 def _needs_daemon(options: Options) -> list[str]:

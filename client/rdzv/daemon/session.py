@@ -116,6 +116,7 @@ class Session:
         node may have opened in an earlier process."""
         self._endpoints = tuple(endpoints)
         self._identity = identity
+        self._own_run_id = ""  # set if another command has the run id of `identity`
         self._report = report
         self._began_at = began_at
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
@@ -312,6 +313,7 @@ class Session:
 
     async def _receive(self, raw: bytes, endpoint: Endpoint) -> None:
         message = pb.DesiredState.FromString(raw)
+        self._follow_run_id(message)
         if problem := self._leader.check(endpoint, message.daemon_id, message.up_ms / 1000, time.monotonic()):
             raise _Left(problem)
         first, self._answered = not self._answered, True
@@ -336,6 +338,15 @@ class Session:
         desired_state = convert.desired_state(message, time.monotonic(), sent_at)
         if desired_state is not None:
             self._on_desired_state(desired_state)
+
+    def _follow_run_id(self, message: pb.DesiredState) -> None:
+        """Change to this command's own run id if the daemon asks for it, and raise _Left. Add it to later replies."""
+        if message.removed.other_command and self._identity.spec.command.own_run_id:
+            self._identity = convert.with_own_run_id(self._identity)
+            self._own_run_id = self._identity.run_id
+            raise _Left(message.removed.reason)
+        if self._own_run_id:
+            message.run_id = self._own_run_id
 
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):

@@ -11,6 +11,8 @@ def host_plan(options: Options) -> HostPlan | None:
     """Return when this node hosts the daemon. None: never."""
     if options.standalone or options.host_daemon == "never":
         return None
+    if options.is_default_endpoint and options.node_rank and options.host_daemon == "auto":
+        return None  # the command of node 0 identifies the job
     rule = HostRule(
         when=options.host_daemon,
         endpoints=options.endpoints,
@@ -18,7 +20,13 @@ def host_plan(options: Options) -> HostPlan | None:
         is_master_addr=options.is_master_addr,
         one_node=options.max_nodes == 1,
     )
-    return HostPlan(rule=rule, run_id=options.run_id, node_name=options.node_name)
+    return HostPlan(
+        rule=rule,
+        run_id=options.run_id,
+        node_name=options.node_name,
+        command=options.command,
+        shares_port=options.is_master_addr or options.node_rank is not None,  # torchrun's static rendezvous
+    )
 
 
 def host_hint(options: Options) -> str:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from rdzv.agent import messages
+from rdzv.cli.command import Command
 from rdzv.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host
 from rdzv.hosting.own_daemon import NotServing, OwnDaemon, Start
 from rdzv.net import credentials
@@ -27,6 +29,8 @@ class HostPlan:
     rule: HostRule
     run_id: str  # empty: the daemon names the job after its endpoint, which a restarted host does too
     node_name: str
+    command: Command | None = None  # None: unknown
+    shares_port: bool = False  # scripts may expect the bootstrap store at the endpoint
 
 
 class DaemonHost:
@@ -91,7 +95,10 @@ class DaemonHost:
         plan = self._plan
         found = ["--insecure"] if not credentials.is_given() else []
         found += [f"--only-job={plan.run_id or plan.rule.endpoints[0]}", f"--hosted-by={plan.node_name}"]
-        return found
+        if plan.command is not None:
+            command = replace(plan.command, user="") if credentials.is_given() else plan.command  # the token decides
+            found.append(f"--host-command={json.dumps(asdict(command))}")
+        return [*found, "--share-port"] if plan.shares_port else found
 
     @property
     def may_start(self) -> bool:

@@ -43,7 +43,7 @@ from rdzv.processes import facts as process_facts
 from rdzv.processes import interpreter
 from rdzv.processes import supervisor as processes
 from rdzv.processes.bare import proc_tree
-from rdzv.processes.ports import FreePorts, StoreError
+from rdzv.processes.ports import FreePorts, StoreError, listen_at
 from rdzv.processes.scratch import remove_stale
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
@@ -184,7 +184,7 @@ class Launcher(NodeDriver):
             spare_timeout_s=options.rdzv_conf.spare_timeout_s,
             no_progress_restarts=options.no_progress_restarts,
         )
-        local_addr = await self._local_addr()
+        local_addr = await self._take_master_port() or await self._local_addr()
         connect = partial(
             Session,
             self._endpoints,
@@ -203,7 +203,7 @@ class Launcher(NodeDriver):
         self._tasks.create_task(self._clear_up())
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._watch_for_drain())
-        if options.max_nodes > 1:
+        if options.max_nodes > 1 and not options.is_default_endpoint:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._hang_guard.watch())
         pages, group = self._workers.pages, lambda: self._agent.worker_group
@@ -223,6 +223,20 @@ class Launcher(NodeDriver):
         if self._workers is not None and self._workers.survivors.waiting:
             self._workers.survivors.dismiss()
             await self._stop_processes(signal.SIGTERM, self._options.shutdown_timeout_s)
+
+    async def _take_master_port(self) -> str | None:
+        """Keep the port at which the workers of a single node must meet. Return its address. None: any port will do."""
+        master = self._options.master
+        if master is None:
+            return None
+        try:
+            listener = await run_blocking(lambda: listen_at(master.host, master.port), within_s=NAMES_S)
+        except OSError as error:
+            self._warn(messages.no_master_port(master.port, messages.problem(error) or "no name server replies"))
+            return None
+        address: str = listener.getsockname()[0]
+        self._stores.fix_port(listener)
+        return address
 
     async def _local_addr(self) -> str | None:
         """Return the given address of this host, if other nodes may be able to reach it."""
@@ -411,7 +425,7 @@ class Launcher(NodeDriver):
                 desired_state = self._agent.desired_state
                 commands = await self._workers.commands(
                     seat,
-                    run_id=self._options.run_id or (desired_state.run_id if desired_state is not None else ""),
+                    run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
                     endpoint=",".join(map(str, self._endpoints)),
                     job_uid=self._agent.watermark.job_uid,
                     address=self._session.address,
@@ -419,8 +433,7 @@ class Launcher(NodeDriver):
                 self._print_log_dir(self._workers.log_dir)
                 if commands is None or not self._may_spawn():
                     return  # the reason has its own fact
-                if isinstance(self._stores, FreePorts):
-                    self._stores.release(seat.master_offer_id)
+                self._stores.begin_round(seat.master_offer_id)
                 survivors = self._workers.continue_round(seat.round_uid)
                 await self._supervisor.spawn(seat.round_uid, commands, survivors)
                 self._workers.torch_events.started(seat)

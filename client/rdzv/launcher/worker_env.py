@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from rdzv.agent.model import UNSERVED
+from rdzv.cli.nesting import marked
 from rdzv.net import credentials
 from rdzv.page.layout import PATH
 from rdzv.processes.facts import ZygotePlan
@@ -47,7 +48,7 @@ def worker_environment(
     # This variable was meant for the launcher, not for its workers.
     inherited = credentials.for_workers(run_id, base, token_file)
     inherited.pop(_ERROR_FILE, None)
-    return {
+    found = {
         **inherited,
         **standing_defaults(base, assignment.slots),
         **torchruns_variables(assignment, local_rank, role=role),
@@ -63,6 +64,7 @@ def worker_environment(
         "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
     }
+    return marked(found)
 
 
 def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -> tuple[str, ...]:

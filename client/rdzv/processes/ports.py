@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 import socket
 import time
@@ -60,16 +61,28 @@ class FreePorts:
         self._ports = Ports()
         self._kept: dict[str, socket.socket] = {}
         self._open: dict[str, int] = {}
+        self._fixed = 0
 
     async def start(self, supervisor: Supervisor) -> None:
         """Do nothing: there is no process to start."""
 
     async def open(self, offer_id: str, port_range: tuple[int, int] | None = None, address: str = "") -> int:
         """Return a port for this offer. Raises NoPort."""
+        if self._fixed:
+            return self._fixed
         kept = self._kept[offer_id] = self._ports.listen(port_range, address)
         port: int = kept.getsockname()[1]
         self._open[offer_id] = port
         return port
+
+    def fix_port(self, listener: socket.socket) -> None:
+        """Use the port of this socket for all offers."""
+        with listener:
+            self._fixed = listener.getsockname()[1]
+
+    def begin_round(self, offer_id: str) -> None:
+        """Prepare for workers that meet at the port of this offer."""
+        self.release(offer_id)
 
     def release(self, offer_id: str) -> None:
         """Free the port of this offer for the program. No-op if the offer is unknown."""
@@ -85,6 +98,17 @@ class FreePorts:
     async def close(self) -> None:
         for offer_id in list(self._kept):
             self.release(offer_id)
+
+
+def listen_at(host: str, port: int) -> socket.socket:
+    """Return a socket that listens on a port that the user has chosen, with IPv4 if possible. Blocks. Raises
+    OSError."""
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    family, _, _, _, where = min(found, key=lambda info: info[0] != socket.AF_INET)
+    try:
+        return socket.create_server(where, family=family, backlog=BACKLOG)
+    except OSError as error:  # its text has the address as a tuple
+        raise OSError(error.errno, os.strerror(error.errno or 0)) from None
 
 
 def _listen(address: str, port_range: tuple[int, int] | None, quiet: frozenset[int]) -> socket.socket:

@@ -39,6 +39,7 @@ class StoreServer:
         self._link: Link | None = None
         self._open: dict[str, int] = {}  # offer → port
         self._ports = Ports()
+        self._fixed: socket.socket | None = None
         self._ready = False
         self.problem = ""  # the server's last error
         self.unusable = False  # the server failed before it could serve any store, and the next one would too
@@ -73,6 +74,8 @@ class StoreServer:
             raise StoresUnavailable(self.problem or "the store server does not run")
         if offer_id in self._open:
             raise ValueError(f"offer {offer_id} has a store")
+        if self._fixed is not None:
+            return int(self._fixed.getsockname()[1])
         with self._ports.listen(port_range, address) as listener:  # the server has its own copy
             port: int = listener.getsockname()[1]
             try:
@@ -81,6 +84,21 @@ class StoreServer:
                 raise NoPort(f"cannot hand port {port} to the store server: {refused.strerror}") from refused
         self._open[offer_id] = port
         return port
+
+    def fix_port(self, listener: socket.socket) -> None:
+        """Serve all stores on this socket, each from `begin_round` on. This is only for a job of one node, where no
+        worker of an earlier round is left by then."""
+        self._fixed = listener
+
+    def begin_round(self, offer_id: str) -> None:
+        """Prepare for workers that meet at the store of this offer. Raises OSError."""
+        if self._fixed is None or (link := self._link) is None:
+            return
+        for earlier in tuple(self._open):
+            link.post({"do": "drop", "offer_id": earlier})
+        port = self._fixed.getsockname()[1]
+        self._open = {offer_id: port}
+        link.post({"do": "serve", "offer_id": offer_id, "port": port}, [self._fixed.fileno()])
 
     async def drop(self, offer_id: str) -> None:
         """Drop a store: its connections end and its port is freed. No-op if the offer is unknown."""

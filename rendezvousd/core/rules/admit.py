@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import enum
+from itertools import chain
 
 from msgspec.structs import replace
 
+from rendezvousd.core.command import is_same
 from rendezvousd.core.counts import drop_node, recompute
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.model import Departure, Job, JobSpec, JobUid, JobWatermark, Node, NodeReport, NodeUid
@@ -34,6 +36,7 @@ class Instance(enum.Enum):
     NEW = "new"  # a new submission that replaces the existing job
     WAITS = "waits"  # a new submission that must wait until the existing job is over
     SUPERSEDED = "superseded"  # an earlier job that was replaced
+    BESIDE = "beside"  # another command, which runs at the same time with its own run id
 
 
 def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
@@ -55,7 +58,10 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
         return Instance.THIS  # it waited for a first round when the daemon was restarted, as this job does
     if not waited and report.watermark.job_uid and (job.watermark.round > 0 or report.watermark.round == 0):
         return Instance.SUPERSEDED
-    if _joins(job, report, now):
+    if other_command(job, report):
+        if job.ending is None and job.nodes:
+            return Instance.BESIDE
+    elif _joins(job, report, now):
         return Instance.THIS
     return Instance.WAITS if in_the_way(job, now) else Instance.NEW
 
@@ -75,6 +81,15 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
         return True
     same = bool(report.submission) and report.submission == job.submission
     return same or job.recovering is not None or lost.may_return(job, now)
+
+
+def other_command(job: Job, report: NodeReport) -> bool:
+    """Return whether the node has this run id only because it shares an allocation with another command."""
+    command = report.command
+    if command is None or not command.own_run_id or job.command is None or _other_submission(job, report):
+        return False
+    known = chain((job.command,), (node.command for node in job.nodes.values()))
+    return not any(it is not None and is_same(command, it) for it in known)
 
 
 def kept_apart(job: Job, report: NodeReport) -> bool:
@@ -107,6 +122,8 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
         who = f"belongs to submission {job.exclusive}, and this node to {report.submission}"
     elif _other_submission(job, report) and not job.nodes:
         who = f"belongs to submission {job.submission}, and this node to {report.submission}"
+    elif other_command(job, report):
+        who = "ran another command"
     else:
         who = f"has other options ({disagreement(job.agreed, report.job_spec)})"
     if job.lost_at is not None and not job.nodes:

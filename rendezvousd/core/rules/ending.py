@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.core.command import summary
 from rendezvousd.core.lease_math import worker_bound_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, Outcome
 from rendezvousd.core.rules.root_cause import conclude, end_failed
@@ -15,7 +16,8 @@ def succeed(job: Job, now: float) -> Job:
     round_ = job.running
     if round_ is None or round_.done < len(round_.seats):
         return job
-    return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0), now)
+    ran = summary(job.nodes[seat.uid].command for seat in round_.seats if seat.uid in job.nodes)
+    return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0, ran=ran), now)
 
 
 def too_few_due_at(job: Job) -> float | None:

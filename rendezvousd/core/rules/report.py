@@ -55,6 +55,8 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         if node is None:
             return job
         node = inherit(job, node, now)
+    if job.command is None and report.command is not None:
+        job = replace(job, command=report.command)
     reported = replace(node, worker_group=report.worker_group, offer=report.offer)
     job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
     node = job.nodes.get(report.uid, node)  # its offer state may have changed
@@ -65,6 +67,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         outcome_seen=job.ending is not None and report.outcome_seen == job.uid,
         submission=report.submission,
         entry=report.entry,
+        command=report.command,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
         promise=_promise(job, report),

@@ -101,7 +101,7 @@ class SimDaemon:
         process = self.process
         assert process is not None
         leader_gate = self.leader_gate = LeaderGate()
-        hosting = Hosting(run_id=self.config.only_job, node=self.config.hosted_by)
+        hosting = Hosting(run_id=self.config.only_job, node=self.config.hosted_by, command=self.config.host_command)
         streams, store = RendezvousStreams(leader_gate, hosting), StoreService(leader_gate)
         office = Services(leader_gate, streams, store, _Health())  # type: ignore[arg-type]
         self.operator = OperatorService(leader_gate)

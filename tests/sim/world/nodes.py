@@ -216,6 +216,9 @@ class SimStoreServer:
             raise StoresUnavailable("it died")
         return self._node.open_store(offer_id)
 
+    def begin_round(self, offer_id: str) -> None:
+        pass
+
     async def drop(self, offer_id: str) -> None:
         for port in [port for port, watermark in self._node.stores.items() if watermark == offer_id]:
             del self._node.stores[port]

@@ -1,0 +1,64 @@
+"""What this node runs. A daemon compares it to keep the jobs of different commands and users apart."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+# A script's argument whose value differs between the nodes of one job.
+_OF_NODE = re.compile(r"-*(?:\w+\.)*(?:node|machine|group|host)[-_](?:rank|id|index|idx)")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """See Command in rendezvous.proto."""
+
+    script: str = ""
+    arguments: str = ""
+    directory: str = ""
+    step: str = ""
+    user: str = ""
+    own_run_id: str = ""
+
+
+def describe(
+    script: str, args: Sequence[str] | None, *, directory: str, step: str, shared_run_id: str | None
+) -> Command:
+    """Return the command of a node. `args`: None if they may differ between nodes. `directory`: the working directory.
+    `shared_run_id`: the run id, if other commands may have it too."""
+    folder, name = os.path.split(os.path.normpath(os.path.join(directory, script)))
+    arguments = "" if args is None else _digest(*_common(args))
+    suffix = _digest(name, step) if step else _digest(name, arguments, folder)
+    return Command(
+        script=_digest(name),
+        arguments=arguments,
+        directory=_digest(folder),
+        step=step,
+        user=f"{os.getuid()}@{os.uname().nodename}",
+        own_run_id="" if shared_run_id is None else f"{shared_run_id}-{suffix[:8]}",
+    )
+
+
+def scheduler_step(environ: Mapping[str, str]) -> str:
+    """Return the id of the call of `srun` or `mpirun` that has started this node and others. Empty: there is none."""
+    if environ.get("OMPI_COMM_WORLD_SIZE", "1") != "1":
+        return _digest(environ.get("PMIX_NAMESPACE", ""))
+    several = environ.get("SLURM_STEP_NUM_TASKS", "1") != "1" or environ.get("SLURM_HET_SIZE")
+    step = environ.get("SLURM_STEP_ID", "")
+    if not several or not step or environ.get("SLURM_PTY_PORT"):
+        return ""
+    return _digest(environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID", ""), step)
+
+
+def _common(args: Sequence[str]) -> Iterator[str]:
+    """Yield the arguments without the number of the node."""
+    for before, arg in zip(("", *args), args, strict=False):
+        name, _, value = arg.rpartition("=")
+        yield name if value.isdecimal() and _OF_NODE.fullmatch(name or before) else arg
+
+
+def _digest(*parts: str) -> str:
+    return hashlib.sha256(b"".join(os.fsencode(part) + b"\0" for part in parts)).hexdigest()[:16]
