@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 HUNT = int(os.environ.get("HUNT", "0"))  # `make test-all`: the number of histories that each random test tries
+SEED = int(os.environ.get("SEED") or 1)  # `make test-all` sets a new one
 
 
 def slow(*values: object) -> Any:

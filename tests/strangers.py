@@ -52,7 +52,7 @@ class Target:
         self.node_uid = node_uid or "uid"  # of a node of others
         self.tries: Counter[str] = Counter()
         self.replies: Counter[str] = Counter()  # status codes of calls
-        self.seed = random.randrange(10**6)
+        self.seed = int(os.environ.get("SEED") or 1)
         self.random = random.Random(self.seed)
         self._channels: list[grpc.aio.Channel] = []
         self._next = 0

@@ -17,9 +17,9 @@ from rdzv.launcher.pages import Pages
 from rendezvousd.core.rules import agreed_stop as daemon
 from tests.sim.agreed_stop.world import Schedule
 from tests.sim.test_mutations import Mutation, mutated
+from tests.slow import SEED
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "2000"))
-SEED = int(os.environ.get("SEED") or random.SystemRandom().randrange(10**9))
 HUNT = 10_000
 
 

@@ -24,9 +24,9 @@ from tests.sim.test_mutations import Mutation, mutated
 from tests.sim.worker_lease.node import LeasedNode
 from tests.sim.worker_lease.plan import NEVER
 from tests.sim.worker_lease.world import LeaseWorld
+from tests.slow import SEED
 
 SCHEDULES = int(os.environ.get("SCHEDULES", "500"))
-SEED = int(os.environ.get("SEED") or random.SystemRandom().randrange(10**9))
 # Most rules are needed within a few hundred schedules, and the rarest in one of 2,000.
 HUNT = 20000
 

@@ -25,15 +25,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.sim.conftest import FIRST_SEED, SEEDS
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
 from tests.sim.world.wide import plan
+from tests.slow import SEED
 
 # A killed process leaves unfinished tasks.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 
-CHUNK = 50
+SEEDS = int(os.environ.get("SEEDS", "100"))
+CHUNK = 25
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -45,7 +46,7 @@ def kept() -> list[int]:
 
 @pytest.mark.parametrize("chunk", range((SEEDS + CHUNK - 1) // CHUNK))
 def test_no_invariant_is_broken_in_any_history(chunk: int) -> None:
-    first = FIRST_SEED + chunk * CHUNK
+    first = SEED + chunk * CHUNK
     failed = [report for seed in range(first, first + CHUNK) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
