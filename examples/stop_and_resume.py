@@ -30,8 +30,8 @@ def main() -> None:
     model = nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     first = 0
-    if options.checkpoint.exists():
-        first, weights = torch.load(options.checkpoint)
+    if saved := rdzv.latest_checkpoint(options.checkpoint):
+        first, weights = torch.load(saved)
         model.load_state_dict(weights)
     print(f"rank {dist.get_rank()} begins with step {first}", flush=True)
 

@@ -8,6 +8,7 @@ rdzv.phase()       report a part of the script that is no step, like a checkpoin
 rdzv.rounds()      a loop whose process survives the failure of others; see also State and RoundBroken
 rdzv.join()        take part in a job without a launcher
 rdzv.should_stop() whether this worker must save its state and exit; see also on_stop and leave
+rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
 rdzv.__version__   the version of the installed package
 
 Modules: store.py, worker.py, current.py, reporting.py and stopping.py have these names. run.py is `rdzvrun`, ctl.py
@@ -23,6 +24,7 @@ output/       console lines, and the output of workers
 cli/          the command line
 operator/     the commands of rdzvctl
 inprocess/    recovery inside the process
+checkpoints/  which checkpoints are complete
 net/          addresses, connections, blocking calls
 page/         the memory that a worker shares with its launcher
 """
@@ -33,6 +35,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from rdzv.checkpoints.latest import latest_checkpoint
     from rdzv.current import DaemonUnreachableError, is_current
     from rdzv.inprocess.join import join
     from rdzv.inprocess.rounds import RoundBroken, World, rounds
@@ -56,6 +59,7 @@ __all__ = [
     "World",
     "is_current",
     "join",
+    "latest_checkpoint",
     "leave",
     "on_stop",
     "phase",
@@ -69,6 +73,7 @@ _HOMES = {
     "DaemonUnreachableError": ("rdzv.current", "DaemonUnreachableError"),
     "is_current": ("rdzv.current", "is_current"),
     "join": ("rdzv.inprocess.join", "join"),
+    "latest_checkpoint": ("rdzv.checkpoints.latest", "latest_checkpoint"),
     "leave": ("rdzv.stopping", "leave"),
     "on_stop": ("rdzv.stopping", "on_stop"),
     "should_stop": ("rdzv.stopping", "should_stop"),

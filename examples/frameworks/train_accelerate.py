@@ -42,9 +42,8 @@ def main() -> None:
     model, steps = torch.nn.Linear(1, 1), Steps()
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
     accelerator.register_for_checkpointing(steps)
-    newest = os.path.join(options.checkpoints, "newest")  # a link, so that a checkpoint is complete or not there
-    if os.path.exists(newest):
-        accelerator.load_state(os.path.realpath(newest))
+    if saved := rdzv.latest_checkpoint(options.checkpoints):
+        accelerator.load_state(saved)
     rank, size = accelerator.process_index, accelerator.num_processes
     print(f"rank {rank} of {size} begins after step {steps.done}", flush=True)
     while steps.done < options.steps:
@@ -58,18 +57,17 @@ def main() -> None:
         rdzv.progress(step=steps.done, loss=loss)
         if steps.done % 5 == 0:
             with rdzv.phase("checkpoint"):
-                save(accelerator, options.checkpoints, newest, steps.done)
+                save(accelerator, f"{options.checkpoints}/step-{steps.done}")
     print(f"rank {rank} has made {steps.done} steps", flush=True)
     accelerator.end_training()
 
 
-def save(accelerator: Accelerator, directory: str, newest: str, step: int) -> None:
-    accelerator.save_state(os.path.join(directory, f"step-{step}"))
+def save(accelerator: Accelerator, path: str) -> None:
+    """Save under a temporary name, because no file of Accelerate shows that all ranks have finished."""
+    accelerator.save_state(f"{path}.tmp")
     accelerator.wait_for_everyone()
     if accelerator.is_main_process:
-        link = f"{newest}.{os.getpid()}"
-        os.symlink(f"step-{step}", link)
-        os.replace(link, newest)
+        os.rename(f"{path}.tmp", path)
 
 
 if __name__ == "__main__":

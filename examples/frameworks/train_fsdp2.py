@@ -70,9 +70,8 @@ def main() -> None:
         fully_shard(layer, mesh=mesh)
     fully_shard(model, mesh=mesh)
     training = Training(model, torch.optim.AdamW(model.parameters(), lr=1e-3))
-    newest = os.path.join(options.checkpoints, "newest")  # a link, so that a checkpoint is complete or not there
-    if os.path.exists(newest):
-        dcp.load({"training": training}, checkpoint_id=os.path.realpath(newest))
+    if saved := rdzv.latest_checkpoint(options.checkpoints):
+        dcp.load({"training": training}, checkpoint_id=saved)
     rank, size = dist.get_rank(), dist.get_world_size()
     print(f"rank {rank} of {size} begins after step {training.done}", flush=True)
     while training.done < options.steps:
@@ -85,18 +84,9 @@ def main() -> None:
         rdzv.progress(step=training.done, loss=loss)
         if training.done % 5 == 0:
             with rdzv.phase("checkpoint"):
-                save(training, options.checkpoints, newest)
+                dcp.save({"training": training}, checkpoint_id=f"{options.checkpoints}/step-{training.done}")
     print(f"rank {rank} has made {training.done} steps", flush=True)
     dist.destroy_process_group()
-
-
-def save(training: Training, directory: str, newest: str) -> None:
-    name = f"step-{training.done}"
-    dcp.save({"training": training}, checkpoint_id=os.path.join(directory, name))
-    if dist.get_rank() == 0:  # all ranks have written their part when `save` returns there
-        link = f"{newest}.{os.getpid()}"
-        os.symlink(name, link)
-        os.replace(link, newest)
 
 
 if __name__ == "__main__":

@@ -15,6 +15,7 @@ import torch
 from pytorch_lightning import LightningModule, Trainer
 from pytorch_lightning.callbacks import ModelCheckpoint
 
+import rdzv
 from rdzv.integrations.lightning import RendezvousCallback
 
 
@@ -55,14 +56,15 @@ def main() -> None:
         accelerator="auto",
         max_steps=options.steps,
         callbacks=[
-            ModelCheckpoint(dirpath=options.checkpoints, every_n_train_steps=5, save_last=True),
-            RendezvousCallback(),
+            ModelCheckpoint(dirpath=options.checkpoints, every_n_train_steps=5),
+            RendezvousCallback(checkpoint=os.path.join(options.checkpoints, "stopped.ckpt")),
         ],
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    trainer.fit(Line(options.step_delay), torch.utils.data.DataLoader(data, batch_size=8), ckpt_path="last")
+    saved = rdzv.latest_checkpoint(options.checkpoints)
+    trainer.fit(Line(options.step_delay), torch.utils.data.DataLoader(data, batch_size=8), ckpt_path=saved)
     print(f"rank {trainer.global_rank} has made {trainer.global_step} steps", flush=True)
 
 

@@ -8,14 +8,13 @@ The model is made from a configuration, so nothing is downloaded. All nodes must
 from __future__ import annotations
 
 import argparse
-import os
 import time
 from typing import Any
 
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
-from transformers.trainer_utils import get_last_checkpoint
 
+import rdzv
 from rdzv.integrations.transformers import RendezvousCallback
 
 
@@ -57,8 +56,7 @@ def main() -> None:
         train_dataset=[{"input_ids": row, "labels": row} for row in tokens],
         callbacks=[RendezvousCallback(), Progress(options.step_delay)],
     )
-    saved = get_last_checkpoint(options.checkpoints) if os.path.isdir(options.checkpoints) else None
-    trainer.train(resume_from_checkpoint=saved)
+    trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(options.checkpoints))
     print(f"rank {trainer.args.process_index} has made {trainer.state.global_step} steps", flush=True)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+import rdzv
 from rdzv.launcher.pages import WorkerPage
 from rdzv.page.layout import FACTS, FACTS_BYTES, PATH, Word
 from tests.daemon import ROOT
@@ -38,6 +39,22 @@ def test_a_trainer_reports_its_steps_and_phases(package: str, tmp_path: Path) ->
     assert "goes on after its training" in printed
     # Transformers reports to Kubeflow Trainer itself, and the launcher does so only if it has a total.
     assert ("total=6" in page.text(FACTS, FACTS_BYTES)) == (package == "pytorch_lightning")
+    check_torn_files(tmp_path)
+
+
+def check_torn_files(directory):
+    """The checkpoint of the last step is chosen, unless one of its files is truncated."""
+    newest = Path(rdzv.latest_checkpoint(directory))
+    older = {"checkpoint-6": "checkpoint-3", "epoch=0-step=6.ckpt": "epoch=0-step=4.ckpt"}[newest.name]
+    for path in list(newest.iterdir()) if newest.is_dir() else [newest]:
+        content = path.read_bytes()
+        for length in (0, len(content) // 2, len(content) - 2):
+            path.write_bytes(content[:length])
+            assert rdzv.latest_checkpoint(directory) == str(directory / older), (path, length)
+        if path.name != "training_args.bin":  # Trainer does not load it
+            path.unlink()
+            assert rdzv.latest_checkpoint(directory) == str(directory / older), path
+        path.write_bytes(content)
 
 
 @pytest.mark.parametrize("package", PACKAGES)

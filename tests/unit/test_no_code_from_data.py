@@ -16,6 +16,8 @@ ALLOWED = {
     ("client/rdzv/torch_agent/session_process.py", "pickle"),
     # Workers of a job send each other their state, as torch's broadcast_object_list() does. All run the same script.
     ("client/rdzv/inprocess/transfer.py", "pickle"),
+    # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.
+    ("client/rdzv/checkpoints/files.py", "pickle"),
     # A forked worker runs the user's training script, as `python script.py` does.
     ("client/rdzv/processes/bare/script.py", "exec"),
 }

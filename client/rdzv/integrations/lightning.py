@@ -2,9 +2,8 @@
 
 from rdzv.integrations.lightning import RendezvousCallback
 
-saved = "stopped.ckpt"
-trainer = Trainer(callbacks=[RendezvousCallback(checkpoint=saved)])
-trainer.fit(model, ckpt_path=saved if os.path.exists(saved) else None)
+trainer = Trainer(callbacks=[ModelCheckpoint("saved"), RendezvousCallback(checkpoint="saved/stopped.ckpt")])
+trainer.fit(model, ckpt_path=rdzv.latest_checkpoint("saved"))
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 from rdzv.integrations.transformers import RendezvousCallback
 
 trainer = Trainer(..., callbacks=[RendezvousCallback()])
-trainer.train(resume_from_checkpoint=get_last_checkpoint(output_dir))
+trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(output_dir))
 """
 
 from __future__ import annotations

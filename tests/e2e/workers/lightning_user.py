@@ -29,7 +29,7 @@ class Model(LightningModule):  # type: ignore[misc]
 data = torch.utils.data.DataLoader(torch.ones(12, 2), batch_size=2)
 callbacks = [
     RendezvousCallback(checkpoint=f"{sys.argv[1]}/stopped.ckpt"),
-    ModelCheckpoint(dirpath=sys.argv[1], every_n_train_steps=2),
+    ModelCheckpoint(dirpath=sys.argv[1], every_n_train_steps=2, save_top_k=-1),
 ]
 trainer = Trainer(
     max_epochs=1,

@@ -1,0 +1,6 @@
+"""Find the checkpoint to resume from. Nothing here imports torch or reads a tensor.
+
+latest.py   chooses among the checkpoints of a directory
+layouts.py  the files that each framework writes, and their order
+files.py    whether one file was written to its end
+"""

@@ -1,0 +1,148 @@
+"""Check that a file of a checkpoint was written to its end.
+
+Each function raises Incomplete or FileNotFoundError if it was not. Any other OSError is no evidence about the file.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import zipfile
+from pathlib import Path
+from typing import IO, Any
+
+ZIP_START = b"PK\x03\x04"
+
+
+class Incomplete(Exception):
+    """A checkpoint cannot be loaded. The text is the reason."""
+
+
+def _truncated(path: Path) -> Incomplete:
+    return Incomplete(f"{path.name} is truncated or damaged")
+
+
+class _Inert:
+    """Stands for every class and function that a pickle names. It keeps the attributes of the object."""
+
+    state: Any = None
+
+    def __init__(self, *_: object, **__: object) -> None:
+        pass
+
+    def __call__(self, *_: object) -> _Inert:
+        return _Inert()
+
+    def __setstate__(self, state: object) -> None:
+        self.state = state
+
+    __setitem__ = append = extend = __call__
+
+
+class _Outline(pickle.Unpickler):
+    """Reads the plain values of a pickle. It imports and calls nothing that the pickle names."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        super().__init__(file)
+        self.storages: set[str] = set()
+
+    def find_class(self, module: str, name: str) -> type[_Inert]:
+        return _Inert
+
+    def persistent_load(self, pid: Any) -> None:
+        self.storages.add(pid[2])  # torch writes ("storage", type, key, device, size)
+
+
+def attribute(outline: object, name: str) -> Any:
+    """Return an attribute of a pickled object or an item of a dictionary, or None."""
+    values = outline.state if isinstance(outline, _Inert) else outline
+    return values.get(name) if isinstance(values, dict) else None
+
+
+def _unpickle(reader: _Outline, path: Path) -> object:
+    try:
+        return reader.load()
+    except OSError:
+        raise
+    except Exception as error:  # a damaged pickle can raise nearly any exception
+        raise _truncated(path) from error
+
+
+def read_json(path: Path) -> object:
+    """Return the value of a JSON file."""
+    try:
+        return json.loads(path.read_bytes())
+    except ValueError as error:
+        raise _truncated(path) from error
+
+
+def read_torch(path: Path) -> object:
+    """Return the outline of what torch.save wrote, or None for a file that is no archive and cannot be checked."""
+    with path.open("rb") as file:
+        start = file.read(len(ZIP_START))
+        if any(start) and not ZIP_START.startswith(start):  # a host that loses power can leave zeros
+            return None
+        try:
+            with zipfile.ZipFile(file) as archive:
+                records = {name.partition("/")[2]: name for name in archive.namelist()}
+                record = archive.getinfo(records["data.pkl"])
+                if not record.CRC:  # torch.serialization.set_crc32_options(False)
+                    del record.CRC
+                with archive.open(record) as pickled:
+                    reader = _Outline(pickled)
+                    outline = _unpickle(reader, path)
+        except (zipfile.BadZipFile, KeyError, ValueError, NotImplementedError) as error:
+            if isinstance(error.__context__, OSError):  # zipfile reports a failed read as a bad archive
+                raise error.__context__ from None
+            raise _truncated(path) from error
+    # An exception in torch.save, such as that of a signal handler, leaves a valid archive without the last tensors.
+    if any(f"data/{key}" not in records for key in reader.storages):
+        raise _truncated(path)
+    return outline
+
+
+def check_safetensors(path: Path) -> None:
+    """Check that the file is as long as its header states."""
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        length = int.from_bytes(file.read(8), "little")
+        if 8 + length > size:
+            raise _truncated(path)
+        try:
+            header = json.loads(file.read(length))
+            end = max((it["data_offsets"][1] for name, it in header.items() if name != "__metadata__"), default=0)
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise _truncated(path) from error
+    if size - 8 - length != end:
+        raise _truncated(path)
+
+
+def check_shards(metadata: Path) -> None:
+    """Check that each file of a distributed checkpoint is as long as its `.metadata` states."""
+    with metadata.open("rb") as file:
+        items = attribute(_unpickle(_Outline(file), metadata), "storage_data")
+    ends: dict[str, int] = {}
+    try:
+        for item in items.values():
+            name = attribute(item, "relative_path")
+            ends[name] = max(ends.get(name, 0), attribute(item, "offset") + attribute(item, "length"))
+    except (TypeError, AttributeError) as error:
+        raise _truncated(metadata) from error
+    for name, end in ends.items():
+        if (metadata.parent / name).stat().st_size < end:
+            raise _truncated(metadata.parent / name)
+
+
+def check(path: Path) -> None:
+    """Check a file by its type. Files of other types pass."""
+    if path.name == ".metadata":
+        check_shards(path)
+    elif path.suffix == ".safetensors":
+        check_safetensors(path)
+    elif path.suffix in (".pt", ".pth", ".bin", ".pkl"):
+        read_torch(path)
+    elif path.name.endswith(".index.json"):
+        for shard in set((attribute(read_json(path), "weight_map") or {}).values()):
+            (path.parent / shard).stat()
+    elif path.name.endswith("config.json"):
+        read_json(path)

@@ -1,0 +1,168 @@
+"""rdzv.latest_checkpoint() with states that random kills rarely leave. tests/e2e runs it with the real trainers."""
+
+import errno
+import json
+import os
+import pickle
+import random
+import shutil
+import zipfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+
+import rdzv
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+
+
+def latest(directory):
+    found = rdzv.latest_checkpoint(directory)
+    return found and Path(found).name
+
+
+def trainer(directory, step, ranks=2, **arguments):
+    folder = directory / f"checkpoint-{step}"
+    folder.mkdir()
+    for name in ("pytorch_model.bin", "optimizer.pt", "scheduler.pt", *(f"rng_state_{i}.pth" for i in range(ranks))):
+        torch.save(torch.ones(3), folder / name)
+    saved = SimpleNamespace(distributed_state=SimpleNamespace(num_processes=ranks), **arguments)
+    torch.save(saved, folder / "training_args.bin")
+    (folder / "trainer_state.json").write_text(json.dumps({"global_step": step, "save_steps": 5}))
+    return folder
+
+
+def lightning(path, step, **more):
+    torch.save({"global_step": step, "pytorch-lightning_version": "2.6", "lr_schedulers": [], **more}, path)
+
+
+def sharded(folder):
+    dcp.save({"weights": torch.ones(3)}, checkpoint_id=folder)
+    return folder
+
+
+def test_other_files_are_no_checkpoints(tmp_path, caplog):
+    assert latest(tmp_path / "absent") is None
+    (tmp_path / "runs").mkdir()
+    torch.save(1, tmp_path / "model.pt")
+    sharded(tmp_path / "step-3.tmp")
+    assert latest(tmp_path) is None
+    assert "rdzv" not in caplog.text
+
+
+@pytest.mark.parametrize("path", ["", "s3://bucket/run"])
+def test_a_path_that_cannot_be_listed_does_not_restart_the_training(path):
+    with pytest.raises(ValueError, match="mounted file system"):
+        latest(path)
+
+
+def test_a_read_error_is_raised(tmp_path):
+    (trainer(tmp_path, 5) / "scaler.pt").symlink_to("scaler.pt")
+    with pytest.raises(OSError, match=os.strerror(errno.ELOOP)):
+        latest(tmp_path)
+
+
+def test_steps_count_and_not_times_or_the_alphabet(tmp_path):
+    newest = trainer(tmp_path, 100)
+    trainer(tmp_path, 95)
+    assert latest(tmp_path) == latest(newest) == "checkpoint-100"
+
+
+def test_each_rank_of_the_round_that_saved_needs_its_random_state(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    trainer(tmp_path, 5)
+    (trainer(tmp_path, 10, ranks=3) / "rng_state_2.pth").unlink()
+    assert latest(tmp_path) == "checkpoint-5"
+    assert "checkpoint-10: rng_state_2.pth is missing" in caplog.text
+    (tmp_path / "checkpoint-5/rng_state_1.pth").unlink()
+    shutil.rmtree(tmp_path / "checkpoint-10")
+    assert latest(tmp_path) is None
+
+
+@pytest.mark.parametrize("best", [None, 5])
+def test_a_random_state_is_not_worth_more_than_one_interval(tmp_path, best, caplog):
+    if best:
+        trainer(tmp_path, best)
+    torn = trainer(tmp_path, 100) / "rng_state_1.pth"
+    os.truncate(torn, 100)
+    assert latest(tmp_path) == latest(tmp_path) == "checkpoint-100"
+    assert not torn.exists()
+    assert "other random numbers" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("option", "name"), [("save_only_model", "optimizer.pt"), ("save_on_each_node", "rng_state_1.pth")]
+)
+def test_trainer_has_options_that_leave_files_out(tmp_path, option, name):
+    (trainer(tmp_path, 5, **{option: True}) / name).unlink()
+    assert latest(tmp_path) == "checkpoint-5"
+
+
+def test_all_shards_of_the_weights_are_needed(tmp_path):
+    folder = trainer(tmp_path, 5)
+    (folder / "pytorch_model.bin.index.json").write_text('{"weight_map": {"w": "part.bin"}}')
+    assert latest(tmp_path) is None
+    (folder / "pytorch_model.bin").rename(folder / "part.bin")
+    assert latest(tmp_path) == "checkpoint-5"
+
+
+def test_lightning_has_the_step_in_the_file(tmp_path):
+    lightning(tmp_path / "stopped.ckpt", 12)
+    lightning(tmp_path / "epoch=0-step=10.ckpt", 10)
+    lightning(tmp_path / "weights.ckpt", 15, lr_schedulers=None)
+    (tmp_path / "last.ckpt").symlink_to("removed.ckpt")
+    folder = sharded(tmp_path / "sharded.ckpt")
+    assert latest(tmp_path) == "stopped.ckpt"
+    lightning(folder / "meta.pt", 20)
+    assert latest(tmp_path) == "sharded.ckpt"
+
+
+def test_old_metadata_does_not_vouch_for_a_new_shard(tmp_path):
+    sharded(tmp_path / "step-1")
+    os.truncate(sharded(tmp_path / "step-2") / "__0_0.distcp", 100)
+    os.utime(sharded(tmp_path / "last") / ".metadata", (2000, 2000))
+    os.utime(tmp_path / "step-1/.metadata", (1000, 1000))
+    assert latest(tmp_path) == "step-1"
+    with pytest.raises(RuntimeError, match="mixture of two saves"):
+        latest(tmp_path / "last")
+    (tmp_path / "last/.metadata").touch()
+    assert latest(tmp_path / "last") == "last"
+
+
+def test_a_file_of_torch_needs_its_end_and_all_tensors(tmp_path):
+    whole, torn = tmp_path / "step-9.pt", tmp_path / "step-10.pt"
+    torch.save(torch.nn.Linear(2, 2), whole)
+    content = whole.read_bytes()
+    for part in (bytes(len(content)), content[:2], content[:-1], *(content[:n] for n in range(0, len(content), 37))):
+        torn.write_bytes(part)
+        assert latest(tmp_path) == whole.name
+    with zipfile.ZipFile(whole) as source, zipfile.ZipFile(torn, "w") as target:
+        for name in source.namelist():
+            if not name.endswith("data/1"):
+                target.writestr(name, source.read(name))
+    assert latest(tmp_path) == whole.name
+
+
+def test_nonsense_in_any_file_is_skipped(tmp_path):
+    trainer(tmp_path, 5)
+    paths = [*trainer(tmp_path, 10).iterdir(), sharded(tmp_path / "checkpoint-10/optimizer_0") / ".metadata"]
+    for path in paths:
+        content = path.read_bytes()
+        path.write_bytes(content[:4] + random.Random(0).randbytes(200))
+        assert latest(tmp_path) == "checkpoint-5", path
+        path.write_bytes(content)
+    assert latest(tmp_path) == "checkpoint-10"
+
+
+def test_no_code_of_a_checkpoint_runs(tmp_path):
+    class MakesAFolder:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    lightning(tmp_path / "last.ckpt", 1, extra=MakesAFolder())
+    (sharded(tmp_path / "step-2") / ".metadata").write_bytes(pickle.dumps(MakesAFolder()))
+    assert latest(tmp_path) == "last.ckpt"
+    assert not (tmp_path / "made").exists()
