@@ -10,7 +10,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-all test-signals-ignored test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -50,6 +50,9 @@ test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT
 	trap '' INT QUIT HUP; $(BIN)/python -m pytest -n 3 --dist loadgroup tests/unit/test_signal_state.py \
 	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
 	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
+
+test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
+	$(BIN)/python -m pytest tests/e2e/test_finetune.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
