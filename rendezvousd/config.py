@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn
 
 import rendezvousd
+from rendezvousd import legacy
 from rendezvousd.core.lease_math import LEASE_MAX_S
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.options import (
@@ -60,6 +61,7 @@ class CannotListen(ConfigError):
 
 IGNORED = WORKER_VARIABLES | CLIENT_VARIABLES | {CONFIG_VARIABLE}
 _BY_NAME = {option.name: option for option in OPTIONS}
+_BY_NAME |= {old: replace(_BY_NAME[new], name=old) for old, new in legacy.OPTIONS.items()}
 
 
 # ------------------------------------------------------------------------------------------------ sources
@@ -76,7 +78,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
     flags, path = _from_flags(argv)
     variables = _from_variables(environ)
     path = path or environ.get(CONFIG_VARIABLE, "")
-    given = {**(_from_file(path) if path else {}), **variables, **flags}
+    given, warnings = _merged(_from_file(path) if path else {}, variables, flags)
     values: dict[str, dict[str, Any]] = {"": {}, "timing": {}, "limits": {}, "etcd": {}}
     for name, found in given.items():
         option = _BY_NAME[name]
@@ -86,9 +88,28 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
         timing=Timing(**values["timing"]),
         limits=Limits(**values["limits"]),
         etcd=EtcdOptions(**values["etcd"]),
+        warnings=tuple(warnings),
     )
     _check(config, given)
     return _secured(config, environ) if config.secure else config
+
+
+def _merged(*sources: Mapping[str, _Given]) -> tuple[dict[str, _Given], list[str]]:
+    """Return the options of all sources under today's names, and a warning for each old name. A later source
+    overrides an earlier one. Within a source, today's name overrides the old one."""
+    given: dict[str, _Given] = {}
+    warnings = []
+    for source in sources:
+        for name, found in source.items():
+            option = _BY_NAME[legacy.OPTIONS.get(name, name)]
+            given[option.name] = source.get(option.name, found)
+            if name != option.name:
+                spellings = {_BY_NAME[name].flag: option.flag, _BY_NAME[name].variable: option.variable}
+                warnings.append(f"{found.source} is deprecated: use {spellings.get(found.source, option.name)}")
+            if name in legacy.IMPLIED:
+                other, text = legacy.IMPLIED[name]
+                given.setdefault(other, _Given((text,), other))
+    return given, warnings
 
 
 def _secured(config: Config, environ: Mapping[str, str]) -> Config:
@@ -140,7 +161,7 @@ def _items(option: Option, texts: Sequence[str]) -> list[str]:
 
 
 def _from_variables(environ: Mapping[str, str]) -> dict[str, _Given]:
-    names = {option.variable: option for option in OPTIONS}
+    names = {option.variable: option for option in _BY_NAME.values()}
     found: dict[str, _Given] = {}
     for variable, text in environ.items():
         if not variable.startswith(PREFIX) or variable in IGNORED:
@@ -149,7 +170,8 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Given]:
         if option is None:
             if SERVICE_VARIABLE.fullmatch(variable):
                 continue
-            raise ConfigError(f"unknown variable {variable}{_near(variable, [*names, CONFIG_VARIABLE])}")
+            known = [*(option.variable for option in OPTIONS), CONFIG_VARIABLE]
+            raise ConfigError(f"unknown variable {variable}{_near(variable, known)}")
         if text.strip():  # an empty variable counts as not set, because container files cannot remove one
             found[option.name] = _Given(tuple(_items(option, [text])), variable)
     return found
@@ -362,6 +384,8 @@ def parser() -> argparse.ArgumentParser:
         else:
             kind = {"action": "append_const", "const": "yes"}
         titles[option.part].add_argument(option.flag, dest=option.name, help=help_text, **kind)  # type: ignore[arg-type]
+    for old in legacy.OPTIONS:
+        parser.add_argument(f"--{old}", dest=old, action="append", help=argparse.SUPPRESS)
     return parser
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 
 import msgspec
 
 from rendezvousd.backends.base import Stores
-from rendezvousd.core.errors import LimitExceeded
+from rendezvousd.core.errors import LimitExceeded, NotServed
 from rendezvousd.core.model import JobUid
 
+log = logging.getLogger(__name__)
+
+VERSION = b"1"  # of the records; without a stored version, it is 1
 RECORDS = JobUid("cordons")  # where the hosts are stored, beside the stores of jobs
 HOSTS_MAX = 10_000
 # A refused launcher is remembered this long (s): its job waits for it until the join timeout, and can then be read.
@@ -21,24 +25,47 @@ NAMES_MAX = 3
 class Cordons:
     """The cordoned hosts, by host name, with who cordoned them and why."""
 
-    def __init__(self, records: Stores | None = None) -> None:
-        """`records`: where they outlive this daemon. None: they end with it."""
+    def __init__(self, records: Stores | None = None, formats: Stores | None = None) -> None:
+        """`records`: where they outlive this daemon. None: they end with it. `formats`: where their version is. It
+        is apart from them, because release 0.2 takes each of the records for a host."""
+        self._formats = formats
+        self._has_version = False
+        self._unreadable = ""  # why the stored hosts are neither read nor changed
         self._records = records
         self.hosts: dict[str, str] = {}
         self._refused: dict[str, dict[str, float]] = {}  # when a launcher was refused last, by run id and host
 
     async def load(self) -> None:
-        """Read the stored hosts."""
+        """Read the stored hosts. If they cannot be read, they stay unchanged, and the log has the reason."""
+        if self._records is None:
+            return
+        version = None if self._formats is None else (await self._formats.load(RECORDS)).get("version")
+        self._has_version = version is not None
+        if version is not None and version != VERSION:
+            self._unreadable = (
+                f"the stored cordons have version {version.decode(errors='replace')}, and this daemon reads version "
+                f"{VERSION.decode()}: they have no effect until a newer daemon leads"
+            )
+            log.error("%s", self._unreadable)
+            return
+        stored = await self._records.load(RECORDS)
+        self.hosts = {name: _reason(data) for name, data in stored.items()}
+
+    async def _write(self, host: str, data: bytes | None) -> None:
+        """Store the reason for a host, or remove the host. Raises NotServed."""
+        if self._unreadable:
+            raise NotServed(self._unreadable)
+        if self._formats is not None and not self._has_version:
+            await self._formats.write(RECORDS, {"version": VERSION})
+            self._has_version = True
         if self._records is not None:
-            stored = await self._records.load(RECORDS)
-            self.hosts = {name: msgspec.json.decode(data, type=str) for name, data in stored.items()}
+            await self._records.write(RECORDS, {host: data})
 
     async def add(self, host: str, text: str) -> None:
         """Keep this host out. Return when this is durable. Raises LimitExceeded."""
         if len(self.hosts) >= HOSTS_MAX and host not in self.hosts:
             raise LimitExceeded(f"{HOSTS_MAX} hosts are cordoned, which is the limit")
-        if self._records is not None:
-            await self._records.write(RECORDS, {host: msgspec.json.encode(text)})
+        await self._write(host, msgspec.json.encode(text))
         self.hosts[host] = text
 
     def refuse(self, run_id: str, host: str, now: float) -> str:
@@ -63,9 +90,15 @@ class Cordons:
 
     async def lift(self, host: str) -> None:
         """Let this host join again."""
-        if self._records is not None:
-            await self._records.write(RECORDS, {host: None})
+        await self._write(host, None)
         self.hosts.pop(host, None)
+
+
+def _reason(data: bytes) -> str:
+    try:
+        return msgspec.json.decode(data, type=str)
+    except ValueError:
+        return "the stored reason cannot be read"
 
 
 def explain(hosts: Mapping[str, str]) -> str:

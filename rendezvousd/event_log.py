@@ -22,6 +22,7 @@ from rendezvousd.leader_gate import LeaderGate
 
 log = logging.getLogger(__name__)
 
+VERSION = 1  # in each line; a line without one has version 1. New keys and kinds do not raise it.
 WAITING_MAX = 10_000  # events that wait for the disk; newer ones are dropped
 RETRY_S = 1.0  # after a write that failed
 CLOSE_S = 0.5  # for the last events when the daemon ends
@@ -114,6 +115,7 @@ def line(recorded: Recorded) -> bytes:
         "by": event.by,
         "cause": "" if event.cause is None else event.cause.value.replace(" ", "-"),
         "restarts_used": event.restarts_used,
+        "version": VERSION,
     }
     return msgspec.json.encode(fields) + b"\n"
 

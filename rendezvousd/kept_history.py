@@ -36,11 +36,18 @@ CHUNK = 32  # events in a record; the last one is written again with each event
 # those events resumes after them.
 SKIPPED = 1000
 STATE = "state"
+VERSION = (1, 1)  # major and minor, by the rules of core/records.py
 
 Events: TypeAlias = list[tuple[int, float, JobEvent]]  # number, unix time, event
 
 
-class State(msgspec.Struct, frozen=True, kw_only=True):
+class Versioned(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of the state that every version has."""
+
+    version: tuple[int, int] = (1, 0)
+
+
+class State(Versioned, frozen=True, kw_only=True):
     """A history without its events, at `unix_s`."""
 
     unix_s: float
@@ -61,6 +68,7 @@ class KeptHistories:
         self._stores = stores
         self._versions: dict[JobUid, tuple[int, float]] = {}  # of the histories that are written
         self._chunks: dict[JobUid, dict[str, tuple[int, int]]] = {}  # by record: number of events, last number
+        self._newer: set[JobUid] = set()  # histories that only a newer daemon can read; they stay unchanged
         self._failed = False
 
     async def load(self, jobs: Iterable[Job]) -> None:
@@ -75,11 +83,17 @@ class KeptHistories:
             if STATE in (records := found.get(job.uid, {})):
                 try:
                     self._history.restore(job, self._read(job, records))
+                    self._newer.discard(job.uid)
                 except ValueError as error:
                     log.warning("the history cannot be read: %s", error, extra={"run_id": job.run_id})
 
     def _read(self, job: Job, records: Mapping[str, bytes]) -> JobHistory:
         """Return a history. Raises ValueError."""
+        major, minor = msgspec.json.decode(records[STATE], type=Versioned).version
+        if (major, minor) > VERSION:
+            self._newer.add(job.uid)
+        if major != VERSION[0]:
+            raise ValueError(f"its version is {major}.{minor}, and this daemon reads {VERSION[0]}.x")
         state = msgspec.json.decode(records[STATE], type=State)
         events = deque[Recorded]()
         chunks = {}
@@ -138,7 +152,8 @@ class KeptHistories:
         for uid, history in histories.items():
             version = (history.seq, history.since)
             if self._versions.get(uid) != version:
-                await self._attempt(self._write(history))
+                if uid not in self._newer:
+                    await self._attempt(self._write(history))
                 self._versions[uid] = version
 
     async def _attempt(self, write: Awaitable[None]) -> None:
@@ -173,6 +188,7 @@ class KeptHistories:
     def _state(self, history: JobHistory) -> bytes:
         now = self._history.now()
         state = State(
+            version=VERSION,
             unix_s=self._history.unix(),
             seq=history.seq,
             spent=list(history.time_spent(now).items()),

@@ -108,7 +108,7 @@ async def _serve_term(config: Config, services: Services, client: EtcdClient, el
             engine.set_aside(run_id, problem)
         for stored in found:
             engine.take_over(stored.job, stored.revision, now)
-        engine.cordons = Cordons(stores)
+        engine.cordons = Cordons(stores, EtcdStores(client, term, etcd.prefix, "formats"))
         await engine.cordons.load()
         term.check()
         async with histories.kept(uids), _serving(services, engine, stores):

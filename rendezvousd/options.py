@@ -101,6 +101,7 @@ class Config:
     control_fd: int | None = None  # a pipe: the first byte starts the daemon, and its end ends it
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
+    warnings: tuple[str, ...] = field(default=(), compare=False)  # about the options, for the log
 
     @property
     def is_protected(self) -> bool:

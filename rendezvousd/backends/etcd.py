@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from rendezvousd import legacy
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdCompacted
 from rendezvousd.core import record_reader, record_writer, records
@@ -147,7 +148,11 @@ class EtcdBackend:
             generations: dict[str, int] = line["parts"]
             names = {name: _part_name(name, generation) for name, generation in generations.items()}
             parts = {name: values[within].value for name, within in names.items()}
-            job = record_reader.load(job_head, parts, seed=secrets.token_hex(16), now=now, overlap_s=overlap_s)
+            readable = parts
+            if line["format"] == legacy.FORMAT:
+                job_head, readable = legacy.job_record(job_head, parts)
+                line["format"] = FORMAT
+            job = record_reader.load(job_head, readable, seed=secrets.token_hex(16), now=now, overlap_s=overlap_s)
             if self._base(job.run_id) != base:
                 raise records.RecordError(f"it belongs to job {job.run_id!r}")
             kept = _Kept(
@@ -155,7 +160,7 @@ class EtcdBackend:
                 generation=line["generation"],
                 generations=generations,
                 parts=parts,
-                unknown=records.find_unknown(job_head, parts),
+                unknown=records.find_unknown(job_head, readable),
                 line=line,
             )
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -287,7 +292,8 @@ def _parse(value: bytes) -> tuple[dict[str, Any], bytes]:
     """Return the line about the record, and the job's head. Raises ValueError, records.RecordError."""
     line, _, head = value.partition(b"\n")
     parsed: dict[str, Any] = msgspec.json.decode(line, type=dict[str, Any])
-    records.check_version("format", parsed.get("format"), FORMAT[0])
+    if parsed.get("format") != legacy.FORMAT:
+        records.check_version("format", parsed.get("format"), FORMAT[0])
     return parsed, head
 
 

@@ -34,6 +34,7 @@ from rendezvousd.core.records import (
     HEAD_DECODER,
     LISTS,
     MAJOR,
+    MINOR,
     RecordError,
     StoredCause,
     StoredCauses,
@@ -58,11 +59,15 @@ LATER_S = 2**-10
 def load(head: bytes, parts: Mapping[str, bytes], *, seed: str, now: float, overlap_s: float = 0.0) -> Job:
     """Return the stored job with every timer started again at `now`. The earlier leader may have answered nodes until
     `overlap_s` after it. Raises RecordError."""
+    problem = "it is damaged"
     try:
-        check_version("version", msgspec.json.decode(head)["version"], MAJOR)
+        version = msgspec.json.decode(head)["version"]
+        check_version("version", version, MAJOR)
+        if version[1] > MINOR:
+            problem = f"its version is {MAJOR}.{version[1]}, and it has a value that version {MAJOR}.{MINOR} lacks"
         return _job(HEAD_DECODER.decode(head), _join(parts), seed, now, now + overlap_s)
     except (ValueError, KeyError, TypeError, IndexError, AttributeError) as error:
-        raise RecordError(f"it is damaged: {type(error).__name__}: {error}") from error
+        raise RecordError(f"{problem}: {type(error).__name__}: {error}") from error
 
 
 NO_MARKS = StoredMarks(round_uid=NO_ROUND, ends="", given_up="", unreachable="")

@@ -45,10 +45,9 @@ class OperatorService:
 
     async def leave(self, request: pb.LeaveRequest, context: Context) -> pb.LeaveReply:
         async with refusals(context):
-            if not request.node_uid:
+            if not request.node_uid and not request.node_name:
                 raise BadRequest("node_uid is empty")
-            await self._remove(request, request.node_uid, "", context)
-            return pb.LeaveReply()
+            return pb.LeaveReply(removed=await self._remove(request, request.node_uid, request.node_name, context))
 
     async def remove_node(self, request: pb.RemoveNodeRequest, context: Context) -> pb.RemoveNodeReply:
         async with refusals(context):

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
+from rendezvousd import legacy
 from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.convert import peer_host
 from rendezvousd.tokens import LOOK_S, WORKER, Grant, Tokens
@@ -106,8 +107,12 @@ def refusal_of_open_call() -> Refusal | None:
     return None if call is None else call.refusal
 
 
-def needed(method: str) -> frozenset[str]:
-    """Return the roles that may call a method, given by its full name. Empty: everyone may."""
+def needed(method: str, request: Any = None) -> frozenset[str]:
+    """Return the roles that may call a method, given by its full name. Empty: everyone may. A request can only
+    narrow them."""
+    method = legacy.current_method(method, request)
+    if method == legacy.LEAVE:
+        return frozenset({"node", "operator"})
     _, service, name = method.split("/")
     if service in OPEN:
         return frozenset()
@@ -140,8 +145,7 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         handler = await continuation(details)
         if handler is None:  # there is no such method
             return None
-        roles = needed(details.method)
-        return self._checked(handler, roles) if roles else handler
+        return self._checked(handler, details.method) if needed(details.method) else handler
 
     async def end_refused_calls(self) -> None:
         """End open calls that the tokens no longer allow, until cancelled."""
@@ -155,25 +159,25 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                     if refusal := call.check():
                         call.end(refusal)
 
-    def _checked(self, handler: Any, roles: frozenset[str]) -> Any:
+    def _checked(self, handler: Any, method: str) -> Any:
         """Return the handler with a check of who calls."""
         call = handler.unary_unary or handler.unary_stream or handler.stream_stream
 
         async def one_reply(request: Any, context: Context) -> Any:
-            async with self._allowed(roles, context, None if handler.request_streaming else request):
+            async with self._allowed(method, context, None if handler.request_streaming else request):
                 return await call(request, context)
 
         async def many_replies(request: Any, context: Context) -> AsyncIterator[Any]:
-            async with self._allowed(roles, context, None if handler.request_streaming else request):
+            async with self._allowed(method, context, None if handler.request_streaming else request):
                 async for reply in call(request, context):
                     yield reply
 
         return _replaced(handler, many_replies if inspect.isasyncgenfunction(call) else one_reply)
 
     @contextlib.asynccontextmanager
-    async def _allowed(self, roles: frozenset[str], context: Context, request: Any = None) -> AsyncIterator[None]:
+    async def _allowed(self, method: str, context: Context, request: Any = None) -> AsyncIterator[None]:
         """Refuse the call, or let it run as long as it is allowed."""
-        call = _OpenCall(self._tokens, roles, context)
+        call = _OpenCall(self._tokens, needed(method, request), context)
         if request is not None:
             call.run_id = _run_id(request)
         if refusal := call.check():
@@ -197,23 +201,27 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         handler = await continuation(details)
-        if handler is None or not details.method.startswith("/rendezvousd.v1.Operator/"):
+        if handler is None or not (details.method == legacy.LEAVE or _is_for_operators(details.method)):
             return handler
 
-        async def check(context: Context) -> None:
-            if not is_own_address(peer_host(context.peer())):
+        async def check(request: Any, context: Context) -> None:
+            if _is_for_operators(details.method, request) and not is_own_address(peer_host(context.peer())):
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, NOT_LOCAL)
 
         async def unary(request: Any, context: Context) -> Any:
-            await check(context)
+            await check(request, context)
             return await handler.unary_unary(request, context)
 
         async def stream(request: Any, context: Context) -> AsyncIterator[Any]:
-            await check(context)
+            await check(request, context)
             async for reply in handler.unary_stream(request, context):
                 yield reply
 
         return _replaced(handler, stream if handler.response_streaming else unary)
+
+
+def _is_for_operators(method: str, request: Any = None) -> bool:
+    return legacy.current_method(method, request).startswith("/rendezvousd.v1.Operator/")
 
 
 def _certificate(context: Context) -> tuple[tuple[str, ...], str]:

@@ -9,6 +9,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from rendezvousd import legacy
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
@@ -82,6 +83,7 @@ def handlers(
             events.watch_events, pb.WatchEventsRequest.FromString, pb.JobEvent.SerializeToString
         ),
     }
+    rendezvous.update({name: operators[name] for name in legacy.MOVED_CALLS})
     return (
         grpc.method_handlers_generic_handler(RENDEZVOUS, rendezvous),
         grpc.method_handlers_generic_handler(OPERATOR, operators),

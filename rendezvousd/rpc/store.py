@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 
 import grpc
 
-from rendezvousd import aio
+from rendezvousd import aio, legacy
 from rendezvousd.backends.base import Stores
 from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
@@ -196,7 +196,7 @@ class StoreService:
             if stores is not self._stores:
                 raise NotLeader("another daemon has taken over")
             try:
-                kv = Namespace(self._limits, records)
+                kv = Namespace(self._limits, legacy.store_records(records))
             except ValueError as error:
                 text = f"the store of job {scope.run_id!r} cannot be read, and stays unchanged: {error}"
                 log.error("%s", text, extra={"run_id": scope.run_id})  # noqa: TRY400 -- it is no bug

@@ -1472,18 +1472,22 @@ class LeaveRequest(google.protobuf.message.Message):
 
     RUN_ID_FIELD_NUMBER: builtins.int
     NODE_UID_FIELD_NUMBER: builtins.int
+    NODE_NAME_FIELD_NUMBER: builtins.int
     REASON_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     node_uid: builtins.str
+    node_name: builtins.str
+    """for clients of release 0.1: without node_uid, the call is an Operator.RemoveNode"""
     reason: builtins.str
     def __init__(
         self,
         *,
         run_id: builtins.str = ...,
         node_uid: builtins.str = ...,
+        node_name: builtins.str = ...,
         reason: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_uid", b"node_uid", "reason", b"reason", "run_id", b"run_id"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_name", b"node_name", "node_uid", b"node_uid", "reason", b"reason", "run_id", b"run_id"]) -> None: ...
 
 global___LeaveRequest = LeaveRequest
 
@@ -1491,9 +1495,15 @@ global___LeaveRequest = LeaveRequest
 class LeaveReply(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    REMOVED_FIELD_NUMBER: builtins.int
+    removed: builtins.int
+    """number of nodes"""
     def __init__(
         self,
+        *,
+        removed: builtins.int = ...,
     ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["removed", b"removed"]) -> None: ...
 
 global___LeaveReply = LeaveReply
 

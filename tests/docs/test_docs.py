@@ -13,6 +13,7 @@ import pytest
 import rdzv
 from rdzv.cli.rdzv_conf import KEYS
 from rdzv.operator.command_line import options as operator_options
+from rendezvousd import legacy
 from tests.chaos import sandbox
 from tests.daemon import ROOT
 from tests.docs import cli_page, stories
@@ -118,7 +119,7 @@ def test_the_list_of_options_is_that_of_the_programs() -> None:
 
 
 def test_every_option_that_is_named_exists() -> None:
-    known = set(OTHERS)
+    known = {*OTHERS, *legacy.OPTIONS}
     for command in PROGRAMS:
         known |= _options(command)
     known |= {option.removeprefix("--") for option in operator_options()}

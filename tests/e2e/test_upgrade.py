@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 import rendezvousd
 from rdzv.agent.exit_codes import USAGE
-from tests.daemon import ROOT
 from tests.e2e.harness import WITH_STORE, JobHarness, until
+from tests.etcd import etcd
 from tests.ports import free_port
+from tests.releases import COMMITS, check_out
 from tests.slow import slow
+from tests.wire.calls import call, status
 
 # Serves as a daemon of an earlier version, which knows none of the options that need it.
 EARLIER = """
@@ -42,31 +43,48 @@ def test_an_option_that_the_daemon_does_not_know_is_refused(jobs: JobHarness) ->
     node.prints(f"has version {version} and uses --hang-timeout, which rendezvousd {version} does not know")
 
 
-def previous(directory: Path) -> dict[str, str]:
-    """Return the environment for programs of the last release, or of an earlier commit if there is none."""
+@pytest.fixture(params=COMMITS)
+def env(request, tmp_path):
+    """The environment for the programs of a release."""
+    if sys.version_info < (3, 11):
+        pytest.skip("the releases need Python 3.11")
+    try:
+        return check_out(request.param, tmp_path / "release")
+    except subprocess.CalledProcessError:
+        pytest.skip("this checkout does not have the release")
 
-    def git(*arguments: str) -> str:
-        return subprocess.run(["git", *arguments], cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
 
-    commit = git("describe", "--tags", "--abbrev=0", "HEAD^") or git("rev-parse", "--verify", "--quiet", "HEAD~30")
-    if not commit:
-        pytest.skip("this checkout has no earlier version")
-    archive = subprocess.run(
-        ["git", "archive", commit, "rendezvousd", "client"], cwd=ROOT, capture_output=True, check=True
-    )
-    subprocess.run(["tar", "--extract", f"--directory={directory}"], input=archive.stdout, check=True)
-    return {"PYTHONPATH": f"{directory}:{directory / 'client'}"}
+@pytest.mark.slow
+def test_workers_train_on_while_their_etcd_daemon_is_upgraded(jobs, tmp_path, env):
+    endpoint = f"127.0.0.1:{free_port()}"
+    with etcd(tmp_path) as cluster:
+        command = (*DAEMON, f"--listen={endpoint}", "--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}")
+        old = jobs.start("old", *command, env=env)
+        until(lambda: status(endpoint, "Rendezvous/GetDaemon") == "OK", "the daemon listens")
+        options = (f"--rdzv-endpoint={endpoint}", "--rdzv-id=job", "--nnodes=2", "--max-restarts=1")
+        nodes = [
+            jobs.start(name, *LAUNCHER, *options, *WITH_STORE, env={**env, "PET_HOST_DAEMON": "never"}) for name in "ab"
+        ]
+        first = jobs.world(2)
+        old.process.kill()
+        old.ends()
+        new = jobs.start("new", *command)
+        until(lambda: "serves on" in new.text(), "the new daemon leads")
+        jobs.order("rank-1", "exit 3")
+        jobs.world(2, after=first)
+        jobs.order("finish")
+        assert [node.ends() for node in nodes] == [0, 0]
+        watermark = call(endpoint, "Operator/GetJob", run_id="job").watermark
+        assert (watermark.round, watermark.restarts_used) == (2, 1)
 
 
 @pytest.mark.parametrize("older", [slow("daemon"), slow("launcher")])
-def test_the_previous_version_and_this_one_run_a_job_together(jobs: JobHarness, tmp_path: Path, older: str) -> None:
+def test_a_release_and_this_version_run_a_job_together(jobs, env, older):
     """As during an upgrade: the daemon first, or by mistake a launcher first."""
-    (tmp_path / "previous").mkdir()
-    env = previous(tmp_path / "previous")
     endpoint = serve(jobs, *DAEMON, env=env if older == "daemon" else None)
     options = (f"--rdzv-endpoint={endpoint}", "--rdzv-id=job", "--nnodes=2", "--max-restarts=1")
     nodes = [
-        jobs.start(name, *LAUNCHER, *options, f"--node-name={name}", *WITH_STORE, env=env if with_env else None)
+        jobs.start(name, *LAUNCHER, *options, *WITH_STORE, env=env if with_env else None)
         for name, with_env in (("a", older == "launcher"), ("b", False))
     ]
     first = jobs.world(2)

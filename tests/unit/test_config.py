@@ -62,7 +62,9 @@ def test_every_setting_has_exactly_one_option() -> None:
     settings = {("timing", name) for name in Timing.__struct_fields__}
     settings |= {("limits", name) for name in Limits.__struct_fields__}
     settings |= {("etcd", field.name) for field in fields(EtcdOptions)}
-    own = {("", f.name) for f in fields(Config)} - {("", name) for name in ("timing", "limits", "etcd", "token")}
+    own = {("", f.name) for f in fields(Config)} - {
+        ("", name) for name in ("timing", "limits", "etcd", "token", "warnings")
+    }
     options = [(option.part, option.field) for option in OPTIONS]
     assert sorted(options) == sorted(settings | own)
 
@@ -177,7 +179,7 @@ def test_an_open_descriptor_is_accepted() -> None:
     [
         (["--last-cal-timeout=3"], "unknown option --last-cal-timeout: did you mean --last-call-timeout?"),
         (["--last-call-timeou", "3"], "unknown option --last-call-timeou: did you mean --last-call-timeout?"),
-        (["--settle=3"], "unknown option --settle: see rendezvousd --help"),
+        (["--quiesce=3"], "unknown option --quiesce: see rendezvousd --help"),
         (["serve"], "unexpected argument serve"),
         (["--last-call-timeout"], "--last-call-timeout"),
         (["--last-call-timeout=40"], "--last-call-timeout=40 is more than last-call-max=30 (the default)"),

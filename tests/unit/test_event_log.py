@@ -41,6 +41,7 @@ def test_each_event_is_a_line_and_a_moved_file_is_created_again(path: Path) -> N
     log.record(recorded(1))
     until(lambda: len(lines(path)) == 1, "the event is written")
     assert lines(path)[0] == {
+        "version": 1,
         "job": "job",
         "job_uid": "uid",
         "seq": 1,

@@ -233,7 +233,7 @@ def test_an_unreadable_record_is_named_and_kept_and_the_other_jobs_are_found(tmp
     values = {
         b"": "damaged",
         b'{"format":[2,0]}\n': r"its format is 2\.0, and this daemon reads 1\.x",
-        b'{"format":1}\n': r"its format is 1, expected major and minor, as \[1, 0\]",
+        b'{"format":7}\n': r"its format is 7, expected major and minor, as \[1, 0\]",
         good % (b'{"nodes/0":1}', b"{}"): "damaged",
         good % (b"{}", b'{"version":[2,7]}'): r"its version is 2\.7, and this daemon reads 1\.x",
         good % (b"{}", record_writer.dump(job("another")).head): "it is damaged",

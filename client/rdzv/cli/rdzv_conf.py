@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, get_args
 
+from rdzv.cli import legacy
 from rdzv.cli.spelling import closest
 
 CREDENTIALS = ("token_file", "tls_ca", "tls_cert", "tls_key")  # as in net/credentials.py, which needs gRPC
@@ -78,8 +79,8 @@ class RdzvConf:
 def parse_rdzv_conf(text: str) -> RdzvConf:
     """Parse `key=value,...`; empty: all defaults. Raises ValueError with a text that names the key and the value."""
     values: dict[str, Any] = {}
-    notes: list[str] = []
-    for key, raw in _pairs(text):
+    pairs, notes = legacy.renamed(_pairs(text))
+    for key, raw in pairs:
         if key in _WITHOUT_EFFECT:
             notes.append(f"{key} has no effect: {_WITHOUT_EFFECT[key]}")
         elif key in _READERS:

@@ -1,0 +1,119 @@
+"""Run the daemon of a release on a real etcd, and keep what it stored: `python -m tests.releases.record VERSION`.
+
+etcd.json      all keys after the daemon was killed
+jobs.json      its last replies to GetJob, and the scope of the store that was filled
+events.jsonl   its --event-log (since 0.2)
+tokens         the file of its `rdzvctl token create` (since 0.2); these secrets were never in use
+surface.txt    see surface.py
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from google.protobuf.json_format import MessageToDict
+
+from rendezvousd import aio
+from rendezvousd.backends.etcd_client import prefix_end
+from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1 import store_pb2
+from tests.daemon import daemon
+from tests.etcd import connected, etcd, until
+from tests.releases import HERE, check_out
+from tests.wire.calls import call
+from tests.wire.ctl import started
+from tests.wire.node import cast
+
+FAILURE = pb.Failure(rank=1, local_rank=1, exit_code=3, text="ValueError: loss is nan ✗", likely_secondary=True)
+ALL_BYTES = bytes(range(256))
+
+
+async def make_jobs(make, endpoint, version):
+    """Bring jobs into states that use each kind of part. Return the scope of a store."""
+    timeouts = pb.Timeouts(last_call_ms=7000, last_call_max_ms=8000, growth_delay_ms=9000, growth_delay_max_ms=11000)
+    a, b, spare, removed = (
+        make("running", name, "2", slots=2, max_restarts=3, role="trainer", timeouts=timeouts)
+        for name in ("a", "b", "spare", "removed")
+    )
+    await started(a, b)
+    await a.hold(pb.FAILED, 0, FAILURE)
+    await asyncio.gather(a.stopped(), b.stopped())
+    seat, _ = await asyncio.gather(a.assigned(2), b.assigned(2))
+    waiting = make("waiting/ü 1", "a", "3:5", topology="rack-1", node_rank=2)
+    for node in (spare, removed, waiting):
+        await node.open()
+        await node.until(lambda state: state.HasField("waiting"))
+    method = "Rendezvous/Leave" if version == "0.1" else "Operator/RemoveNode"
+    call(endpoint, method, run_id="running", node_name="removed", reason="bad disk")
+
+    failed = make("failed", "a", "1", slots=2)
+    await started(failed)
+    await failed.hold(pb.FAILED, 0, FAILURE)
+    await failed.until(lambda state: state.HasField("ended"))
+
+    fails, leaves, lost = (
+        make("broken", name, "3", slots=2, max_restarts=1, on_daemon_loss=1) for name in ("a", "b", "c")
+    )
+    leaves.state.spec.stop_grace_ms = 600_000
+    await started(fails, leaves, lost)
+    await fails.hold(pb.FAILED, 0, FAILURE)
+    leaves.state.leaving.reason = "SIGTERM"
+    await leaves.hold(pb.STOPPING, 1)
+    await lost.close()
+    return store_pb2.Scope(run_id="running", job_uid=a.desired_state.job_uid, generation=seat.store_generation)
+
+
+def fill_store(endpoint, scope):
+    call(endpoint, "Store/Set", scope=scope, key="best/ü", value=ALL_BYTES)
+    call(endpoint, "Store/Set", scope=scope, key="empty", value=b"")
+    call(endpoint, "Store/Add", scope=scope, key="epoch", amount=7, op_id="add")
+    call(endpoint, "Store/Append", scope=scope, key="log", value=b"one", op_id="append")
+    for item in (b"first", b"second", b"third"):
+        call(endpoint, "Store/QueuePush", scope=scope, key="work", value=item, op_id=item.decode())
+    call(endpoint, "Store/QueuePop", scope=scope, key="work", op_id="pop")
+
+
+async def record_state(served, cluster, version):
+    endpoint, service = served.endpoint, "Rendezvous" if version == "0.1" else "Operator"
+    await until(lambda: call(endpoint, "Rendezvous/GetDaemon").leads)
+    async with cast(endpoint) as make, connected(cluster.access()) as client:
+        scope = await make_jobs(make, endpoint, version)
+        fill_store(endpoint, scope)
+        if version != "0.1":
+            call(endpoint, "Operator/Cordon", host="gpu-7", reason="Xid 79")
+        await until(lambda: len(call(endpoint, f"{service}/GetJob", run_id="broken").nodes) == 2)
+        await asyncio.sleep(3)  # histories are written once a second
+        run_ids = [job.run_id for job in call(endpoint, f"{service}/ListJobs").jobs]
+        views = [call(endpoint, f"{service}/GetJob", run_id=run_id) for run_id in run_ids]
+        served.process.kill()
+        found = (await client.range(b"/", prefix_end(b"/"))).kvs
+    keys = {kv.key.decode("latin-1"): kv.value.decode("latin-1") for kv in found if not kv.key.endswith(b"/leader")}
+    return {"etcd.json": keys, "jobs.json": {"scope": MessageToDict(scope), "jobs": list(map(MessageToDict, views))}}
+
+
+def main(version):
+    folder = HERE / version
+    folder.mkdir()
+    with tempfile.TemporaryDirectory() as name, etcd(Path(name)) as cluster:
+        source = Path(name) / "source"
+        os.environ.update(check_out(version, source))
+        options = ["--backend=etcd", f"--etcd-endpoints={cluster.endpoints[0]}", "--lease-intervals=120"]
+        if version != "0.1":
+            options.append(f"--event-log={folder / 'events.jsonl'}")
+            for token in (["alice", "--roles=operator,reader"], ["team b", "--jobs=run #b-*"]):
+                create = ["token", "create", *token, f"--file={folder / 'tokens'}"]
+                subprocess.run([sys.executable, "-m", "rdzv.ctl", *create], check=True, stdout=subprocess.DEVNULL)
+        with daemon(Path(name), *options) as served:
+            for file, content in aio.run(record_state(served, cluster, version)).items():
+                (folder / file).write_text(json.dumps(content, indent=1) + "\n")
+        (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,35 @@
+"""Nothing that a release offered is gone. Additions pass."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.releases import COMMITS, HERE
+from tests.releases.surface import gone, surface
+
+
+@pytest.fixture(scope="module")
+def today():
+    return surface()
+
+
+def released(version):
+    return set((HERE / version / "surface.txt").read_text().splitlines())
+
+
+@pytest.mark.parametrize("version", COMMITS)
+def test_nothing_is_gone(today, version):
+    assert gone(released(version), today) == [], "keep the old name beside the new one"
+
+
+@pytest.mark.parametrize("what", ["record", "history"])
+def test_a_stored_format_that_has_changed_has_a_new_version(today, what):
+    added = today - released(list(COMMITS)[-1])
+    changes = sorted(line for line in added if line.startswith(f"stored {what} "))
+    assert not changes or any(line.startswith(f"version {what} ") for line in added), f"raise its version: {changes}"
+
+
+def test_removals_and_new_required_arguments_are_found_and_additions_are_not():
+    before = {"option x", "python f requires (a, b)"}
+    assert gone(before, {"option x", "option y", "python f requires (a)"}) == []
+    assert gone(before, {"option y", "python f requires (a, b, c)"}) == sorted(before)
