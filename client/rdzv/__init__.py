@@ -32,7 +32,10 @@ page/         the memory that a worker shares with its launcher
 from __future__ import annotations
 
 import importlib
+import os
 from typing import TYPE_CHECKING, Any
+
+from rdzv.page import sigterm as _sigterm
 
 if TYPE_CHECKING:
     from rdzv.checkpoints.latest import latest_checkpoint
@@ -91,6 +94,9 @@ _HOMES = {
     "StoreLostError": ("rdzv.store", "StoreLostError"),
     "round": ("rdzv.worker", "current_round"),
 }
+
+# Here, because a script starts its data loaders before it first calls should_stop().
+os.register_at_fork(after_in_child=_sigterm.after_fork)
 
 
 def __getattr__(name: str) -> Any:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from rdzv.page import mine
+from rdzv.page import mine, sigterm
 from rdzv.page.layout import Word
 
 F = TypeVar("F", bound=Callable[[], object])
@@ -70,6 +70,7 @@ def should_stop() -> bool:
         if page is None:
             return False
         words = _state.words = page.words
+        sigterm.protect_worker(page)
     call = words[_CALL] = words[_CALL] + 1
     gate = words[_GATE]
     if not gate or call < gate:

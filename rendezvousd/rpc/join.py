@@ -23,6 +23,7 @@ from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.rules import agreed_stop
 from rendezvousd.core.rules.admit import why_it_waits
 from rendezvousd.core.settings import Limits
 from rendezvousd.delivery import JobEntry
@@ -184,6 +185,10 @@ class Renderer:
         message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting) and it.reason is Wait.SPARE:
             message.explain = explain_spare(job, engine.now())  # replaces the explanation for all nodes
+        node = job.nodes.get(uid)
+        if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
+            grace_s = agreed_stop.grace_left_s(job, engine.now())
+            message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
         if isinstance(it, Assigned):  # an assignment never changes while its round runs
             self._own[job.run_id, uid] = (running, data)

@@ -1165,6 +1165,7 @@ class DesiredState(google.protobuf.message.Message):
     HOSTED_BY_FIELD_NUMBER: builtins.int
     HANG_CHECK_FIELD_NUMBER: builtins.int
     AGREED_STOP_FIELD_NUMBER: builtins.int
+    DRAIN_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -1221,6 +1222,10 @@ class DesiredState(google.protobuf.message.Message):
     def agreed_stop(self) -> global___AgreedStop:
         """present: the workers of the active round must stop between two steps"""
 
+    @property
+    def drain(self) -> global___Drain:
+        """An operator drains this node. Return it in NodeReport.drain, so that a daemon without memory learns it again."""
+
     def __init__(
         self,
         *,
@@ -1244,10 +1249,11 @@ class DesiredState(google.protobuf.message.Message):
         hosted_by: builtins.str = ...,
         hang_check: builtins.int = ...,
         agreed_stop: global___AgreedStop | None = ...,
+        drain: global___Drain | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "ended", b"ended", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
@@ -87,3 +88,72 @@ def test_workers_that_never_ask_are_stopped_at_once_and_named(jobs: JobHarness) 
     a.send(signal.SIGTERM)
     assert a.ends() == DRAINED
     assert a.printed(r"rank 0 has not called rdzv.should_stop\(\)")
+
+
+def test_the_sigterm_that_follows_a_notice_lets_the_workers_save(jobs: JobHarness) -> None:
+    notice = jobs.directory / "notice"
+    a = jobs.run("a", f"--drain-file={notice}", *SAVER)
+    jobs.world(1)
+    notice.touch()
+    a.send(signal.SIGTERM)
+    assert a.ends() == DRAINED
+    assert (jobs.directory / "saved").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["exec", "zygote"])
+def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(jobs: JobHarness, method: str) -> None:
+    a = jobs.run("a", "--drain-grace=60", f"--start-method={method}", *SAVER, "--loader")
+    jobs.world(1)
+    for process in sorted(jobs.alive(), key=lambda it: it.pid == a.process.pid):
+        process.terminate()
+    assert a.ends() == DRAINED
+    assert a.printed("^job drained: node .* is drained: got SIGTERM$")
+    assert (jobs.directory / "saved").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("by", ["kill", "sigterm"])
+def test_an_interrupted_save_is_not_reported_as_a_drain(jobs: JobHarness, by: str) -> None:
+    (jobs.directory / "slow disk").touch()
+    a = jobs.run("a", "--drain-grace=600", "--shutdown-timeout=600", *SAVER)
+    (pid,) = jobs.world(1).pids
+    a.send(signal.SIGTERM)
+    jobs.until(lambda: jobs.progress(event="stopped"), "the worker saves")
+    if by == "kill":
+        os.kill(pid, signal.SIGKILL)
+        assert a.ends() == DRAINED
+        assert a.printed("^job interrupted: .*the state was not saved: rank 0 on .* was killed by SIGKILL")
+    else:
+        a.send(signal.SIGTERM)
+        assert a.ends() == 128 + signal.SIGTERM
+
+
+@pytest.mark.slow
+def test_a_drain_outlives_a_daemon_without_memory(jobs: JobHarness) -> None:
+    (slow_disk := jobs.directory / "slow disk").touch()
+    _, b = training(jobs, "a", "b", nnodes="1:2")
+    drain(jobs, "b")
+    jobs.until(lambda: len(jobs.progress(event="stopped")) == 4, "the workers save")
+    first = jobs.daemons[-1]
+    first.process.kill()
+    first.process.wait()
+    jobs.daemon(listen=first.endpoint)
+    slow_disk.unlink()
+    assert b.ends() == DRAINED
+    assert jobs.world(2, after=1).nodes == ("a", "a")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
+def test_a_signal_to_all_processes_reaches_a_worker_once(jobs: JobHarness, number: int) -> None:
+    script = f"trap 'echo handled' {int(number)}; trap '' {25 - number}; echo ready; while :; do :; done"
+    a = jobs.run("a", "--signals-to-handle=SIGTERM,SIGUSR1", "--shutdown-timeout=1", "--no-python", "sh", "-c", script)
+    jobs.until(lambda: "ready" in a.text(), "the worker has its handler")
+    for process in jobs.alive():
+        process.send_signal(number)
+    if number == signal.SIGUSR1:
+        a.prints("passed on")
+        a.send(signal.SIGTERM)
+    assert a.ends() == 128 + signal.SIGTERM
+    assert a.text().count("handled") == 1

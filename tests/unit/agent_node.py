@@ -19,12 +19,12 @@ LEASE_S = 5.0
 class AgentSim:
     """One agent with its clock, and every order that it gave."""
 
-    def __init__(self, slots: int = 2) -> None:
+    def __init__(self, slots: int = 2, **more) -> None:
         self.slots = slots
         self.max_restarts = 3
         self.now = 100.0
         self.revision = 0
-        config = Config(node_uid="n", endpoints="head:29400", stop_grace_s=30, join_timeout_s=600)
+        config = Config(node_uid="n", endpoints="head:29400", stop_grace_s=30, join_timeout_s=600, **more)
         self.agent, self.orders = begin(config, self.now)
         self.last = list(self.orders)
 

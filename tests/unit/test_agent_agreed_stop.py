@@ -5,13 +5,20 @@ from __future__ import annotations
 import pytest
 
 from rdzv.agent.agreed_stop import GATE_S, SLACK_S
-from rdzv.agent.facts import DaemonAway, DrainRequested, LeaveRequested, StopPromised, TimePassed, WorkersGone
+from rdzv.agent.facts import (
+    DaemonAway,
+    DrainRequested,
+    LeaveRequested,
+    Signalled,
+    StopPromised,
+    TimePassed,
+    WorkersGone,
+)
 from rdzv.agent.messages import WENT_ON
 from rdzv.agent.model import AgreedStop, Removed, StopPromise, WorkerGroupPhase
 from rdzv.agent.orders import Exit, OpenGate, PrepareStop, Stop, StopAt
-from rdzv.agent.state import report
-from rdzv.agent.step import wakes_at
-from tests.unit.agent_node import AgentSim
+from rdzv.agent.step import report, wakes_at
+from tests.unit.agent_node import AgentSim, none, only
 
 WANTED = AgreedStop(call=0, reason="node b is drained")
 
@@ -109,3 +116,17 @@ def test_a_node_that_no_daemon_has_answered_leaves_at_once() -> None:
     sim = AgentSim()
     orders = sim.receive(DrainRequested(reason="got SIGTERM", grace_s=60.0))
     assert [order.code for order in orders if isinstance(order, Exit)] == [93]
+
+
+@pytest.mark.parametrize("drains", [{10}, {10, 15}])
+@pytest.mark.parametrize("by", [DrainRequested(reason="notice", grace_s=60.0), Signalled(signal=10), None])
+def test_only_a_second_sigterm_interrupts_a_save(by, drains):
+    sim = AgentSim(drain_signals=frozenset(drains)).running()
+    if by is None:
+        sim.desired_state(sim.worker_group.assignment, valid="r1", watermark=1, agreed_stop=AgreedStop(call=0))
+    else:
+        sim.receive(by)
+    assert none(sim.receive(Signalled(signal=15)), Stop)
+    assert report(sim.agent).drain is not None
+    assert only(sim.receive(Signalled(signal=15)), Stop).grace_s == 30
+    assert only(sim.gone(), Exit).code == 143

@@ -18,10 +18,10 @@ from rdzv.agent.model import (
 )
 from rdzv.agent.orders import (
     Exit,
+    KillNow,
     LogLine,
     ReachMaster,
     SendReport,
-    SkipGrace,
     Spawn,
     Stop,
     Topic,
@@ -82,7 +82,7 @@ def test_a_signal_is_passed_on_and_the_node_leaves_and_a_second_signal_skips_the
     orders = node.receive(LeaveRequested(signal=2, reason="SIGINT"))
     assert only(orders, SendReport).report.leaving == "SIGINT"
     assert only(orders, Stop).signal == 2
-    assert node.receive(LeaveRequested(signal=2, reason="SIGINT")) == [SkipGrace()]
+    assert node.receive(LeaveRequested(signal=2, reason="SIGINT")) == [KillNow()]
     node.desired_state(Removed(by="itself", reason="left", exit_code=0))
     exit_ = only(node.gone(), Exit)
     assert exit_.code == 130

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rdzv.agent.facts import EvidenceCollected, HangSuspected, WorkerEnded
-from rdzv.agent.model import NO_PROGRESS, WORKER_FAILED, WORKER_HUNG, Cause, Hang, WorkerEvidence
+from rdzv.agent.facts import EvidenceCollected, HangSuspected, LoopChanged, WorkerEnded
+from rdzv.agent.model import NO_PROGRESS, WORKER_FAILED, WORKER_HUNG, Cause, Hang, LoopPhase, WorkerEvidence
 from rdzv.agent.no_progress import Steps
 from rdzv.agent.orders import CollectEvidence, SendReport, Stop
 from rdzv.agent.progress_watch import LEARNT_MIN_S, TICK_MAX_S, TICK_S, Idle, Limits, ProgressWatch, Reading
@@ -46,9 +46,10 @@ def test_workers_that_hang_have_a_second_to_stop() -> None:
 
 def test_no_worker_keeps_its_process_if_an_operator_wants_a_restart() -> None:
     for kind, keep in (("RESTART_REQUESTED", False), ("OPERATOR", True)):
-        sim = AgentSim().running()
+        sim = AgentSim(in_process=True).running()
+        sim.receive(LoopChanged(round_uid="r1", local_rank=0, phase=LoopPhase.OUT))
         orders = sim.desired_state(GATHERING, watermark=1, cause=Cause(kind=kind, text="why"))
-        assert [order.keep for order in orders if isinstance(order, Stop)] == [keep]
+        assert [bool(order.survivors) for order in orders if isinstance(order, Stop)] == [keep]
 
 
 def test_no_progress_rounds_in_a_row_without_a_greater_step_end_the_job() -> None:

@@ -6,11 +6,12 @@ breaks, ends, forgets and repeats at random.
 
 from __future__ import annotations
 
+import signal
 from dataclasses import replace
 
 import hypothesis.strategies as st
 from hypothesis import settings
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rdzv.agent.facts import (
     DaemonAway,
@@ -18,8 +19,11 @@ from rdzv.agent.facts import (
     DrainRequested,
     Fact,
     LeaveRequested,
+    LinkClosed,
+    LoopChanged,
     MasterReached,
     MasterUnreachable,
+    Signalled,
     SpawnFailed,
     StopPromised,
     StoreFailed,
@@ -37,6 +41,7 @@ from rdzv.agent.model import (
     DesiredState,
     Ended,
     JobWatermark,
+    LoopPhase,
     Outcome,
     Removed,
     Status,
@@ -46,17 +51,17 @@ from rdzv.agent.model import (
 )
 from rdzv.agent.orders import (
     CollectEvidence,
+    Dismiss,
     DropStore,
     Exit,
-    KillNow,
-    LogLine,
+    GiveUp,
+    LeaveRound,
     OpenGate,
     OpenStore,
     Order,
     PrepareStop,
     ReachMaster,
     SendReport,
-    SkipGrace,
     Spawn,
     Stop,
     StopAt,
@@ -65,6 +70,7 @@ from rdzv.agent.step import Config, begin, report, step, wakes_at
 from tests.slow import HUNT
 
 SLOTS = 2
+SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGINT)
 
 
 class AgentHistory(RuleBasedStateMachine):
@@ -87,11 +93,22 @@ class AgentHistory(RuleBasedStateMachine):
         self.exit: Exit | None = None
         self.asked = ""  # the round whose workers wait behind a gate
         self.agreed_stop: AgreedStop | None = None  # in the next desired states
-        self.agent, orders = begin(
-            Config(node_uid="n", endpoints="head", stop_grace_s=30, join_timeout_s=600), self.now
-        )
+        self.loops: dict[int, LoopPhase] = {}  # of live workers that may go on, by local rank
+        self.leaving_round: dict[str, float] = {}  # round → since when its workers are asked to leave it
+        self.sigterms = 0
+
+    @initialize(in_process=st.booleans(), drains=st.frozensets(st.sampled_from(SIGNALS)), trains=st.booleans())
+    def begins(self, in_process: bool, drains: frozenset[int], trains: bool) -> None:
+        config = Config(node_uid="n", endpoints="head", in_process=in_process, drain_signals=drains)
+        self.agent, orders = begin(config, self.now)
         self.last_report = report(self.agent)
         self.run_orders(orders)
+        if trains:  # few random histories get this far
+            self.store_opens(well=True)
+            self.deals(mine=True, group_rank=0)
+            self.start_is_over(well=True)
+            for rank in self.loops:
+                self.move(rank, LoopPhase.IN)
 
     # ------------------------------------------------------------------------------------------------ the world
 
@@ -101,10 +118,44 @@ class AgentHistory(RuleBasedStateMachine):
         if before.exited:
             assert orders == []
         self.run_orders(orders)
+        for rank in (rank for order in orders if isinstance(order, Spawn) for rank in order.survivors):
+            self.move(rank, LoopPhase.IN)
+
+    def move(self, rank: int, phase: LoopPhase) -> None:
+        self.loops[rank] = phase
+        self.receive(LoopChanged(round_uid=self.spawned[-1], local_rank=rank, phase=phase))
+
+    def in_phase(self, phase: LoopPhase) -> set[int]:
+        return {rank for rank, it in self.loops.items() if it is phase}
+
+    def of_survivors(self, order: Order) -> None:
+        waiting, inside = self.in_phase(LoopPhase.OUT), self.in_phase(LoopPhase.IN)
+        match order:
+            case Spawn():
+                assert order.survivors == waiting, "each rank has one process"
+                if self.agent.config.in_process:
+                    self.loops = dict.fromkeys(range(SLOTS), LoopPhase.STARTS)
+            case LeaveRound():
+                assert order.local_ranks <= inside
+                self.leaving_round.setdefault(self.spawned[-1], self.now)
+            case GiveUp():
+                assert order.local_ranks == inside
+                due_at = self.leaving_round[self.spawned[-1]] + self.agent.config.leave_round_s
+                assert self.now >= due_at or self.agent.skips_grace, "killed too early"
+                self.loops = {rank: it for rank, it in self.loops.items() if rank not in inside}
+            case Dismiss():
+                self.loops = {}
+            case Stop():
+                assert (order.survivors, inside) == (waiting, set()), "exactly those that wait are kept"
+                self.leaving_round.pop(order.round_uid, None)
+                self.loops = dict.fromkeys(waiting, LoopPhase.OUT)
+            case Exit():
+                assert (order.last_stop is not None) == bool(waiting), "no worker waits for ever"
 
     def run_orders(self, orders: list[Order]) -> None:
         for order in orders:
             assert self.exit is None, "an order after the exit"
+            self.of_survivors(order)
             match order:
                 case OpenStore() | DropStore():
                     self.of_stores(order)
@@ -123,8 +174,6 @@ class AgentHistory(RuleBasedStateMachine):
                     self.exit = order
                 case CollectEvidence() | PrepareStop() | StopAt() | OpenGate():
                     self.of_live_workers(order)
-                case SkipGrace() | KillNow() | LogLine():
-                    pass
 
     def of_stores(self, order: OpenStore | DropStore) -> None:
         if isinstance(order, OpenStore):
@@ -271,7 +320,7 @@ class AgentHistory(RuleBasedStateMachine):
         uid = self.spawned[-1]
         if well:
             self.receive(WorkersStarted(round_uid=uid))
-        elif uid in self.alive and uid not in self.stopping:
+        elif uid in self.alive and uid not in self.stopping | self.leaving_round.keys():
             self.failed.add(uid)
             self.receive(SpawnFailed(round_uid=uid, local_rank=0, text="exec"))
 
@@ -293,7 +342,9 @@ class AgentHistory(RuleBasedStateMachine):
     def worker_ends(self, code: int, late: float, stopped: bool) -> None:
         uid, ranks = next((uid, ranks) for uid, ranks in self.alive.items() if ranks)
         rank = ranks.pop()
-        if code and uid not in self.stopping:
+        if self.loops.pop(rank, None) is not None:
+            self.receive(LinkClosed(local_rank=rank))
+        if code and uid not in self.stopping | self.leaving_round.keys():
             self.failed.add(uid)
         self.receive(
             WorkerEnded(
@@ -313,7 +364,7 @@ class AgentHistory(RuleBasedStateMachine):
         del self.alive[uid]
         self.receive(WorkersGone(round_uid=uid))
 
-    @precondition(lambda self: self.alive.keys() - self.stopping)
+    @precondition(lambda self: self.alive.keys() - self.stopping and not self.agent.config.in_process)
     @rule()
     def workers_are_stopped_without_an_order(self) -> None:
         (uid,) = self.alive.keys() - self.stopping
@@ -333,6 +384,28 @@ class AgentHistory(RuleBasedStateMachine):
     @rule()
     def daemon_is_away(self) -> None:
         self.receive(DaemonAway(text="refused"))
+
+    @precondition(lambda self: self.in_phase(LoopPhase.STARTS))
+    @rule()
+    def worker_reaches_its_loop(self) -> None:
+        self.move(min(self.in_phase(LoopPhase.STARTS)), LoopPhase.IN)
+
+    @precondition(lambda self: self.in_phase(LoopPhase.IN))
+    @rule(phase=st.sampled_from([LoopPhase.OUT, LoopPhase.OUT, LoopPhase.DONE, LoopPhase.LEFT]))
+    def worker_leaves_its_round(self, phase: LoopPhase) -> None:
+        self.move(min(self.in_phase(LoopPhase.IN)), phase)
+
+    @precondition(lambda self: self.exit is None)
+    @rule(number=st.sampled_from(SIGNALS))
+    def receives_a_signal(self, number: int) -> None:
+        before, stopping = self.agent, set(self.stopping)
+        self.sigterms += number == signal.SIGTERM
+        self.receive(Signalled(signal=number))
+        if number == signal.SIGTERM and self.sigterms > 1:
+            assert self.agent.leaving is not None, "a second SIGTERM does not wait"
+        elif number != signal.SIGINT and before.drain is not None:
+            after = (self.agent.leaving, self.agent.skips_grace, self.stopping)
+            assert after == (before.leaving, before.skips_grace, stopping), "a save is interrupted"
 
     @precondition(lambda self: self.now > 50)
     @rule()
@@ -358,7 +431,12 @@ class AgentHistory(RuleBasedStateMachine):
     def only_valid_workers_live_on(self) -> None:
         desired_state = self.agent.desired_state
         for uid in self.alive:
-            assert uid in self.stopping or (desired_state is not None and desired_state.active_round_uid == uid)
+            may_leave = uid in self.leaving_round and self.now < self.leaving_round[uid] + 10
+            assert (
+                may_leave
+                or uid in self.stopping
+                or (desired_state is not None and desired_state.active_round_uid == uid)
+            )
 
     @invariant()
     def the_dead_are_not_counted_as_alive_nor_the_living_as_dead(self) -> None:

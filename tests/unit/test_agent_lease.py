@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from rdzv.agent.exit_codes import RUN_AGAIN
-from rdzv.agent.facts import DaemonAway, DesiredStateReceived, Fact, LeaseEnds, MasterReached, TimePassed
+from rdzv.agent.facts import DaemonAway, DesiredStateReceived, Fact, LeaseEnds, LinkClosed, MasterReached, TimePassed
 from rdzv.agent.lease import UNANSWERED_MAX, SentHeartbeats, WorkerLease
-from rdzv.agent.model import DesiredState, WorkerGroupPhase
+from rdzv.agent.model import DesiredState, LoopPhase, WorkerGroupPhase
 from rdzv.agent.orders import (
     Exit,
     KillNow,
@@ -168,13 +168,15 @@ def test_workers_killed_by_the_watchdog_are_no_failure_even_if_it_is_noticed_lat
 
 def test_workers_that_wait_for_the_next_round_live_as_long_as_any_reply_lets_them() -> None:
     node = Fenced().running()
-    assert watchdog_ends_at(node.agent, waits=False) == DEALT_AT + LEASE_S
+    node.agent = replace(node.agent, loops={0: LoopPhase.OUT})
+    assert watchdog_ends_at(node.agent) == DEALT_AT + LEASE_S
     node.answered(DEALT_AT + 3.0, valid="")
     node.gone()
-    assert watchdog_ends_at(node.agent, waits=True) == DEALT_AT + 3.0 + LEASE_S
+    assert watchdog_ends_at(node.agent) == DEALT_AT + 3.0 + LEASE_S
     node.answered(DEALT_AT + 4.0, valid="")
-    assert watchdog_ends_at(node.agent, waits=True) == DEALT_AT + 4.0 + LEASE_S
-    assert watchdog_ends_at(node.agent, waits=False) is None
+    assert watchdog_ends_at(node.agent) == DEALT_AT + 4.0 + LEASE_S
+    node.receive(LinkClosed(local_rank=0))
+    assert watchdog_ends_at(node.agent) is None
 
 
 def test_a_node_without_on_daemon_loss_stop_has_no_lease() -> None:

@@ -7,9 +7,14 @@ import os
 import socket
 from typing import Any
 
+from rdzv.agent.facts import LinkClosed, LoopChanged, TimePassed
+from rdzv.agent.model import RESTART_REQUESTED, Cause, LoopPhase
+from rdzv.agent.orders import Dismiss, Exit, GiveUp, LeaveRound, PeerFinished, Spawn, Stop
+from rdzv.agent.step import wakes_at
 from rdzv.launcher.survivors import Survivors
 from rdzv.processes.bare.wire import Channel
 from rendezvousd import aio
+from tests.unit.agent_node import GATHERING, AgentSim, only
 
 PAUSE_S, LIMIT_S = 0.01, 60.0
 
@@ -36,102 +41,77 @@ class FakeWorker:
         self._channel.close()
 
 
-def test_a_worker_that_takes_part_waits_for_the_next_round_and_gets_what_has_changed() -> None:
-    async def story() -> None:
-        survivors = Survivors()
+def test_messages_become_facts_and_orders_become_messages():
+    async def story():
+        found = asyncio.Queue()
+        survivors = Survivors(found.put_nowait)
         worker = FakeWorker(survivors, 0, RANK="0", OLD="x", SAME="s")
-        worker.reports("in")
-        await asyncio.sleep(PAUSE_S)
-        ending = asyncio.create_task(survivors.end_round("r1", LIMIT_S))
-        assert await worker.receives() == {"do": "break", "round": "r1"}
-        assert not ending.done()
         worker.reports("out")
-        assert await ending == (frozenset({0}), frozenset())
+        assert await found.get() == LoopChanged(round_uid="r1", local_rank=0, phase=LoopPhase.OUT)
         survivors.begin_round("r2", {0: {"RANK": "1", "SAME": "s"}})
         assert await worker.receives() == {"do": "form", "round": "r2", "set": {"RANK": "1"}, "unset": ["OLD"]}
-        assert not survivors.waiting
-        survivors.close()
+        assert await found.get() == LoopChanged(round_uid="r2", local_rank=0, phase=LoopPhase.IN)
+        survivors.ended("r1", 0)  # that was another worker
+        for order, message in (
+            (LeaveRound(frozenset({0, 1})), {"do": "break", "round": "r2"}),
+            (PeerFinished(frozenset({0})), {"do": "finished", "round": "r2"}),
+            (Dismiss(), {"do": "end", "text": ""}),
+        ):
+            survivors.execute(order)
+            assert await worker.receives() == message
         worker.dies()
+        assert await found.get() == LinkClosed(local_rank=0)
 
     asyncio.run(story())
 
 
-def test_a_worker_that_reaches_its_loop_while_the_round_ends_leaves_it_too() -> None:
-    async def story() -> None:
-        survivors = Survivors()
-        first, late = workers = [FakeWorker(survivors, rank) for rank in range(2)]
-        first.reports("in")
-        await asyncio.sleep(PAUSE_S)
-        ending = asyncio.create_task(survivors.end_round("r1", LIMIT_S))
-        await first.receives()
-        late.reports("in")
-        assert await late.receives() == {"do": "break", "round": "r1"}
-        for worker in workers:
-            worker.reports("out")
-        assert await ending == (frozenset({0, 1}), frozenset())
-        survivors.dismiss()
-        assert await late.receives() == {"do": "end", "text": ""}
-        survivors.ended("r2", 0)
-        assert survivors.waiting == {0, 1}, "that was another worker"
-        survivors.ended("r1", 0)
-        assert survivors.waiting == {1}
-        survivors.close()
-        for worker in workers:
-            worker.dies()
-
-    asyncio.run(story())
+def moves(sim, rank, word, text=""):
+    return sim.receive(LoopChanged(round_uid="r1", local_rank=rank, phase=LoopPhase(word), text=text))
 
 
-def test_a_worker_that_takes_part_learns_that_no_round_follows() -> None:
-    """Otherwise it waits for the next one when its peers have gone."""
-
-    async def story() -> None:
-        survivors = Survivors()
-        worker = FakeWorker(survivors, 0)
-        worker.reports("in")
-        await asyncio.sleep(PAUSE_S)
-        survivors.dismiss()
-        assert await worker.receives() == {"do": "end", "text": ""}
-        survivors.close()
-        worker.dies()
-
-    asyncio.run(story())
+def node(*words, **config):
+    sim = AgentSim(len(words), in_process=True, **config).running()
+    for rank, word in enumerate(words):
+        moves(sim, rank, word)
+    return sim
 
 
-def test_a_worker_learns_that_another_one_of_its_round_has_finished() -> None:
-    """Otherwise it waits for the end of the round when its collective fails."""
-
-    async def story() -> None:
-        survivors = Survivors()
-        worker = FakeWorker(survivors, 0)
-        worker.reports("in")
-        await asyncio.sleep(PAUSE_S)
-        survivors.finished("r0")
-        survivors.finished("r1")
-        assert await worker.receives() == {"do": "finished", "round": "r1"}
-        survivors.close()
-        worker.dies()
-
-    asyncio.run(story())
+def test_workers_that_leave_the_round_go_on_also_one_that_has_just_reached_its_loop():
+    sim = node("in", "starts", "starts")
+    assert only(sim.desired_state(GATHERING, watermark=1), LeaveRound).local_ranks == {0}
+    assert moves(sim, 1, "in") == [LeaveRound(frozenset({1}))]
+    assert moves(sim, 0, "out") == []
+    sim.now += 4
+    stop = only(moves(sim, 1, "out"), Stop)
+    assert (stop.survivors, stop.grace_s) == ({0, 1}, 26)
+    moves(sim, 2, "out")  # too late
+    sim.gone()
+    sim.opened()
+    assert only(sim.seat(2), Spawn).survivors == {0, 1}
 
 
-def test_only_workers_that_take_part_are_waited_for() -> None:
-    async def story() -> None:
-        survivors = Survivors()
-        _, stuck, left, dead = workers = [FakeWorker(survivors, rank) for rank in range(4)]
-        for worker in (stuck, left, dead):
-            worker.reports("in")
-        left.reports("done")
-        await asyncio.sleep(PAUSE_S)
-        ending = asyncio.create_task(survivors.end_round("r1", LIMIT_S))
-        await stuck.receives()
-        dead.dies()
-        await asyncio.sleep(PAUSE_S)
-        assert not ending.done()
-        survivors.hurry()
-        assert await ending == (frozenset(), frozenset({1}))
-        survivors.close()
-        for worker in workers:
-            worker.dies()
+def test_only_workers_that_take_part_are_waited_for_and_then_killed():
+    sim = node("starts", "in", "done", "in")
+    sim.desired_state(GATHERING, watermark=1)
+    assert sim.receive(LinkClosed(local_rank=3)) == []
+    sim.now = wakes_at(sim.agent)
+    given_up, stop = sim.receive(TimePassed())
+    assert (given_up, stop.survivors, stop.grace_s) == (GiveUp(frozenset({1}), kill=True), set(), 20)
 
-    asyncio.run(story())
+
+def test_workers_are_dismissed_if_an_operator_wants_new_ones():
+    orders = node("in", "out").desired_state(GATHERING, watermark=1, cause=Cause(kind=RESTART_REQUESTED))
+    assert Dismiss() in orders
+    assert not only(orders, Stop).survivors
+
+
+def test_a_worker_learns_that_another_one_of_its_round_has_finished():
+    assert only(node("in", "done").ended(1), PeerFinished).local_ranks == {0}
+
+
+def test_a_node_leaves_with_a_process_that_is_never_replaced_and_does_not_kill_it():
+    sim = node("in", never_replaced=True)
+    sim.desired_state(GATHERING, watermark=1)
+    sim.now = wakes_at(sim.agent)
+    assert not only(sim.receive(TimePassed()), GiveUp).kill
+    assert only(sim.gone(), Exit).text == "left the job: its process has not left the round within 10 s"

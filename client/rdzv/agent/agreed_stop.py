@@ -4,20 +4,54 @@
 
 The daemon collects the promises, see rendezvousd.core.rules.agreed_stop. While the workers wait for its answer,
 training stands. So they go on if no daemon answers for GATE_S.
+
+A SIGTERM usually follows the notice that a host is taken away. So the first one does not interrupt an agreed stop.
 """
 
 from __future__ import annotations
 
+import signal
 from dataclasses import replace
 
 from rdzv.agent import messages
 from rdzv.agent.facts import DrainRequested, LeaveRequested, StopPromised
 from rdzv.agent.model import StopPromise, WorkerGroup, WorkerGroupPhase
-from rdzv.agent.orders import LogLine, OpenGate, Order, PrepareStop, StopAt, Topic
+from rdzv.agent.orders import LogLine, OpenGate, Order, PrepareStop, SpareWorkers, StopAt, Topic
 from rdzv.agent.state import Agent
 
 GATE_S = 30.0  # without a daemon; a killed one has restarted, or another one leads, long before
 SLACK_S = 5.0  # the daemon ends the grace first, and then this node
+# A scheduler may send its signal to all processes of a node, one after the other. Workers get no signal from this
+# launcher for this long after it has received one. By then the spawner knows whether they have it already.
+ECHO_S = 0.2
+
+
+def signalled(agent: Agent, number: int, now: float) -> tuple[Agent, list[Order]] | None:
+    """Return the agent after a signal that begins or continues a drain. None: the signal has its usual meaning."""
+    group, is_term = agent.worker_group, number == signal.SIGTERM
+    saves = group is not None and group.stop_prepared and group.stop_at is None and not group.terminated
+    continues = is_term and (saves or agent.drain is not None)
+    if (is_term and agent.got_sigterm) or not (continues or number in agent.config.drain_signals):
+        return None
+    reason = messages.got(number)
+    orders: list[Order] = [SpareWorkers()] if is_term else []
+    if is_term and agent.drain is not None and not agent.no_processes:
+        orders.append(LogLine(Topic.NEWS, messages.STILL_DRAINING))
+    agent, more = drain(agent, DrainRequested(reason=reason, grace_s=agent.config.drain_grace_s), now)
+    return agent, [*orders, *more]
+
+
+def echo_left_s(agent: Agent, now: float) -> float:
+    """Return how long a signal to the workers has to wait."""
+    return 0.0 if agent.signalled_at is None else max(0.0, agent.signalled_at + ECHO_S - now)
+
+
+def adopt_drain(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Report an operator's drain as this node's own, so that a daemon without memory learns it again."""
+    wanted = agent.desired_state.drain if agent.desired_state is not None else None
+    if wanted is None:
+        return agent, []
+    return drain(agent, DrainRequested(reason=wanted[0], grace_s=wanted[1], by_daemon=True), now)[0], []
 
 
 def drain(agent: Agent, fact: DrainRequested, now: float) -> tuple[Agent, list[Order]]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from rdzv.agent.model import DesiredState, WorkerEvidence
+from rdzv.agent.model import DesiredState, LoopPhase, WorkerEvidence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,13 +137,36 @@ class EvidenceCollected:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LoopChanged:
+    """A worker that can survive its round has another phase. `text`: why it has left its loop."""
+
+    round_uid: str
+    local_rank: int
+    phase: LoopPhase
+    text: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LinkClosed:
+    """The socket to such a worker is closed."""
+
+    local_rank: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signalled:
+    """This launcher has received a signal that it handles."""
+
+    signal: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class LeaveRequested:
     """This launcher is asked to leave the job, by a signal or for another reason (signal 0)."""
 
     signal: int
     reason: str
     drained: bool = False  # after a DrainRequested, without an agreement
-    workers_left: bool = False  # before this node, so it need not stop them
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +175,7 @@ class DrainRequested:
 
     reason: str
     grace_s: float
+    by_daemon: bool = False  # an operator has asked the daemon
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -202,7 +226,9 @@ Fact: TypeAlias = (
     | RoundFact
     | LeaveRequested
     | DrainRequested
-    | StopPromised
+    | Signalled
+    | LoopChanged
+    | LinkClosed
     | LeaseEnds
     | TimePassed
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import signal as signals
 from collections.abc import Mapping
 
 from rdzv.agent.exit_codes import RUN_AGAIN
@@ -85,11 +86,25 @@ def stop_wanted(reason: str) -> str:
     return f"the workers stop after this step: {reason}"
 
 
+STILL_DRAINING = "got SIGTERM: the workers go on saving; a second one stops them"
+PROCESS_ENDED = "its process has ended"
 STARTING = "its workers were still being started"
 
 
 OF_TORCHRUN = "torchrun cannot let its workers save their state"
 WENT_ON = "its workers went on, because no daemon answered"
+
+
+def got(number: int) -> str:
+    return f"got {signals.Signals(number).name}"
+
+
+def still_in_round(within_s: float) -> str:
+    return f"its process has not left the round within {within_s:g} s"
+
+
+def unsaved(text: str, rank: int) -> str:
+    return f"{text}; rank {rank} failed before it had saved its state"
 
 
 def unasked(rank: int) -> str:
@@ -317,6 +332,8 @@ def ended(status: Ended) -> str:
             return f"job failed: {why}" if why else "job failed"
         case Outcome.CLOSED:
             return f"job closed: {why}" if why else "job closed"
+        case Outcome.DRAINED if status.cause is not None and status.cause.failure is not None:
+            return f"job interrupted: {why}"
         case Outcome.DRAINED:
             return f"job drained: {why}" if why else "job drained"
 

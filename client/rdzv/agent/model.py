@@ -168,6 +168,7 @@ class DesiredState:
     hosted_by: str = ""  # the node of that launcher
     hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
     agreed_stop: AgreedStop | None = None
+    drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
 
 
 # ------------------------------------------------------------------------------------------------ node to daemon
@@ -184,6 +185,16 @@ class WorkerGroupPhase(enum.Enum):
     STOPPED = "stopped"
     LEASE_EXPIRED = "lease expired"
     DRAINED = "drained"
+
+
+class LoopPhase(enum.Enum):
+    """Where a worker is with respect to its loop over `rdzv.rounds()`. The values are those of its messages."""
+
+    STARTS = "starts"  # it has not reached the loop
+    IN = "in"  # it takes part in its round
+    OUT = "out"  # it waits for the next round
+    DONE = "done"  # it has left the loop with all others
+    LEFT = "left"  # it has left the loop before the others
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -31,7 +31,10 @@ class ReachMaster:
 
 @dataclass(frozen=True, slots=True)
 class Spawn:
+    """Start the workers of a round. `survivors`: the local ranks whose processes go on in it."""
+
     assignment: Assignment
+    survivors: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,23 +49,59 @@ class CollectEvidence:
 class Stop:
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
     after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
-    `keep`: workers that can go on in the next round inside their processes are left alone."""
+    `survivors`: the local ranks that are left alone. `after_s`: see rdzv.agent.agreed_stop.ECHO_S."""
 
     round_uid: str
     signal: int
     grace_s: float
     next_round: bool = False
-    keep: bool = False
+    survivors: frozenset[int] = frozenset()
+    after_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SignalWorkers:
+    """Send a signal to each worker. `after_s`: as in Stop."""
+
+    signal: int
+    after_s: float
 
 
 @dataclass(frozen=True, slots=True)
-class SkipGrace:
-    """Kill at once in this stop and in all later ones."""
+class SpareWorkers:
+    """Let workers go on that have received a SIGTERM from outside. See rdzv.page.sigterm."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaveRound:
+    """Ask these workers to leave their round and to wait for the next one. Start no further worker."""
+
+    local_ranks: frozenset[int]
+
+
+@dataclass(frozen=True, slots=True)
+class PeerFinished:
+    """Notify these workers that another one of their round has ended without a failure."""
+
+    local_ranks: frozenset[int]
+
+
+@dataclass(frozen=True, slots=True)
+class GiveUp:
+    """Close the sockets to these workers, which have not left their round in time. `kill`: also kill them."""
+
+    local_ranks: frozenset[int]
+    kill: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Dismiss:
+    """Notify all workers that no round follows for them."""
 
 
 @dataclass(frozen=True, slots=True)
 class KillNow:
-    """Kill at once in the current stop. Later stops have their grace."""
+    """Kill at once in the current stop."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,7 +161,10 @@ class Exit:
     is_outcome: bool = False  # the code is the job's, not only this node's
     cause: Cause | None = None
     flush_s: float = 0.0
+    last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round
 
+
+SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
 
 Order: TypeAlias = (
     OpenStore
@@ -131,7 +173,9 @@ Order: TypeAlias = (
     | Spawn
     | CollectEvidence
     | Stop
-    | SkipGrace
+    | SignalWorkers
+    | SpareWorkers
+    | SurvivorOrder
     | KillNow
     | PrepareStop
     | StopAt

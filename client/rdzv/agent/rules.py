@@ -9,7 +9,7 @@ import signal
 from dataclasses import replace
 from typing import TypeAlias
 
-from rdzv.agent import agreed_stop, messages
+from rdzv.agent import agreed_stop, messages, survivors
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.agent.hangs import collect_evidence, stop_grace_s
@@ -32,7 +32,6 @@ from rdzv.agent.orders import (
     OpenStore,
     Order,
     ReachMaster,
-    Spawn,
     Stop,
     Topic,
 )
@@ -54,9 +53,11 @@ def settle(agent: Agent, now: float) -> Step:
     for rule in (
         _give_up_daemon,
         _give_up_waiting,
+        agreed_stop.adopt_drain,
         agreed_stop.open_gate,
         agreed_stop.give_up,
         _stop_workers,
+        survivors.release_stop,
         _drop_hosted,
         _take_seat,
         collect_evidence,
@@ -140,8 +141,8 @@ def _stop_workers(agent: Agent, now: float) -> Step:
     number = (agent.leaving.signal if agent.leaving is not None else 0) or signal.SIGTERM
     grace_s = stop_grace_s(agent)
     keep = next_round and agent.break_kind != RESTART_REQUESTED
-    stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round, keep=keep)
-    return agent, [stop]
+    stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round)
+    return survivors.stop(agent, stop, now, keep=keep)
 
 
 def _drop_hosted(agent: Agent, now: float) -> Step:
@@ -180,7 +181,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
     agent = replace(agent, warned=frozenset(notices))
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:
         agent = replace(agent, worker_group=replace(worker_group, spawned=True), offer=None, hosted=offer.offer_id)
-        return agent, [*noticed, logged, Spawn(seat)]
+        agent, spawn = survivors.spawn(agent, seat)
+        return agent, [*noticed, logged, spawn]
     # Each offer is assigned at most once, so an offer that is not this round's store is of no use.
     drops: list[Order] = [] if offer is None else [DropStore(offer.offer_id)]
     agent = replace(agent, offer=None)
@@ -189,7 +191,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
         logged = LogLine(Topic.WARN, messages.own_store_lost(seat))
         return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [*drops, logged]
     if not seat.store_served:
-        return replace(agent, worker_group=replace(worker_group, spawned=True)), [*drops, *noticed, logged, Spawn(seat)]
+        agent, spawn = survivors.spawn(replace(agent, worker_group=replace(worker_group, spawned=True)), seat)
+        return agent, [*drops, *noticed, logged, spawn]
     own_port = (offer.port or 0) if offer is not None else 0
     reach = ReachMaster(round_uid=seat.round_uid, addr=seat.master_addr, port=seat.master_port, own_port=own_port)
     return replace(agent, worker_group=worker_group), [*drops, *noticed, logged, reach]
@@ -229,13 +232,18 @@ def _offerable(agent: Agent) -> str | None:
 
 def _end(agent: Agent, now: float) -> Step:
     exit_ = _exit(agent, now) if agent.no_processes else None
-    return (agent, []) if exit_ is None else (replace(agent, exited=True), [exit_])
+    if exit_ is None:
+        return agent, []
+    group = agent.worker_group
+    if exit_.code == DRAINED and not exit_.is_outcome and group is not None and group.failures:
+        exit_ = replace(exit_, text=messages.unsaved(exit_.text, group.failures[0].rank))
+    return replace(agent, exited=True), [replace(exit_, last_stop=survivors.last_stop(agent))]
 
 
 def _exit(agent: Agent, now: float) -> Exit | None:
     over, trouble = agent.final_status, agent.trouble
     if isinstance(over, Removed):
-        text = messages.removed(over) if agent.drain is None else messages.left(agent.drain)
+        text = messages.removed(over) if agent.drain is None or agent.drain.by_daemon else messages.left(agent.drain)
         return Exit(code=over.exit_code, text=text)
     if isinstance(over, Ended):
         if over.may_exit or agent.leaving is not None or now >= agent.final_status_at + agent.lease_s:
@@ -278,7 +286,12 @@ def success_wait_s(agent: Agent) -> float:
 
 def wakes_at(agent: Agent) -> float | None:
     """Return when the agent needs the next TimePassed. None: only other facts change its state."""
-    limits = (_daemon_given_up_at(agent), agreed_stop.gate_opens_at(agent), agreed_stop.given_up_at(agent))
+    limits = (
+        _daemon_given_up_at(agent),
+        agreed_stop.gate_opens_at(agent),
+        agreed_stop.given_up_at(agent),
+        survivors.due_at(agent),
+    )
     instants = [at for at in limits if at is not None]
     if not agent.no_processes:
         return min(instants, default=None)
@@ -304,13 +317,20 @@ def lease_ends_at(agent: Agent) -> float | None:
     return lease.term_at(agent.config.stop_grace_s) if worker_group.stop_at is None else lease.kill_at()
 
 
-def watchdog_ends_at(agent: Agent, *, waits: bool) -> float | None:
-    """Return when the watchdog kills all processes, by CLOCK_BOOTTIME. None: never. `waits`: some workers wait for the
-    next round. They need no lease of a round, only a daemon."""
+def may_start(agent: Agent, now: float) -> bool:
+    """Return whether ordered workers may still start, after their preparation; `now` is by CLOCK_BOOTTIME. None start
+    shortly before the end of a lease, or after a stop has begun."""
+    worker_group, ends_at = agent.worker_group, lease_ends_at(agent)
+    return worker_group is not None and worker_group.stop_at is None and (ends_at is None or now < ends_at)
+
+
+def watchdog_ends_at(agent: Agent) -> float | None:
+    """Return when the watchdog kills all processes, by CLOCK_BOOTTIME. None: never. Workers that wait for the next
+    round need no lease of a round, only a daemon."""
     if agent.worker_lease is not None:
         return agent.worker_lease.until
     desired_state = agent.desired_state
-    if not waits or desired_state is None or desired_state.sent_at is None:
+    if not survivors.waiting(agent) or desired_state is None or desired_state.sent_at is None:
         return None
     return desired_state.sent_at + desired_state.lease_s
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from rdzv.agent.facts import DrainRequested, LeaveRequested
@@ -10,6 +11,7 @@ from rdzv.agent.model import (
     DesiredState,
     Ended,
     JobWatermark,
+    LoopPhase,
     NodeReport,
     Offer,
     Removed,
@@ -17,6 +19,7 @@ from rdzv.agent.model import (
     WorkerGroupPhase,
 )
 from rdzv.agent.no_progress import Steps
+from rdzv.agent.orders import Stop
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +39,11 @@ class Config:
     daemon_loss_timeout_s: float | None = None
     spare_timeout_s: float | None = None  # a spare leaves after this time; None: never
     no_progress_restarts: int = 0  # rounds in a row without a greater step, until the job fails; 0: no limit
+    drain_signals: frozenset[int] = frozenset()
+    drain_grace_s: float = 300.0
+    in_process: bool = False  # workers may survive a round (--recovery=inprocess)
+    leave_round_s: float = 10.0  # how long they may take to leave it
+    never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +63,15 @@ class StoreTrouble:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HeldStop:
+    """A stop that waits for workers to leave their round."""
+
+    order: Stop
+    due_at: float  # then it waits no longer
+    kill_at: float  # the end of its grace
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Agent:
     """The whole state of a node. It is immutable: each fact returns a new one."""
 
@@ -70,6 +87,11 @@ class Agent:
     worker_group: WorkerGroup | None = None
     # of `worker_group`, until it has terminated; only with --on-daemon-loss=stop
     worker_lease: WorkerLease | None = None
+    loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
+    held_stop: HeldStop | None = None
+    skips_grace: bool = False  # in all further stops
+    signalled_at: float | None = None  # of the last signal
+    got_sigterm: bool = False
     hang_checked: tuple[str, int] = ("", 0)  # the round and number of the last check for which evidence was ordered
     steps: Steps = field(default_factory=Steps)  # of the rounds before `worker_group`
     offer: Offer | None = None  # open, or being opened

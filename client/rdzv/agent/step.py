@@ -21,7 +21,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, messages
+from rdzv.agent import agreed_stop, messages, survivors
 from rdzv.agent.facts import (
     CannotHost,
     DaemonAway,
@@ -33,9 +33,12 @@ from rdzv.agent.facts import (
     HangSuspected,
     LeaseEnds,
     LeaveRequested,
+    LinkClosed,
+    LoopChanged,
     MasterReached,
     MasterUnreachable,
     RoundFact,
+    Signalled,
     SpawnFailed,
     StopPromised,
     StoreFailed,
@@ -58,6 +61,7 @@ from rdzv.agent.model import (
     Ended,
     Failure,
     JobWatermark,
+    LoopPhase,
     Removed,
     Waiting,
     WaitReason,
@@ -67,21 +71,39 @@ from rdzv.agent.model import (
 from rdzv.agent.no_progress import later
 from rdzv.agent.orders import (
     DropStore,
-    KillNow,
     LogLine,
     Order,
     SendReport,
-    SkipGrace,
-    Spawn,
+    SignalWorkers,
     Stop,
     Topic,
 )
-from rdzv.agent.rules import Step, lease_ends, lease_ends_at, settle, success_wait_s, wakes_at, watchdog_ends_at
+from rdzv.agent.rules import (
+    Step,
+    lease_ends,
+    lease_ends_at,
+    may_start,
+    settle,
+    success_wait_s,
+    wakes_at,
+    watchdog_ends_at,
+)
 from rdzv.agent.state import Agent, Away, Config, StoreTrouble, material, report
 from rdzv.agent.text import cut
 from rendezvousd.backports import assert_never
 
-__all__ = ["Agent", "Config", "begin", "lease_ends", "lease_ends_at", "report", "step", "wakes_at", "watchdog_ends_at"]
+__all__ = [
+    "Agent",
+    "Config",
+    "begin",
+    "lease_ends",
+    "lease_ends_at",
+    "may_start",
+    "report",
+    "step",
+    "wakes_at",
+    "watchdog_ends_at",
+]
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
 STORE_RETRY_S = 1.0  # between two attempts to open a bootstrap store
@@ -97,11 +119,14 @@ CAUSE_S = 1.0  # for the cause to settle: nodes report their failures one after 
 # the victim of another failure.
 UNSETTLED_S = 5.0
 AWAY_QUIET_S = 2.0  # a shorter absence of the daemon is not printed
+# Only with --signals-to-handle. Schedulers send them to warn the script, not to end it.
+PASSED_ON = (signal.SIGUSR1, signal.SIGUSR2)
 
 
 def begin(config: Config, now: float) -> Step:
     """Return a new node and its first orders. It opens a store for its first offer before it reaches a daemon."""
-    agent = Agent(config=config, away=Away(since=now, text="not reached yet"), idle_at=now)
+    loops = {0: LoopPhase.STARTS} if config.never_replaced else {}
+    agent = Agent(config=config, loops=loops, away=Away(since=now, text="not reached yet"), idle_at=now)
     return settle(agent, now)
 
 
@@ -145,10 +170,12 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:
             | EvidenceCollected()
             | StopPromised()
         ):
-            if agent.worker_group is None or agent.worker_group.round_uid != fact.round_uid:
-                return agent, []  # about an earlier round of this node
-            return _apply_round_fact(agent, agent.worker_group, fact, now)
-        case LeaveRequested() | DrainRequested():
+            group = agent.worker_group
+            is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
+            return (agent, []) if group is None or is_late else _apply_round_fact(agent, group, fact, now)
+        case LoopChanged() | LinkClosed():
+            return survivors.apply(agent, fact)
+        case LeaveRequested() | DrainRequested() | Signalled():
             return _asked_to_leave(agent, fact, now)
         case LeaseEnds():
             return _lease_ends(agent, fact, now)
@@ -297,13 +324,25 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
     return replace(agent, away=replace(away, reported=True)), [LogLine(Topic.WARN, text)]
 
 
-def _asked_to_leave(agent: Agent, fact: LeaveRequested | DrainRequested, now: float) -> Step:
+def _signalled(agent: Agent, number: int, now: float) -> Step:
+    if (drained := agreed_stop.signalled(agent, number, now)) is not None:
+        agent, orders = drained
+    elif number in PASSED_ON:
+        orders = [SignalWorkers(signal=number, after_s=agreed_stop.ECHO_S)]
+    else:
+        agent, orders = _asked_to_leave(agent, LeaveRequested(signal=number, reason=messages.got(number)), now)
+    return replace(agent, signalled_at=now, got_sigterm=agent.got_sigterm or number == signal.SIGTERM), orders
+
+
+def _asked_to_leave(agent: Agent, fact: LeaveRequested | DrainRequested | Signalled, now: float) -> Step:
+    if isinstance(fact, Signalled):
+        return _signalled(agent, fact.signal, now)
     if isinstance(fact, DrainRequested):
         return agreed_stop.drain(agent, fact, now)
     if agent.leaving is not None:
-        return agent, [SkipGrace()]
+        return survivors.hurry(replace(agent, skips_grace=True), now)
     logged: list[Order] = []
-    if not (agent.no_processes or fact.workers_left):
+    if not agent.no_processes:
         logged = [LogLine(Topic.NEWS, messages.leaving(fact, agent.config.stop_grace_s))]
     return replace(agent, leaving=fact), logged
 
@@ -315,7 +354,7 @@ def _lease_ends(agent: Agent, fact: LeaseEnds, now: float) -> Step:
         return agent, []
     if worker_group.stop_at is not None:
         return (
-            (replace(agent, worker_lease=replace(lease, kill_ordered=True)), [KillNow()])
+            survivors.hurry(replace(agent, worker_lease=replace(lease, kill_ordered=True)), now)
             if fact.left_s <= 0
             else (agent, [])
         )
@@ -332,7 +371,8 @@ def _lease_ends(agent: Agent, fact: LeaseEnds, now: float) -> Step:
     phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPING)
     worker_group = replace(worker_group.moved(phases), stop_at=now - fact.late_s, lease_expired=True)
     stop = Stop(round_uid=worker_group.round_uid, signal=int(signal.SIGTERM), grace_s=max(0.0, fact.left_s))
-    return replace(agent, worker_group=worker_group), [logged, stop]
+    agent, orders = survivors.stop(replace(agent, worker_group=worker_group), stop, now, keep=False)
+    return agent, [logged, *orders]
 
 
 def _apply_store_fact(agent: Agent, fact: StoreOpened | StoreFailed | StoreLost, now: float) -> Step:
@@ -380,7 +420,8 @@ def _apply_round_fact(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, 
                 or agent.leaving_for_good
             ):
                 return agent, []
-            return replace(agent, worker_group=replace(worker_group, spawned=True)), [Spawn(worker_group.assignment)]
+            agent, spawn = survivors.spawn(agent, worker_group.assignment)
+            return replace(agent, worker_group=replace(worker_group, spawned=True)), [spawn]
         case MasterUnreachable():
             if worker_group.phase is not WorkerGroupPhase.STARTING or worker_group.spawned:
                 return agent, []
@@ -398,7 +439,8 @@ def _apply_round_fact(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, 
         case SpawnFailed():
             return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
         case WorkerEnded():
-            return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), []
+            orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
+            return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
         case HangSuspected() | EvidenceCollected() | StopPromised():
             return replace(agent, worker_group=_replied(agent, worker_group, fact)), []
         case WorkersGone() | WorkersStopped():

@@ -94,7 +94,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "drain-grace",
             "SECONDS",
-            "after SIGTERM, how long workers may save their state first, see rdzv.should_stop() (300)",
+            "how long workers may save their state in a drain (300); if given, SIGTERM starts a drain",
             ours=True,
         ),
         Argument("drain-signals", "NAME,...", "signals that do this (SIGTERM, if --drain-grace is given)", ours=True),

@@ -202,6 +202,7 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         run_id=message.run_id,
         hosted_by=message.hosted_by,
         hang_check=message.hang_check,
+        drain=(message.drain.reason, message.drain.grace_ms / 1000) if message.HasField("drain") else None,
         agreed_stop=AgreedStop(call=message.agreed_stop.call, reason=message.agreed_stop.reason)
         if message.HasField("agreed_stop")
         else None,

@@ -31,7 +31,9 @@ WorkerOrder: TypeAlias = (
     orders.Spawn
     | orders.CollectEvidence
     | orders.Stop
-    | orders.SkipGrace
+    | orders.SignalWorkers
+    | orders.SpareWorkers
+    | orders.SurvivorOrder
     | orders.KillNow
     | orders.PrepareStop
     | orders.StopAt

@@ -53,8 +53,14 @@ async def asked_for(path: str | None, provider: str) -> str:
 
 async def _file_appears(path: str) -> str:
     """Return when there is a file. Agents of cloud providers write one before they take a host away."""
-    while True:
-        with contextlib.suppress(TimeoutError):  # the file system may hang
-            if await run_blocking(lambda: os.path.exists(path), within_s=LOOK_S):
-                return f"{path} exists"
+    while not (reason := await file_reason(path)):  # noqa: ASYNC110  # network file systems send no events
         await asyncio.sleep(LOOK_S)
+    return reason
+
+
+async def file_reason(path: str) -> str:
+    """Return the reason for a drain if the file exists now, and otherwise an empty text."""
+    with contextlib.suppress(TimeoutError):  # the file system may hang
+        if await run_blocking(lambda: os.path.exists(path), within_s=LOOK_S):
+            return f"{path} exists"
+    return ""

@@ -39,6 +39,7 @@ from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.run_blocking import run_blocking
 from rdzv.output.console import Console
+from rdzv.page.layout import Sigterm
 from rdzv.processes import facts as process_facts
 from rdzv.processes import interpreter
 from rdzv.processes import supervisor as processes
@@ -61,8 +62,6 @@ NAMES_S = 5.0  # to look up the host's own address
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
-# only with --signals-to-handle; schedulers send them to warn the script, not to end it
-PASSED_ON = (signal.SIGUSR1, signal.SIGUSR2)
 
 
 class _Finished(Exception):
@@ -73,6 +72,7 @@ class Launcher(NodeDriver):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
     _session: Session
+    _never_replaced = False  # see the agent's Config
 
     def __init__(self, options: Options, environ: Mapping[str, str], console: Console, began_at: float) -> None:
         super().__init__()
@@ -94,7 +94,6 @@ class Launcher(NodeDriver):
         self._endpoints: tuple[Endpoint, ...] = options.endpoints
         self._early: list[facts.Fact] | None = []  # facts from before the agent existed
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
-        self._skip_grace = False
         self._is_urgent = False  # the grace of the present stop is over
         self._lease_end: float | None = None  # then all workers are killed
         self._log_dir_printed = ""
@@ -164,9 +163,12 @@ class Launcher(NodeDriver):
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
         from rdzv.daemon.convert import identity
         from rdzv.daemon.session import Session
+        from rdzv.launcher.survivors import Survivors
         from rdzv.launcher.workers import Workers
 
-        self._workers = Workers(options, self._environ, self._console.writer, self._warn)
+        self._workers = Workers(
+            options, self._environ, self._console.writer, self._warn, Survivors(self._survivor_fact)
+        )
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
@@ -183,6 +185,11 @@ class Launcher(NodeDriver):
             daemon_loss_timeout_s=options.rdzv_conf.daemon_loss_timeout_s,
             spare_timeout_s=options.rdzv_conf.spare_timeout_s,
             no_progress_restarts=options.no_progress_restarts,
+            drain_signals=frozenset(signal.Signals[name] for name in options.drain_signals),
+            drain_grace_s=options.drain_grace_s,
+            in_process=options.recovery == "inprocess",
+            leave_round_s=options.inprocess_timeout_s,
+            never_replaced=self._never_replaced,
         )
         local_addr = await self._take_master_port() or await self._local_addr()
         connect = partial(
@@ -220,9 +227,9 @@ class Launcher(NodeDriver):
 
     async def _end_survivors(self) -> None:
         """End workers that wait for a round that will not come."""
-        if self._workers is not None and self._workers.survivors.waiting:
+        if self._workers is not None and (order := self._exit.result().last_stop) is not None:
             self._workers.survivors.dismiss()
-            await self._stop_processes(signal.SIGTERM, self._options.shutdown_timeout_s)
+            await self._stop_processes(order, order.grace_s)
 
     async def _take_master_port(self) -> str | None:
         """Keep the port at which the workers of a single node must meet. Return its address. None: any port will do."""
@@ -259,8 +266,7 @@ class Launcher(NodeDriver):
 
     def _after_step(self) -> None:
         if self._agent.config.has_worker_lease:
-            waits = self._workers is not None and bool(self._workers.survivors.waiting)
-            self._lease_end = agents.watchdog_ends_at(self._agent, waits=waits)
+            self._lease_end = agents.watchdog_ends_at(self._agent)
             self._supervisor.set_lease_end(self._lease_end)
         desired_state = self._agent.desired_state
         if self._host is not None and desired_state is not None:
@@ -281,31 +287,37 @@ class Launcher(NodeDriver):
         named = {signal.Signals[name] for name in self._options.signals_to_handle}
         drains = {signal.Signals[name] for name in self._options.drain_signals}
         for number in {*SIGNALS, *named, *drains}:
-            if number in drains:
-                self._loop.add_signal_handler(number, self._drain, f"got {number.name}", number)
-            elif number in PASSED_ON:
-                self._loop.add_signal_handler(number, self._pass_on, number)
-            elif number != signal.SIGHUP or number not in self._ignored:  # under nohup SIGHUP stays ignored
+            if number in drains or number != signal.SIGHUP or number not in self._ignored:  # as under nohup
                 self._loop.add_signal_handler(number, self._signalled, number)
 
-    def _pass_on(self, number: signal.Signals) -> None:
-        self._supervisor.signal(number)
-        self._inform(f"got {number.name}: passed on to {self._supervisor.alive()} workers")
-
     def _signalled(self, number: signal.Signals) -> None:
-        if self._host is not None and self._host.hosts:
-            if self._exit.done():
+        path = self._options.drain_file
+        if self._exit.done():
+            if self._host is not None and number in SIGNALS:
                 self._host.hurry()  # the node has left, and only the daemon still runs
-            elif self._options.max_nodes > 1 and self._early is None and self._agent.is_current:
-                self._inform(messages.host_leaves(str(self._endpoints[0])))
-        self._apply_soon(facts.LeaveRequested(signal=int(number), reason=f"got {number.name}"))
+        elif path is not None and number == signal.SIGTERM and self._early is None:
+            self._tasks.create_task(self._look_before_sigterm(path))
+        else:
+            self._apply_signal(number)
 
-    def _drain(self, reason: str, number: int = 0) -> None:
-        grace_s = self._options.drain_grace_s
-        if self._early is None and self._agent.drain is not None and number == signal.SIGTERM:
-            self._signalled(signal.SIGTERM)  # somebody does not want to wait
-            return
-        self._apply_soon(facts.DrainRequested(reason=reason, grace_s=grace_s))
+    async def _look_before_sigterm(self, path: str) -> None:
+        """Apply the facts in their order: the file may have appeared since the last look."""
+        if reason := await draining.file_reason(path):
+            self._drain(reason)
+        self._apply_signal(signal.SIGTERM)
+
+    def _apply_signal(self, number: signal.Signals) -> None:
+        was_member = self._early is None and self._agent.is_current and self._agent.leaving is None
+        self._apply_soon(facts.Signalled(signal=int(number)))
+        hosts = self._host is not None and self._host.hosts and self._options.max_nodes > 1
+        if hosts and was_member and self._agent.leaving is not None:
+            self._inform(messages.host_leaves(str(self._endpoints[0])))
+
+    def _drain(self, reason: str) -> None:
+        self._apply_soon(facts.DrainRequested(reason=reason, grace_s=self._options.drain_grace_s))
+
+    def _survivor_fact(self, fact: facts.LoopChanged | facts.LinkClosed) -> None:
+        self._apply_soon(fact)
 
     async def _watch_for_drain(self) -> None:
         if reason := await draining.asked_for(self._options.drain_file, self._options.drain_notices):
@@ -361,29 +373,41 @@ class Launcher(NodeDriver):
     # -------------------------------------------------------------------------------------------- orders
 
     def _execute_on_workers(self, order: WorkerOrder) -> None:
+        assert self._workers is not None
         match order:
-            case orders.SkipGrace():
-                self._skip_grace = True
-                self._kill_now()
             case orders.KillNow():
-                self._kill_now()
+                self._is_urgent = True
+                self._supervisor.skip_grace()
+            case orders.SignalWorkers():
+                self._tasks.create_task(self._pass_on(order))
+            case orders.SpareWorkers():
+                self._workers.pages.answer_sigterm(Sigterm.GO_ON)
             case orders.Spawn():
-                self._tasks.create_task(self._spawn(order.assignment))
+                self._tasks.create_task(self._spawn(order))
             case orders.CollectEvidence():
                 if self._hang_guard is not None:
                     self._tasks.create_task(self._hang_guard.reply(order))
             case orders.Stop():
+                self._is_urgent = False
                 self._tasks.create_task(self._stop(order))
             case orders.PrepareStop() | orders.StopAt() | orders.OpenGate():
                 self._tasks.create_task(self._agree_on_stop(order))
             case _:
-                assert_never(order)
+                self._execute_on_survivors(self._workers, order)
 
-    def _kill_now(self) -> None:
-        self._is_urgent = True
-        if self._workers is not None:
-            self._workers.survivors.hurry()
-        self._supervisor.skip_grace()
+    def _execute_on_survivors(self, workers: Workers, order: orders.SurvivorOrder) -> None:
+        workers.survivors.execute(order)
+        if isinstance(order, orders.LeaveRound):
+            workers.withdraw()
+            self._supervisor.withdraw()
+        elif isinstance(order, orders.GiveUp) and order.kill:
+            for local_rank in sorted(order.local_ranks):
+                self._supervisor.signal(signal.SIGKILL, local_rank)
+
+    async def _pass_on(self, order: orders.SignalWorkers) -> None:
+        await asyncio.sleep(order.after_s)
+        self._supervisor.signal(order.signal)
+        self._inform(f"{messages.got(order.signal)}: passed on to {self._supervisor.alive()} workers")
 
     async def _agree_on_stop(self, order: draining.StopOrder) -> None:
         group = self._agent.worker_group
@@ -418,24 +442,25 @@ class Launcher(NodeDriver):
     async def _close_store(self, offer_id: str) -> None:
         await self._stores.drop(offer_id)
 
-    async def _spawn(self, seat: model.Assignment) -> None:
+    async def _spawn(self, order: orders.Spawn) -> None:
+        seat = order.assignment
         assert self._workers is not None
         async with self._processing:
             try:
                 desired_state = self._agent.desired_state
                 commands = await self._workers.commands(
-                    seat,
+                    order,
                     run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
                     endpoint=",".join(map(str, self._endpoints)),
                     job_uid=self._agent.watermark.job_uid,
                     address=self._session.address,
                 )
                 self._print_log_dir(self._workers.log_dir)
-                if commands is None or not self._may_spawn():
+                if commands is None or not agents.may_start(self._agent, boottime()):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
-                survivors = self._workers.continue_round(seat.round_uid)
-                await self._supervisor.spawn(seat.round_uid, commands, survivors)
+                self._workers.continue_round(seat.round_uid)
+                await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._workers.torch_events.started(seat)
             except process_facts.SpawnFailed as failed:
                 fact = facts.SpawnFailed(round_uid=seat.round_uid, local_rank=failed.local_rank, text=failed.text)
@@ -448,13 +473,6 @@ class Launcher(NodeDriver):
             finally:
                 self._workers.started()
 
-    def _may_spawn(self) -> bool:
-        """Return whether workers may start. None are started shortly before the end of a lease, or after a stop was
-        ordered."""
-        worker_group, ends_at = self._agent.worker_group, agents.lease_ends_at(self._agent)
-        is_wanted = worker_group is not None and worker_group.stop_at is None
-        return is_wanted and (ends_at is None or boottime() < ends_at)
-
     def _print_log_dir(self, path: str) -> None:
         if path and path != self._log_dir_printed:
             self._log_dir_printed = path
@@ -465,31 +483,26 @@ class Launcher(NodeDriver):
         self._workers.withdraw()
         self._supervisor.withdraw()
         async with self._processing:
-            began, self._is_urgent = self._loop.time(), False
-            survivors = await self._workers.end_round(order, self._kill) if not self._skip_grace else frozenset()
-            grace_s = 0.0 if self._is_urgent else max(0.0, order.grace_s - (self._loop.time() - began))
-            await self._stop_processes(order.signal, grace_s, next_round=order.next_round, keep=survivors)
+            if order.after_s:
+                await asyncio.sleep(order.after_s)
+            await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s)
             if self._reading:
                 await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
             step, worker_group = self._workers.pages.step(), self._agent.worker_group
-            for local_rank, stream in (await self._workers.gone()).items():
+            for local_rank, stream in (await self._workers.gone(order.survivors)).items():
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
             self._apply(facts.WorkersGone(round_uid=order.round_uid, step=step))
 
-    def _kill(self, local_rank: int) -> None:
-        """End a worker that cannot leave its round."""
-        self._supervisor.signal(signal.SIGKILL, local_rank)
-
-    async def _stop_processes(
-        self, number: int, grace_s: float, *, next_round: bool = False, keep: frozenset[int] = frozenset()
-    ) -> None:
+    async def _stop_processes(self, order: orders.Stop, grace_s: float) -> None:
+        assert self._workers is not None
         # Workers inherit signals that were ignored when this process started, like SIGINT in background jobs of a
         # script.
-        number = signal.SIGTERM if number in self._ignored else number
-        grace_s = 0.0 if self._skip_grace else grace_s
-        await self._supervisor.stop(signal=number, grace_s=grace_s, next_round=next_round, keep=keep)
+        number = signal.SIGTERM if order.signal in self._ignored else order.signal
+        if number == signal.SIGTERM:
+            self._workers.pages.answer_sigterm(Sigterm.END, order.survivors)
+        await self._supervisor.stop(signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors)
 
     # -------------------------------------------------------------------------------------------- its own daemon
 

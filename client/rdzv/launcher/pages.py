@@ -22,6 +22,7 @@ from rdzv.page.layout import (
     STACK,
     STEPS,
     VERSION,
+    Sigterm,
     Word,
 )
 from rdzv.processes.scratch import Scratch
@@ -97,8 +98,9 @@ class WorkerPage:
 class Pages:
     """The pages of one node, round after round."""
 
-    def __init__(self, *, evidence: bool = False) -> None:
-        """`evidence`: as for WorkerPage."""
+    def __init__(self, *, evidence: bool = False, drains: bool = False) -> None:
+        """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain."""
+        self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence = evidence
         self._scratch: Scratch | None = None
         self._pages: list[WorkerPage] = []
@@ -118,6 +120,7 @@ class Pages:
             else:
                 path = os.path.join(self._scratch.path, f"{round_uid}-{local_rank}")
                 page = WorkerPage(path, evidence=self._evidence)
+            page.words[Word.SIGTERM] = self._sigterm
             self._pages.append(page)
         return [page.path for page in self._pages]
 
@@ -171,6 +174,12 @@ class Pages:
             if all(words[Word.CALL] < gate or words[Word.WAITS_AT] == gate for words in live.values()):
                 return gate, None
             margin = 2 * margin + 1
+
+    def answer_sigterm(self, answer: Sigterm, without: Collection[int] = ()) -> None:
+        """Set what the workers do with a SIGTERM, except these local ranks. END is final."""
+        for local_rank, page in enumerate(self._pages):
+            if local_rank not in without and page.words[Word.SIGTERM] in (Sigterm.ASK, Sigterm.GO_ON):
+                page.words[Word.SIGTERM] = answer
 
     def stop_at(self, call: int) -> None:
         """Let all workers stop at this call, which is not before the promised one."""

@@ -47,7 +47,12 @@ class Workers:
     """The workers of one node, round after round. All calls belong to one event loop."""
 
     def __init__(
-        self, options: Options, environ: Mapping[str, str], stderr: Writer, warn: Callable[[str], None]
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        stderr: Writer,
+        warn: Callable[[str], None],
+        survivors: Survivors,
     ) -> None:
         """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2."""
         self._options = options
@@ -55,8 +60,9 @@ class Workers:
         self._warn = warn
         self._stdio = Stdio(options, environ, stderr)
         self.torch_events = TorchEvents(options, warn)
-        self.pages = Pages(evidence=options.hang_limits.exist)
-        self.survivors = Survivors()
+        drains = bool(options.drain_signals or options.drain_file or options.drain_notices)
+        self.pages = Pages(evidence=options.hang_limits.exist, drains=drains)
+        self.survivors = survivors
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False
         self._succeeded: set[int] = set()  # local ranks in this round
@@ -77,12 +83,13 @@ class Workers:
         return self._stdio.log_dir.path if self._stdio.log_dir is not None else ""
 
     async def commands(
-        self, seat: model.Assignment, *, run_id: str, endpoint: str, job_uid: str, address: str
+        self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str
     ) -> list[WorkerCommand] | None:
         """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
         `continue_round`. Other nodes reach this host at `address`. The call waits for the file system of the log files.
         Raises OSError, and ValueError for a missing device. `started` must be called after it."""
-        survivors = self.survivors.waiting
+        seat, survivors = order.assignment, order.survivors
+        self.survivors.keep_only(survivors)
         await self._stdio.finish(keep=survivors)
         files = await self._files(seat)
         if files is None:
@@ -131,23 +138,10 @@ class Workers:
             )
         return commands
 
-    def continue_round(self, round_uid: str) -> frozenset[int]:
-        """Let the survivors of the last round begin this one, after `commands`. Return their local ranks."""
+    def continue_round(self, round_uid: str) -> None:
+        """Let the survivors of the last round begin this one, after `commands`."""
         environments, self._continued = self._continued, {}
         self.survivors.begin_round(round_uid, environments)
-        return frozenset(environments)
-
-    async def end_round(self, order: orders.Stop, kill: Callable[[int], None]) -> frozenset[int]:
-        """Let workers that can go on in the next round leave this one. Return their local ranks. `kill` ends one that
-        cannot leave it."""
-        if not order.keep:
-            self.survivors.dismiss()
-            return frozenset()
-        within_s = min(self._options.inprocess_timeout_s, order.grace_s)
-        survivors, stuck = await self.survivors.end_round(order.round_uid, within_s)
-        for local_rank in stuck:
-            kill(local_rank)
-        return survivors
 
     def _open_pages(self, seat: model.Assignment, survivors: frozenset[int]) -> list[str]:
         """Return the path of each worker's page; empty: it has none."""
@@ -248,7 +242,6 @@ class Workers:
         self.pages.ended(fact.local_rank)
         if not fact.exit_code and not fact.signal:
             self._succeeded.add(fact.local_rank)
-            self.survivors.finished(fact.round_uid)
         else:
             await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
             try:
@@ -288,10 +281,9 @@ class Workers:
             self._master = None
             self._warn(messages.wrong_master_port(seat, local_rank, found[1], found[2]))
 
-    async def gone(self) -> dict[int, Stream]:
+    async def gone(self, survivors: frozenset[int]) -> dict[int, Stream]:
         """Show the last output of the workers, after all processes of the round have ended or wait for the next one.
         Return the held-back output of failed workers by local rank."""
-        survivors = self.survivors.waiting
         self.pages.drop(survivors)
         folded, succeeded = await self._stdio.finish(keep=survivors), self._succeeded
         self._succeeded = set()

@@ -36,7 +36,17 @@ class Word(enum.IntEnum):
     GATE = 9  # no call with this number or a greater one returns without an answer; 0: all return at once
     STOP_AT = 10  # the call that returns True first; 0: none
     STOPPED = 11  # 1: a call has returned True
+    SIGTERM = 40  # a Sigterm, which the launcher writes
     STEP_TIMES = 64  # the last STEPS times (ns), in a ring
+
+
+class Sigterm(enum.IntEnum):
+    """What a worker without a handler does with a SIGTERM. See rdzv.page.sigterm."""
+
+    DEFAULT = 0  # the launcher has no option for drains
+    ASK = 1  # wait for another value
+    GO_ON = 2  # the node is being drained
+    END = 3  # the launcher stops this worker
 
 
 # Texts begin with their length in bytes, as a word. They may be torn.

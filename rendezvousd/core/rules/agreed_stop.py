@@ -97,6 +97,12 @@ def due_at(job: Job) -> float | None:
     return None if job.running is None or job.running.stop is None else job.running.stop.until_at
 
 
+def grace_left_s(job: Job, now: float) -> float:
+    """Return how long the workers of a drained node may still take."""
+    until_at = due_at(job)
+    return GRACE_S if until_at is None else max(0.0, until_at - now)
+
+
 def advance(job: Job, limits: Limits, now: float) -> Job:
     """Return the job after the next step of its agreed stop, if it is time for one."""
     round_, counts = job.round, job.counts
@@ -128,8 +134,18 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     job = replace(job, round=replace(round_, stop=None))
     lost = any(end is MembershipEnd.LOST and uid not in job.gone for uid, end in round_.given_up.items())
     if drained and len(drained) == len(job.nodes) and not lost:
+        cause = cause if refusals else _with_loss(cause, round_, plan)
         return conclude(job, Ending(outcome=Outcome.DRAINED, at=now, exit_code=DRAINED, cause=cause), now)
     job = add_cause(job, cause, now) if job.running is not None else job
     for uid, departure in drained.items():
         job = leave(job, uid, departure, limits, now)
     return give_up_surplus(job, now)
+
+
+def _with_loss(cause: Cause, round_: Round, plan: StopPlan) -> Cause:
+    """Return the cause of a drained job, with the reason if its workers have not saved their state."""
+    if round_.cause is not None:
+        return replace(cause, note=f"the state was not saved: {round_.cause.text}", failure=round_.cause.failure)
+    if len(round_.ends) < len(round_.seats):
+        return replace(cause, note=f"the state was not saved within {plan.grace_s:g} s")
+    return cause

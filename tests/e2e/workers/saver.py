@@ -1,8 +1,11 @@
-"""A worker that counts steps at its own speed, and saves its step when it is asked to stop. Needs no torch."""
+"""A worker that counts steps at its own speed, and saves its step when it is asked to stop. Needs torch only with
+--loader."""
 
 from __future__ import annotations
 
+import itertools
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -12,10 +15,18 @@ from tests.e2e.workers.stand_in import may_finish, record
 saved = Path(os.environ["HARNESS_DIR"], "saved")
 rank = int(os.environ["RANK"])
 record("start")
+batches = itertools.count()
+if "--loader" in sys.argv:
+    from torch.utils.data import DataLoader
+
+    batches = iter(DataLoader(range(10**9), num_workers=1))
 step = int(saved.read_text()) if saved.exists() else 0
 while not may_finish():
+    next(batches)
     if rdzv.should_stop():
         record("stopped", step=step)
+        while saved.with_name("slow disk").exists():
+            time.sleep(0.01)
         if rank == 0:
             saved.write_text(str(step))
         rdzv.leave()

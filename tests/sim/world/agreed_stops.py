@@ -40,6 +40,7 @@ class AgreedStops:
         self._drained: dict[str, dict[str, float]] = {}  # by node: the daemons that know of it, and since when
         self._ended: set[str] = set()  # jobs
         self.requested: set[str] = set()  # nodes that an operator or a scheduler wants to drain
+        self.terminated: set[str] = set()  # nodes that got SIGTERM, which drains them during an agreed stop
 
     def _stop(self, round_uid: str) -> ObservedStop:
         return self._of.setdefault(round_uid, ObservedStop())
@@ -65,6 +66,9 @@ class AgreedStops:
             self.drained(report.node_uid, daemon)
         if report.stop_promise.refusal:
             self._stop(report.worker_group.assignment.round_uid).refused = True
+        asked = self._stop(report.worker_group.assignment.round_uid).wanted_at is not None
+        if report.HasField("drain") and asked and report.node_uid in self.terminated:
+            self.requested.add(report.node_uid)
 
     def sent(self, daemon: Process, desired_state: Any) -> None:
         """A daemon sends a node its desired state."""
@@ -111,7 +115,11 @@ class AgreedStops:
 
     def exited(self, node: Any, code: int, line: str) -> None:
         """Check the exit code of drained nodes."""
-        if code == DRAINED and node.uid not in self.requested and not line.startswith("job drained"):
+        if (
+            code == DRAINED
+            and node.uid not in self.requested
+            and not line.startswith(("job drained", "job interrupted"))
+        ):
             self._checker.world.fail("Agreed stop", f"{node.uid} exits with {code}: {line}; and it was not drained")
         if code > SIGNALLED and line.startswith("left the job: got SIGUSR1"):
             self._checker.world.fail("Agreed stop", f"{node.uid} was drained, and exits with {code}")

@@ -139,13 +139,17 @@ BUGS: dict[str, Bug] = {
     "a host that waits for the others is busy": _bug(66, NodeDriver._arm, "if self._exit.done():", "if False:"),
     # These need workers that survive a round.
     "a worker that has only reached its loop counts as one that waits": _bug(
-        1013, Survivors._received, '_Phase(body["is"])', '_Phase("out" if body["is"] == "in" else body["is"])'
+        1013, Survivors._received, 'LoopPhase(body["is"])', 'LoopPhase("out" if body["is"] == "in" else body["is"])'
     ),
-    "workers that wait are stopped with the others": _bug(1013, Launcher._stop, "keep=survivors", "keep=frozenset()"),
+    "workers that wait are stopped with the others": _bug(
+        1013, Launcher._stop_processes, "keep=order.survivors", "keep=frozenset()"
+    ),
     "a worker goes on with the environment of its last round": _bug(
         1013, Survivors.begin_round, "if worker.env.get(name) != value", "if False"
     ),
-    "a worker that waits outlives its lease": _bug(1599, rules.watchdog_ends_at, "not waits or ", "True or "),
+    "a worker that waits outlives its lease": _bug(
+        1599, rules.watchdog_ends_at, "not survivors.waiting(agent) or ", "True or "
+    ),
     "the state of a survivor counts more than a newer checkpoint": _bug(
         1398, newest.newest, "(*workers[rank], -rank)", "(*workers[rank][::-1], -rank)"
     ),

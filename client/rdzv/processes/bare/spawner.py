@@ -73,6 +73,10 @@ NAME_AFTER_S = 1.0
 NAMES_MAX = 5
 # A fork takes milliseconds. If a requested fork is missing this long after the grace, the zygote is stuck.
 STUCK_S = 2.0
+# The spawner has its own session, so it receives these only if they are sent to all processes of the node. For ECHO_S
+# after that, the launcher's copy of the signal is not sent to the workers.
+BROADCAST = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+ECHO_S = 5.0
 
 PR_SET_CHILD_SUBREAPER = 36
 
@@ -80,13 +84,24 @@ PR_SET_CHILD_SUBREAPER = 36
 class Process:
     """A process that was started here and is not reaped yet."""
 
-    __slots__ = ("exec_fd", "ident", "is_worker", "pid")
+    __slots__ = ("exec_fd", "ident", "is_worker", "pid", "received")
 
     def __init__(self, order: Order, pid: int, exec_fd: int = -1) -> None:
         self.ident = order.ident
         self.pid = pid
         self.is_worker = order.is_worker
         self.exec_fd = exec_fd  # reports the result of the exec; -1 after that, or without an exec
+        self.received: list[tuple[int, float]] = []  # signals to all processes, and when
+
+    def signal_once(self, number: int) -> None:
+        """Send a signal, unless the process has just received the same one."""
+        since = time.monotonic() - ECHO_S
+        self.received = [it for it in self.received if it[1] >= since]
+        first = next((it for it in self.received if it[0] == number), None)
+        if first is not None:
+            self.received.remove(first)
+        else:
+            send(os.kill, self.pid, number)
 
 
 class Stop:
@@ -121,7 +136,7 @@ class Spawner:
         while True:
             readable = self._wait()
             if self._wakeup_fd in readable:
-                os.read(self._wakeup_fd, 4096)
+                self._note_signals(os.read(self._wakeup_fd, 4096))
             # Handle pending execs first, because later steps may start processes and reuse descriptor numbers.
             for process in [p for p in self._processes.values() if p.exec_fd in readable]:
                 self._report_exec(process)
@@ -133,6 +148,11 @@ class Spawner:
                     self._handle(body, fds)
             self._channel.flush()
             self._advance(time.monotonic())
+
+    def _note_signals(self, numbers: bytes) -> None:
+        for number in numbers:
+            for process in self._workers() if number in BROADCAST else ():
+                process.received.append((number, time.monotonic()))
 
     def _wait(self) -> set[int]:
         """Wait for the next event or deadline. Return the descriptors that can be read or have ended."""
@@ -223,13 +243,13 @@ class Spawner:
         for process in self._stopped_workers():
             self._stop.had_workers = True
             # Before its exec a process would lose the signal, and it has nothing to save.
-            send(os.kill, process.pid, number if process.exec_fd < 0 else signal.SIGKILL)
+            process.signal_once(number if process.exec_fd < 0 else signal.SIGKILL)
             signal_group(process, signal.SIGCONT)  # a stopped process cannot handle the signal
 
     def _signal(self, ident: int, number: int) -> None:
         for process in self._workers():
             if process.ident == ident and process.exec_fd < 0:
-                send(os.kill, process.pid, number)
+                process.signal_once(number)
 
     def _end(self, ident: int) -> None:
         self._zygotes.withdraw(lambda order: order.ident == ident)
@@ -399,7 +419,8 @@ def main(channel: Channel, given: Given, nofile: int) -> NoReturn:
     resource.setrlimit(resource.RLIMIT_NOFILE, (nofile, hard))
     wakeup_fd, signal_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
     signal.set_wakeup_fd(signal_fd, warn_on_full_buffer=False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)
+    for number in (signal.SIGCHLD, *BROADCAST):
+        signal.signal(number, lambda *_: None)
     try:
         Spawner(channel, wakeup_fd, given).run()
     except Gone:

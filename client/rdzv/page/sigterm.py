@@ -1,0 +1,80 @@
+"""Survive the SIGTERM that announces a drain.
+
+Slurm and systemd may send it to every process of a node. It is meant for the launcher, but would end the workers and
+their data loaders before they have saved anything. Ignoring the signal would not do: all child processes would inherit
+that, and the launcher could not stop a worker. Nothing here has an effect unless the launcher has an option for drains.
+"""
+
+from __future__ import annotations
+
+import _thread  # `threading` may forget a thread that is started during a fork
+import contextlib
+import os
+import signal
+import sys
+import time
+from types import FrameType
+
+from rdzv.page import mine
+from rdzv.page.layout import PATH, Sigterm, Word
+
+ANSWER_S = 3.0  # without an answer of the launcher, the signal was meant for this worker alone
+NAP_S = 0.005
+LOOK_S = 0.1
+
+
+def protect_worker(page: mine.Page) -> None:
+    """Let the launcher decide about a SIGTERM, if the script has no handler."""
+    if page.words[Word.SIGTERM] and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        with contextlib.suppress(ValueError):  # only the main thread can set a handler
+            signal.signal(signal.SIGTERM, _ask_launcher)
+            signal.siginterrupt(signal.SIGTERM, False)  # libraries may not repeat an interrupted system call
+            _thread.start_new_thread(_end_if_blocked, (page,))
+
+
+def after_fork() -> None:
+    """Give a forked child the default action. A worker of torch's DataLoader obeys only the SIGTERM of its parent."""
+    if _is_protected():
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    if os.environ.get(PATH) and _is_loader() and (page := mine.open_page()) is not None and page.words[Word.SIGTERM]:
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # torch would replace a handler
+        _thread.start_new_thread(_obey_parent, ())
+
+
+def _is_protected() -> bool:
+    return signal.getsignal(signal.SIGTERM) is _ask_launcher
+
+
+def _ask_launcher(number: int, _: FrameType | None) -> None:
+    if not _is_protected():
+        return  # the script's handler calls the one before it
+    page, until = mine.page(), time.monotonic() + ANSWER_S
+    while page is not None and page.words[Word.SIGTERM] == Sigterm.ASK and time.monotonic() < until:
+        time.sleep(NAP_S)
+    if page is None or page.words[Word.SIGTERM] != Sigterm.GO_ON:
+        signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), number)
+
+
+def _end_if_blocked(page: mine.Page) -> None:
+    """End this worker when its launcher stops it. Python runs no handler while the main thread is in a collective."""
+    while page.words[Word.SIGTERM] != Sigterm.END:
+        time.sleep(LOOK_S)
+    if _is_protected():
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _is_loader() -> bool:
+    """Return whether a DataLoader has called this fork."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and frame.f_code.co_name != "_worker_loop":  # otherwise a data set forks
+        if frame.f_code.co_name == "__init__" and frame.f_code.co_filename.endswith("dataloader.py"):
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _obey_parent() -> None:
+    while signal.sigwaitinfo({signal.SIGTERM}).si_pid != os.getppid():
+        pass
+    os._exit(0)  # as torch's handler does
