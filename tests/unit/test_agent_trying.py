@@ -7,7 +7,8 @@ import pytest
 from rdzv.agent.facts import LeaveRequested, SpawnFailed, TimePassed, WorkerEnded
 from rdzv.agent.model import NO_RETRY, OOM
 from rdzv.agent.orders import Exit, LogLine, OpenStore
-from rdzv.agent.step import PAUSE_MAX_S, report, wakes_at
+from rdzv.agent.round_facts import PAUSE_MAX_S
+from rdzv.agent.step import report, wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 

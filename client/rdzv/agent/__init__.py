@@ -1,6 +1,7 @@
 """The decisions of a launcher. Pure: no I/O, no clock, no randomness.
 
 step.py        (agent, fact, now) → (agent, orders)
+round_facts.py the part of it for facts about workers
 rules.py       what has to be done after every fact
 state.py       Agent: the state of one node
 model.py       values: the daemon's desired state, the node's report, the worker group

@@ -21,7 +21,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, messages, survivors
+from rdzv.agent import agreed_stop, messages, round_facts, survivors
 from rdzv.agent.facts import (
     CannotHost,
     DaemonAway,
@@ -37,7 +37,6 @@ from rdzv.agent.facts import (
     LoopChanged,
     MasterReached,
     MasterUnreachable,
-    RoundFact,
     Signalled,
     SpawnFailed,
     StopPromised,
@@ -50,16 +49,12 @@ from rdzv.agent.facts import (
     WorkersStarted,
     WorkersStopped,
 )
-from rdzv.agent.hangs import with_hang
 from rdzv.agent.model import (
-    ALONE,
     HOPELESS,
-    NO_PROGRESS,
     SPAWN,
     Cause,
     DesiredState,
     Ended,
-    Failure,
     JobWatermark,
     LoopPhase,
     Removed,
@@ -68,7 +63,6 @@ from rdzv.agent.model import (
     WorkerGroup,
     WorkerGroupPhase,
 )
-from rdzv.agent.no_progress import later
 from rdzv.agent.orders import (
     DropStore,
     LogLine,
@@ -89,7 +83,6 @@ from rdzv.agent.rules import (
     watchdog_ends_at,
 )
 from rdzv.agent.state import Agent, Away, Config, StoreTrouble, material, report
-from rdzv.agent.text import cut
 from rendezvousd.backports import assert_never
 
 __all__ = [
@@ -105,15 +98,8 @@ __all__ = [
     "watchdog_ends_at",
 ]
 
-FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
 STORE_RETRY_S = 1.0  # between two attempts to open a bootstrap store
 TROUBLE_LASTS_S = 10.0  # a store that was open this long ends the trouble before it
-AT_ONCE_S = 1.0  # workers that fail sooner are still importing modules
-PAUSE_MIN_S = 1.0  # after the second such failure in a row; each further one doubles it
-PAUSE_MAX_S = 16.0  # below 30 s, after which the daemon gives away the seat of a node without an offer
-PAUSE_GROWTHS_MAX = 10  # the maximum is reached by then, and the power must not overflow
-# Bytes of one failure's text. With the note that cut() adds, this is below the daemon's own limit of 8 KiB.
-TEXT_MAX = 8128
 CAUSE_S = 1.0  # for the cause to settle: nodes report their failures one after the other
 # Longer if the job may end with this failure, which then has one line for both; and if a worker failed that is probably
 # the victim of another failure.
@@ -172,7 +158,7 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:
         ):
             group = agent.worker_group
             is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
-            return (agent, []) if group is None or is_late else _apply_round_fact(agent, group, fact, now)
+            return (agent, []) if group is None or is_late else round_facts.apply(agent, group, fact, now)
         case LoopChanged() | LinkClosed():
             return survivors.apply(agent, fact)
         case LeaveRequested() | DrainRequested() | Signalled():
@@ -407,148 +393,6 @@ def _without_store(agent: Agent, text: str, now: float) -> Step:
         trouble = StoreTrouble(since=now, retry_at=now, text=text)
         return replace(agent, offer=None, trouble=trouble), [LogLine(Topic.WARN, messages.store_failed(text))]
     return replace(agent, offer=None, trouble=replace(before, retry_at=now + STORE_RETRY_S, text=text)), []
-
-
-def _apply_round_fact(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) -> Step:
-    match fact:
-        case MasterReached():
-            if (
-                worker_group.phase is not WorkerGroupPhase.STARTING
-                or worker_group.spawned
-                or worker_group.terminated
-                or not agent.is_current
-                or agent.leaving_for_good
-            ):
-                return agent, []
-            agent, spawn = survivors.spawn(agent, worker_group.assignment)
-            return replace(agent, worker_group=replace(worker_group, spawned=True)), [spawn]
-        case MasterUnreachable():
-            if worker_group.phase is not WorkerGroupPhase.STARTING or worker_group.spawned:
-                return agent, []
-            worker_group = replace(
-                worker_group, phase=WorkerGroupPhase.STOPPED, terminated=True, master_unreachable=True
-            )
-            return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [
-                LogLine(Topic.WARN, fact.text)
-            ]
-        case WorkersStarted():
-            worker_group = replace(
-                worker_group.moved({WorkerGroupPhase.STARTING: WorkerGroupPhase.RUNNING}), started_at=now
-            )
-            return replace(agent, worker_group=worker_group), []
-        case SpawnFailed():
-            return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
-        case WorkerEnded():
-            orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
-            return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
-        case HangSuspected() | EvidenceCollected() | StopPromised():
-            return replace(agent, worker_group=_replied(agent, worker_group, fact)), []
-        case WorkersGone() | WorkersStopped():
-            return _no_worker_left(agent, worker_group, fact, now)
-        case _:
-            assert_never(fact)
-
-
-def _replied(
-    agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | EvidenceCollected | StopPromised
-) -> WorkerGroup:
-    """Return the worker group with what its workers have replied."""
-    if isinstance(fact, StopPromised):
-        return agreed_stop.promised(worker_group, fact)
-    return with_hang(agent, worker_group, fact)
-
-
-def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone | WorkersStopped, now: float) -> Step:
-    """Apply WorkersGone, which counts only after an order to stop, or WorkersStopped, which counts only without one."""
-    ordered = worker_group.stop_at is not None
-    if worker_group.terminated or ordered is isinstance(fact, WorkersStopped):
-        return agent, []
-    if ordered:
-        stopped = WorkerGroupPhase.LEASE_EXPIRED if worker_group.lease_expired else WorkerGroupPhase.STOPPED
-        step = later(worker_group.step, fact.step) if isinstance(fact, WorkersGone) else worker_group.step
-        worker_group = replace(worker_group.moved({WorkerGroupPhase.STOPPING: stopped}), terminated=True, step=step)
-        agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
-        return _after_instant_failure(agent, worker_group, now)
-    # The report that they are stopped breaks the round for all nodes, and uses no restart.
-    phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPED)
-    worker_group = replace(worker_group.moved(phases), terminated=True, stop_at=now)
-    return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), []
-
-
-def _after_instant_failure(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
-    """Pause before the next offer if workers failed at once, from the second time in a row on. The script will probably
-    fail again."""
-    if not any(_failed_at_once(worker_group, failure) for failure in worker_group.failures):
-        return replace(agent, instant_failures=0), []
-    agent = replace(agent, instant_failures=agent.instant_failures + 1)
-    seat = worker_group.assignment
-    last = seat.restart_count >= seat.max_restarts or any(f.kind in HOPELESS for f in worker_group.failures)
-    if agent.instant_failures < 2 or last or agent.leaving_for_good:
-        return agent, []
-    pause_s = min(PAUSE_MIN_S * 2 ** min(agent.instant_failures - 2, PAUSE_GROWTHS_MAX), PAUSE_MAX_S)
-    agent = replace(agent, pause_until=now + pause_s)
-    return agent, [LogLine(Topic.NEWS, messages.pausing(pause_s, agent.instant_failures))]
-
-
-def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
-    """Return whether the worker failed at once. A signal is sent from outside, so it does not count."""
-    if failure.kind == SPAWN:
-        return True
-    return (
-        worker_group.started_at is not None
-        and not failure.signal
-        and failure.ended_at < worker_group.started_at + AT_ONCE_S
-    )
-
-
-def _spawn_failed(worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
-    if worker_group.stop_at is not None:
-        return worker_group  # the stop was ordered before
-    failure = Failure(
-        rank=worker_group.assignment.first_rank + fact.local_rank,
-        local_rank=fact.local_rank,
-        exit_code=1,
-        signal=0,
-        text=cut(fact.text, TEXT_MAX),
-        ended_at=now,
-        kind=SPAWN,
-    )
-    return _failed(worker_group, failure)
-
-
-def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:
-    if fact.local_rank in worker_group.ended:
-        return worker_group
-    step = later(worker_group.step, fact.step)
-    worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank}, step=step)
-    if fact.exit_code == 0 and fact.signal == 0:
-        worker_group = replace(worker_group, finished=True, stopped=worker_group.stopped or fact.stopped)
-        if len(worker_group.ended) < worker_group.assignment.slots:
-            return worker_group
-        end = WorkerGroupPhase.DRAINED if worker_group.stopped else WorkerGroupPhase.SUCCEEDED
-        return worker_group.moved({WorkerGroupPhase.STARTING: end, WorkerGroupPhase.RUNNING: end})
-    if worker_group.stop_at is not None and fact.at >= worker_group.stop_at:
-        return worker_group  # it ended after the order to stop, so its exit code does not matter
-    # The failure of a victim shows nothing about progress, and must not become the root cause.
-    stuck = not fact.victim and agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
-    failure = Failure(
-        rank=worker_group.assignment.first_rank + fact.local_rank,
-        local_rank=fact.local_rank,
-        exit_code=fact.exit_code,
-        signal=fact.signal,
-        text=cut(fact.text, TEXT_MAX),
-        ended_at=fact.at,
-        victim=fact.victim,
-        kind=fact.kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
-        pid=fact.pid,
-        ended_unix_s=fact.unix_s,
-    )
-    return _failed(worker_group, failure)
-
-
-def _failed(worker_group: WorkerGroup, failure: Failure) -> WorkerGroup:
-    failures = sorted((*worker_group.failures, failure), key=lambda f: f.ended_at)
-    return replace(worker_group, phase=WorkerGroupPhase.FAILED, failures=tuple(failures[:FAILURES_MAX]))
 
 
 def _greatest(watermark: JobWatermark, received: JobWatermark) -> JobWatermark:

@@ -22,18 +22,20 @@ from rdzv.cli.chaos import run_chaos
 from rdzv.cli.options import Options
 from rdzv.daemon.driver import CallbackFailed, NodeDriver, WorkerOrder
 from rdzv.hosting.daemon_log import DaemonLog
-from rdzv.hosting.host_plan import host_hint, host_plan
+from rdzv.hosting.host_plan import host_plan
 from rdzv.hosting.host_rule import CannotHost
 from rdzv.hosting.hosting import DaemonHost
 from rdzv.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.launcher import draining, file_timer
+from rdzv.launcher.agent_config import agent_config
 from rdzv.launcher.cpu_wait import CpuWait
 from rdzv.launcher.hang_guard import HangGuard
 from rdzv.launcher.health_check import serve_health_check
+from rdzv.launcher.own_address import given_address, take_master_port
 from rdzv.launcher.pages import BASE
 from rdzv.launcher.train_job import report_progress
 from rdzv.launcher.worker_env import zygote_plan
-from rdzv.net.address import given_address_problem, store_address
+from rdzv.net.address import store_address
 from rdzv.net.channels import RESOLVER
 from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint, is_loopback
@@ -44,7 +46,7 @@ from rdzv.processes import facts as process_facts
 from rdzv.processes import interpreter
 from rdzv.processes import supervisor as processes
 from rdzv.processes.bare import proc_tree
-from rdzv.processes.ports import FreePorts, StoreError, listen_at
+from rdzv.processes.ports import FreePorts, StoreError
 from rdzv.processes.scratch import remove_stale
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
@@ -55,10 +57,8 @@ if TYPE_CHECKING:
     from rdzv.daemon.session import Session
     from rdzv.launcher.workers import Workers
 
-JOIN_TIMEOUT_S = 600.0
 LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
-NAMES_S = 5.0  # to look up the host's own address
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -172,26 +172,12 @@ class Launcher(NodeDriver):
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
-        config = agents.Config(
-            node_uid=self._node_uid,
-            serves_stores=isinstance(self._stores, StoreServer),
-            endpoints=", ".join(map(str, self._endpoints)),
-            node_name=options.node_name,
-            run_id=options.run_id,
-            host_hint=host_hint(options),
-            stop_grace_s=options.shutdown_timeout_s,
-            join_timeout_s=options.rdzv_conf.join_s or JOIN_TIMEOUT_S,
-            has_worker_lease=options.on_daemon_loss == "stop",
-            daemon_loss_timeout_s=options.rdzv_conf.daemon_loss_timeout_s,
-            spare_timeout_s=options.rdzv_conf.spare_timeout_s,
-            no_progress_restarts=options.no_progress_restarts,
-            drain_signals=frozenset(signal.Signals[name] for name in options.drain_signals),
-            drain_grace_s=options.drain_grace_s,
-            in_process=options.recovery == "inprocess",
-            leave_round_s=options.inprocess_timeout_s,
-            never_replaced=self._never_replaced,
+        serves = isinstance(self._stores, StoreServer)
+        config = agent_config(
+            options, self._node_uid, self._endpoints, serves_stores=serves, never_replaced=self._never_replaced
         )
-        local_addr = await self._take_master_port() or await self._local_addr()
+        local_addr = await take_master_port(options, self._stores, self._warn)
+        local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
         connect = partial(
             Session,
             self._endpoints,
@@ -216,8 +202,7 @@ class Launcher(NodeDriver):
         pages, group = self._workers.pages, lambda: self._agent.worker_group
         self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
         if options.chaos is not None:
-            faults = run_chaos(options.chaos, self._supervisor, self._warn)
-            self._tasks.create_task(faults)
+            self._tasks.create_task(run_chaos(options.chaos, self._supervisor, self._warn))
         early, self._early = self._early or [], None
         for fact in early:
             self._apply(fact)
@@ -230,32 +215,6 @@ class Launcher(NodeDriver):
         if self._workers is not None and (order := self._exit.result().last_stop) is not None:
             self._workers.survivors.dismiss()
             await self._stop_processes(order, order.grace_s)
-
-    async def _take_master_port(self) -> str | None:
-        """Keep the port at which the workers of a single node must meet. Return its address. None: any port will do."""
-        master = self._options.master
-        if master is None:
-            return None
-        try:
-            listener = await run_blocking(lambda: listen_at(master.host, master.port), within_s=NAMES_S)
-        except OSError as error:
-            self._warn(messages.no_master_port(master.port, messages.problem(error) or "no name server replies"))
-            return None
-        address: str = listener.getsockname()[0]
-        self._stores.fix_port(listener)
-        return address
-
-    async def _local_addr(self) -> str | None:
-        """Return the given address of this host, if other nodes may be able to reach it."""
-        given = self._options.local_addr
-        if given is None:
-            return None
-        peers_at = self._endpoints if self._options.max_nodes > 1 else ()
-        with contextlib.suppress(TimeoutError):
-            if problem := await run_blocking(lambda: given_address_problem(given, peers_at), within_s=NAMES_S):
-                self._warn(messages.given_address(problem))
-                return None
-        return given
 
     async def _clear_up(self) -> None:
         """Remove directories that killed launchers left behind."""

@@ -161,7 +161,13 @@ BUGS: dict[str, Bug] = {
     "workers have no time to save their state": _bug(
         3, agreed_stop.advance, "len(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
     ),
-    "a drained node that was lost returns": _bug(767, machine._lost, "if node.drain is not None:", "if False:"),
+    "a drained node that was lost returns": Bug(
+        (
+            (machine._lost, "if node.drain is not None:", "if False:"),
+            (node_agreed_stop.adopt_drain, "if wanted is None:", "if True:"),
+        ),
+        first=767,
+    ),
     "the loss of a drained node is charged": _bug(
         6059, agreed_stop.lose, "if round_ is not None and node.uid in round_.index", "if False"
     ),

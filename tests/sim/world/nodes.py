@@ -272,14 +272,15 @@ def _world() -> Any:
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.daemon import driver, session, split_brain
-    from rdzv.launcher import launcher
+    from rdzv.launcher import launcher, own_address
     from rdzv.net import channels, probe
 
     return [
         (launcher, "StoreServer", SimStoreServer),
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
-        (launcher, "given_address_problem", lambda *_: ""),
+        (own_address, "run_blocking", run_blocking),
+        (own_address, "given_address_problem", lambda *_: ""),
         (launcher, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=current_node().uid))),
         (probe, "run_blocking", run_blocking),
         (session, "run_blocking", run_blocking),

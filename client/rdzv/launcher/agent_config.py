@@ -1,0 +1,37 @@
+"""The settings of the agent, from the options."""
+
+from __future__ import annotations
+
+import signal
+
+from rdzv.agent import step as agents
+from rdzv.cli.options import Options
+from rdzv.hosting.host_plan import host_hint
+from rdzv.net.endpoints import Endpoint
+
+JOIN_TIMEOUT_S = 600.0
+
+
+def agent_config(
+    options: Options, node_uid: str, endpoints: tuple[Endpoint, ...], *, serves_stores: bool, never_replaced: bool
+) -> agents.Config:
+    """Return the constant settings of a node."""
+    return agents.Config(
+        node_uid=node_uid,
+        serves_stores=serves_stores,
+        endpoints=", ".join(map(str, endpoints)),
+        node_name=options.node_name,
+        run_id=options.run_id,
+        host_hint=host_hint(options),
+        stop_grace_s=options.shutdown_timeout_s,
+        join_timeout_s=options.rdzv_conf.join_s or JOIN_TIMEOUT_S,
+        has_worker_lease=options.on_daemon_loss == "stop",
+        daemon_loss_timeout_s=options.rdzv_conf.daemon_loss_timeout_s,
+        spare_timeout_s=options.rdzv_conf.spare_timeout_s,
+        no_progress_restarts=options.no_progress_restarts,
+        drain_signals=frozenset(signal.Signals[name] for name in options.drain_signals),
+        drain_grace_s=options.drain_grace_s,
+        in_process=options.recovery == "inprocess",
+        leave_round_s=options.inprocess_timeout_s,
+        never_replaced=never_replaced,
+    )
