@@ -10,7 +10,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-system test-kept-wrappers test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -33,21 +33,41 @@ $(VENV)/.installed: pyproject.toml constraints.txt
 demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
 	$(BIN)/python examples/demo.py
 
-test: $(VENV)/.installed  ## run all tests but the slow ones
-	$(BIN)/python -m pytest -n 3 -m 'not slow' tests/unit tests/sim tests/transcripts tests/wire
-	$(BIN)/python -m pytest -n 3 -m 'not slow' --dist loadgroup tests/e2e tests/docs
-	$(BIN)/python -m pytest -n 2 -m 'not slow' --dist loadgroup tests/chaos
+# Most tests wait for processes, so several fit on each core. The short ones come last and fill the gaps.
+JOBS ?= 5
+PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10
+FOLDERS = tests/e2e tests/docs tests/wire tests/sim tests/transcripts tests/unit
 
-# Takes hours. At least ten times as many simulated histories as `make test`, and all cases of failover.
-test-all: $(VENV)/.installed test-signals-ignored  ## run all tests, also the slow ones; chaos needs root
-	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(BIN)/python -m pytest -n 3 --timeout=7200 -o faulthandler_timeout=0 tests/unit tests/sim tests/transcripts tests/wire
-	$(BIN)/python -m pytest -n 3 -o faulthandler_timeout=0 --dist loadgroup tests/e2e tests/docs
-	$(BIN)/python -m pytest -n 2 -o faulthandler_timeout=0 --dist loadgroup tests/chaos
+test: $(VENV)/.installed  ## test every feature; needs no root and no other programs
+	$(PYTEST) -n $(JOBS) -m 'not slow and not system' $(FOLDERS) tests/chaos
+
+# Chaos has limits for pauses of the training, so it does not share the machine with other tests.
+test-system: $(VENV)/.installed  ## run the tests that need root or the programs that .ci/run installs
+	$(PYTEST) -n $(JOBS) -m 'system and not slow' --no-skips $(FOLDERS)
+	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
+
+# Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
+NEW_SEED := $(or $(SEED),$(shell date +%s))
+test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
+test-all: $(VENV)/.installed test-signals-ignored test-kept-wrappers  ## run all tests, also the slow ones; chaos needs root
+	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
+	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
+
+# Beside the usual torch, with the other packages of the usual environment. Only imported modules are compiled.
+NEW_TORCH = build/torch-2.14
+$(NEW_TORCH)/.installed: | $(VENV)/.installed
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(NEW_TORCH) torch==2.14.1
+	@touch $@
+
+test-kept-wrappers: $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a round, which need torch 2.14 (5 GB)
+	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
+KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
+test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
 
 # nohup, background jobs of a shell and some CI runners start programs with these signals ignored.
 test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT and SIGHUP ignored
-	trap '' INT QUIT HUP; $(BIN)/python -m pytest -n 3 --dist loadgroup tests/unit/test_signal_state.py \
+	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/test_signal_state.py \
 	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
 	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
 
+import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
-from tests.slow import HUNT
+from tests.slow import HUNT, SEED
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -46,3 +48,44 @@ def _set_signal_state() -> None:
 
 
 _set_signal_state()
+
+
+def pytest_addoption(parser):
+    parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
+
+
+def pytest_report_header():
+    return f"SEED={SEED}"
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep torch and the collected tests out of garbage collections, which would slow down all simulations."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if why_not := ", ".join(mark.args[0] for mark in item.iter_markers("system") if mark.args[0]):
+            item.add_marker(pytest.mark.skip(reason=why_not))
+
+
+def _refuse_skip(config, report):
+    if report.skipped and config.getoption("--no-skips") and not hasattr(report, "wasxfail"):
+        report.outcome, report.longrepr = "failed", f"--no-skips: {report.longrepr[2]}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport(item):
+    return _refuse_skip(item.config, (yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    return _refuse_skip(collector.config, (yield))

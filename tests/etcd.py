@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import importlib.util
 import json
 import os
@@ -51,6 +52,7 @@ def binary() -> Path:
     return found[-1]
 
 
+@functools.cache
 def version(path: Path) -> str:
     output = subprocess.run([path, "--version"], capture_output=True, text=True, check=True, env=_environment()).stdout
     return output.split()[2]

@@ -139,6 +139,9 @@ class ChaosRun:
             job.write(event, **more)
 
     def _turn(self, entry: ScheduleEntry) -> None:
+        # Training needs no daemon, so it can be whole while the election after the last fault is still open.
+        if entry.required and self.daemons and not wait_until(self._serving, WHOLE_S):
+            raise RunFailed(f"no daemon leads {WHOLE_S:.0f} s after fault {self._fault}")
         time.sleep(entry.pause_s)  # the schedule defines when faults begin and end
         ids = []
         with ExitStack() as healing:
@@ -154,6 +157,8 @@ class ChaosRun:
                 try:
                     target = scope.enter_context(faults.FAULTS[scheduled.kind.name](self, scheduled))
                 except faults.Missed as missed:
+                    if entry.required:
+                        raise RunFailed(f"{scheduled.kind.name} did not happen: {missed}") from missed
                     print(f"  {scheduled.kind.name}: missed, {missed}", flush=True)
                     continue
                 self.write("fault", fault=self._fault, at=began_at, target=target, hold_s=scheduled.hold_s, **more)
@@ -197,10 +202,13 @@ class ChaosRun:
 
     def leader(self) -> Program:
         """Return the daemon that serves."""
-        serving = [daemon for daemon in self.daemons if daemon.alive and (len(self.daemons) == 1 or _serves(daemon))]
+        serving = self._serving()
         if not serving:
             raise faults.Missed("no daemon leads")
         return serving[0]
+
+    def _serving(self) -> list[Program]:
+        return [daemon for daemon in self.daemons if daemon.alive and (len(self.daemons) == 1 or _serves(daemon))]
 
     def etcd_player(self) -> Program:
         assert self.etcd is not None

@@ -8,6 +8,7 @@ removed.
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import shutil
 import signal
@@ -22,6 +23,7 @@ _UNSHARE = ("unshare", "--mount", "--net", "--ipc", "--pid", "--fork", "--kill-c
 _PR_SET_PDEATHSIG = 1
 
 
+@functools.cache
 def missing() -> str:
     """Return why there can be no sandbox on this machine, or "" if there can."""
     if sys.platform != "linux":

@@ -41,6 +41,7 @@ class ScheduleEntry:
     pause_s: float
     scheduled_faults: tuple[ScheduledFault, ...]
     apart_s: float = 0.0
+    required: bool = False  # a fault that finds no target fails the run
 
 
 # UNNOTICED_S allows for the pauses of a busy machine, and RESTART_S for a restart that normally takes a second or two.
@@ -116,7 +117,7 @@ def short(backend: Backend, seed: int) -> Iterator[ScheduleEntry]:
     """Return the schedule of the test suite: these faults, in this order. Only their targets are random."""
     chance = random.Random(seed)
     for name, hold_s in SHORT[backend]:
-        yield ScheduleEntry(1.0, (ScheduledFault(BY_NAME[name], hold_s, chance.random()),))
+        yield ScheduleEntry(1.0, (ScheduledFault(BY_NAME[name], hold_s, chance.random()),), required=True)
 
 
 def soak(backend: Backend, seed: int) -> Iterator[ScheduleEntry]:

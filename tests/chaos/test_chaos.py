@@ -19,7 +19,7 @@ from tests.e2e.processes_harness import marked
 WHY_NOT = sandbox.missing()
 
 
-@pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
+@pytest.mark.system(WHY_NOT)
 @pytest.mark.parametrize("backend", list(SHORT))
 def test_a_job_survives_all_faults(backend: Backend, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.chaos", "short", f"--backend={backend}", "--seed=7", "--die-with-parent"]
@@ -58,7 +58,7 @@ def test_every_kind_happens_once_before_any_happens_again(backend: Backend) -> N
     assert {name for name, _ in SHORT[backend]} <= set(BY_NAME) <= set(FAULTS)
 
 
-@pytest.mark.skipif(bool(WHY_NOT), reason=WHY_NOT)
+@pytest.mark.system(WHY_NOT)
 def test_a_killed_run_leaves_nothing_behind(tmp_path: Path) -> None:
     mark = os.urandom(8).hex()
     names = os.listdir("/sys/class/net")

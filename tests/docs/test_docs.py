@@ -52,7 +52,7 @@ def test_no_code_block_is_left_out(page: str) -> None:
     assert {block.language for block in blocks(page)} <= LANGUAGES
 
 
-@pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+@pytest.mark.system(sandbox.missing())
 # torchrun takes long, and other tests run it with the same options.
 @pytest.mark.parametrize("page", [slow(page) if page == "docs/torchrun.md" else page for page in WITH_COMMANDS])
 def test_the_commands_of_a_page_run(page: str) -> None:

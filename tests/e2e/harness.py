@@ -106,6 +106,7 @@ class JobHarness:
     """The scope of one test: a directory, processes, and the progress of the workers."""
 
     columns = 1000  # the launchers' lines are not wrapped
+    real_torch = True  # False: see no_torch/
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -191,6 +192,8 @@ class JobHarness:
         """Return the environment for a launcher of this name."""
         mine = {"RDZV_TEST_MARK": self.mark, "HARNESS_DIR": str(self.directory), "HARNESS_NODE": name}
         mine["COLUMNS"] = str(self.columns)
+        if not self.real_torch:
+            mine["PYTHONPATH"] = str(Path(__file__).with_name("no_torch"))
         return {**os.environ, **mine, **(more or {})}
 
     def job(self, run_id: str = "job") -> pb.JobView:

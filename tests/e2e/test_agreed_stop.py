@@ -11,6 +11,8 @@ from rendezvousd.core.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.e2e.harness import JobHarness, LauncherProcess, ask
 
+pytestmark = pytest.mark.torch(False)
+
 SAVER = ("-m", "tests.e2e.workers.saver")
 TOGETHER = {"last_call_timeout": "20"}  # the first round has all nodes, also on a busy machine
 

@@ -9,6 +9,8 @@ import pytest
 from tests.e2e.harness import JobHarness
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 AT_ONCE = {
     "the program is missing": {"worker": ("/nowhere/program",), "options": ("--no-python",)},
     "its log directory fails": {"options": ("--log-dir=/dev/null/logs", "--redirects=3")},

@@ -24,6 +24,7 @@ from rdzv.processes.ports import NoPort
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
 from rendezvousd import aio
+from tests import needs
 from tests.e2e.harness import JobHarness
 from tests.e2e.processes_harness import LIMIT_S, SupervisedNode, cmdline, fds, marked, node, script, until
 from tests.ports import own_ports
@@ -199,7 +200,7 @@ def deaf_name_server(folder: Path) -> Iterator[tuple[list[bytes], list[str]]]:
             server.sendto(b"", server.getsockname())  # ends the thread
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may let a process see another /etc/resolv.conf")
+@pytest.mark.system(needs.root())
 @pytest.mark.parametrize("start", ["exec", slow("zygote")])
 def test_no_name_server_is_asked_for_the_clients_of_a_store(jobs: JobHarness, start: str) -> None:
     """torch would ask, and block all other clients until there is a reply or a timeout."""
@@ -217,6 +218,7 @@ def test_no_name_server_is_asked_for_the_clients_of_a_store(jobs: JobHarness, st
         assert asked == []
 
 
+@pytest.mark.slow
 def test_fifty_stores_leave_nothing_behind() -> None:
     async def story() -> None:
         async with client() as user, holder_node() as (n, holder):

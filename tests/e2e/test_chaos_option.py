@@ -8,6 +8,8 @@ import pytest
 
 from tests.e2e.harness import JobHarness
 
+pytestmark = pytest.mark.torch(False)
+
 
 def test_workers_are_killed_at_intervals_and_the_job_recovers_each_time(jobs: JobHarness) -> None:
     jobs.daemon()

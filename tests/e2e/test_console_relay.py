@@ -17,6 +17,8 @@ from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
 from tests.e2e.speaking import SPEAKER, out_of, read_all, start, wait_for_output
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 
 def numbered(data: bytes, workers: int) -> tuple[list[int], int]:
     """Return how many lines of each worker arrived, and how many are reported as dropped. Each line must be whole and
@@ -36,6 +38,7 @@ def numbered(data: bytes, workers: int) -> tuple[list[int], int]:
     return seen, dropped
 
 
+@pytest.mark.torch(True)
 def test_large_outputs_of_several_workers_arrive_complete_with_whole_lines(jobs: JobHarness) -> None:
     lines = 30_000  # of 85 bytes each, from three workers: less than a console keeps, however slow its reader is
     ours, theirs = os.pipe()
@@ -91,6 +94,7 @@ for step in range(4 - dist.get_rank()):
 """
 
 
+@pytest.mark.torch(True)
 def test_a_worker_whose_peer_has_finished(jobs: JobHarness) -> None:
     script = jobs.directory / "uneven.py"
     script.write_text(UNEVEN)
@@ -144,6 +148,7 @@ def streams(jobs: JobHarness, rank: int = 0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("workers", "zygote"), [(1, False), (2, True)])
+@pytest.mark.torch(True)
 def test_on_a_terminal_the_workers_have_a_terminal_too(jobs: JobHarness, workers: int, zygote: bool) -> None:
     console, end = pty.openpty()
     termios.tcsetwinsize(end, (40, 120))
@@ -189,6 +194,7 @@ def _look(console: int) -> None:
         os.close(console)
 
 
+@pytest.mark.torch(True)
 def test_a_single_worker_writes_to_the_launchers_own_stdout(jobs: JobHarness) -> None:
     launcher = start(jobs, SPEAKER, "streams", zygote=True)
     assert launcher.ends() == 0
@@ -204,6 +210,7 @@ def test_a_common_stream_keeps_the_order_of_stdout_and_stderr(jobs: JobHarness) 
     assert launcher.ends() == 0
 
 
+@pytest.mark.torch(True)
 def test_closed_descriptors_are_not_passed_on(jobs: JobHarness) -> None:
     command = f"exec '{RDZVRUN}' --nproc-per-node=2 '{SPEAKER}' streams <&- >&- 2>&-"
     done = subprocess.run(["sh", "-c", command], env=jobs.environment("a"), timeout=120, check=False)

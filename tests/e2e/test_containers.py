@@ -98,7 +98,7 @@ class Cluster:
         return None if build is None else Image(HERE / build["context"] / build["dockerfile"])
 
 
-@pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+@pytest.mark.system(sandbox.missing())
 def test_the_services_train(jobs: JobHarness, tmp_path: Path) -> None:
     services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
     with named_hosts(tmp_path, list(services)) as hosts:

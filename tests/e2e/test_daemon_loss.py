@@ -20,6 +20,8 @@ from tests.etcd import etcd
 from tests.ports import free_port
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 STOP = ("--on-daemon-loss=stop",)
 RECOVERIES: dict[str, dict[str, Any]] = {
     "process": {"options": STOP},
@@ -118,6 +120,7 @@ def test_worker_lease_the_next_round_also_waits_for_a_killed_node_because_its_wo
     assert stayer.ends() == 0
 
 
+@pytest.mark.torch(True)
 def test_worker_lease_a_worker_that_waits_for_the_next_round_ends_with_the_lease(jobs: JobHarness) -> None:
     served = jobs.daemon()
     nodes = {name: jobs.launch(name, "2", conf=LEASE, **RECOVERIES["inprocess"]) for name in ("a", "b")}

@@ -14,10 +14,13 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2
 
+from tests import needs
 from tests.e2e import failover_site as sites
 from tests.e2e.failover_site import FailoverSite, about, leads, site
 from tests.e2e.harness import TOGETHER, JobHarness, LauncherProcess, until
 from tests.e2e.history import check, rounds
+
+pytestmark = pytest.mark.torch(False)
 
 Fault = Callable[[FailoverSite], contextlib.AbstractContextManager[None]]
 
@@ -140,6 +143,7 @@ STORIES = {
 
 
 @pytest.mark.slow
+@pytest.mark.torch(True)
 def test_training_with_collectives_continues_with_every_leader(jobs: JobHarness) -> None:
     """The leader is killed three times, and then a worker."""
     with site(jobs, daemons=3) as at:
@@ -157,6 +161,8 @@ def test_training_with_collectives_continues_with_every_leader(jobs: JobHarness)
     check(jobs.progress())
 
 
+@pytest.mark.torch(True)
+@pytest.mark.slow
 def test_a_counter_in_the_job_store_counts_once_with_every_leader(jobs: JobHarness) -> None:
     with site(jobs) as at:
         for name in ("a", "b"):
@@ -228,7 +234,7 @@ def hosts(jobs: JobHarness, name: str, *addresses: str) -> Iterator[list[str]]:
     yield ["unshare", "--mount", "sh", "-c", f'mount --bind {table} /etc/hosts && exec "$@"', "sh"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may let a process see another /etc/hosts")
+@pytest.mark.system(needs.root())
 def test_a_launcher_finds_the_leader_among_the_addresses_of_a_name(jobs: JobHarness) -> None:
     with site(jobs, daemons=0) as at, hosts(jobs, "head.test", "127.0.0.1", "127.0.0.2") as beginning:
         first = at.daemon()

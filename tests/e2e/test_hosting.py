@@ -6,11 +6,14 @@ import signal
 import socketserver
 import threading
 
+import pytest
 from torch.distributed import TCPStore
 
 from rdzv.agent.exit_codes import USAGE
 from tests.e2e.harness import JobHarness, LauncherProcess
 from tests.ports import free_port
+
+pytestmark = pytest.mark.torch(False)
 
 
 def launch(jobs: JobHarness, name: str, port: int, *options: str, nnodes: str = "2") -> LauncherProcess:

@@ -12,7 +12,7 @@ from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost, named_hosts
 from tests.slow import slow
 
-pytestmark = pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+pytestmark = pytest.mark.system(sandbox.missing())
 
 # Waits until the job, with its host, is in this phase.
 Phase = Callable[[JobHarness, LauncherProcess], None]

@@ -70,6 +70,7 @@ def test_a_sharded_model_goes_on_from_its_replicas(jobs: JobHarness) -> None:
 
 
 @needs_fsdp2
+@pytest.mark.slow
 def test_lost_shards_end_all_workers_or_come_from_a_checkpoint(jobs: JobHarness) -> None:
     jobs.daemon()
     options = (*IN_PROCESS, *ZYGOTE)
@@ -179,6 +180,7 @@ def test_survivors_go_on_when_nodes_leave_and_join(jobs: JobHarness) -> None:
     assert nodes[1].ends() == 0
 
 
+@pytest.mark.slow
 def test_a_job_that_fails_ends_the_workers_that_wait_for_a_next_round(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", nproc=2, options=IN_PROCESS, worker=ROUNDS)
@@ -252,6 +254,7 @@ def test_a_call_to_a_store_that_does_not_answer_ends_with_the_round(monkeypatch:
 
 
 @pytest.mark.parametrize("recovery", ["inprocess", "process"])
+@pytest.mark.slow
 def test_the_example_goes_on_after_a_kill(jobs: JobHarness, recovery: str) -> None:
     jobs.daemon()
     example = ("examples/in_process_ddp.py", "--steps=100", "--step-delay=0.02")
@@ -289,6 +292,7 @@ def in_second_loop(jobs: JobHarness) -> set[int]:
     return found if len(found) == 2 else set()
 
 
+@pytest.mark.slow
 def test_waiting_for_a_worker_that_evaluates_is_no_hang(jobs: JobHarness) -> None:
     jobs.daemon()
     jobs.order("rank-0", "sleep 5")
@@ -297,6 +301,7 @@ def test_waiting_for_a_worker_that_evaluates_is_no_hang(jobs: JobHarness) -> Non
     assert node.ends() == 0
 
 
+@pytest.mark.slow
 def test_loops_work_without_the_option(jobs: JobHarness) -> None:
     jobs.daemon()
     jobs.order("finish")
@@ -327,6 +332,7 @@ def test_survivors_do_not_wait_for_imports_of_rdzv(jobs: JobHarness) -> None:
     assert node.ends() == 0, node.text()
 
 
+@pytest.mark.slow
 def test_nodes_with_and_without_the_option_train_together(jobs: JobHarness) -> None:
     jobs.daemon()
     options = {"a": IN_PROCESS, "b": ()}
@@ -339,6 +345,7 @@ def test_nodes_with_and_without_the_option_train_together(jobs: JobHarness) -> N
     assert [node.ends() for node in nodes] == [0, 0]
 
 
+@pytest.mark.slow
 def test_the_example_runs_without_a_launcher() -> None:
     script = [sys.executable, "examples/in_process_ddp.py", "--steps=2", "--step-delay=0"]
     shown = subprocess.run(script, check=True, capture_output=True, text=True).stdout
@@ -357,6 +364,7 @@ def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:
     assert node.ends() == 0
 
 
+@pytest.mark.slow
 def test_an_operator_who_restarts_a_job_gets_new_processes(jobs: JobHarness) -> None:
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     node = jobs.launch("a", nproc=2, options=IN_PROCESS, worker=ROUNDS)

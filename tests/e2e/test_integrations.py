@@ -19,27 +19,47 @@ from tests.daemon import ROOT
 PACKAGES = {"pytorch_lightning": ("lightning_user", 5), "transformers": ("transformers_user", 2)}
 
 
-def train(package: str, directory: Path, *, stop_at: int = 0) -> tuple[WorkerPage, str]:
-    """Run the script that trains with this package. Return its page and what it printed."""
-    if importlib.util.find_spec(package) is None:
-        pytest.skip(f"{package} is not installed")
-    page = WorkerPage(str(directory / "page"))
-    page.words[Word.GATE] = page.words[Word.STOP_AT] = stop_at
-    command = [sys.executable, "-m", f"tests.e2e.workers.{PACKAGES[package][0]}", str(directory)]
-    environment = {**os.environ, PATH: page.path, "HF_HUB_OFFLINE": "1"}
-    ended = subprocess.run(command, cwd=ROOT, env=environment, check=True, timeout=250, stdout=subprocess.PIPE)
-    return page, ended.stdout.decode()
+# Both trainings are forks of one process, because the imports take most of the time.
+TRAIN = """
+import gc, multiprocessing, os, runpy, sys
+package, script, variable, *directories = sys.argv[1:]
+gc.disable()
+__import__(package).Trainer
+gc.freeze()
+
+def train(directory):
+    sys.argv[1:], os.environ[variable] = [directory], f"{directory}/page"
+    os.dup2(os.open(f"{directory}/printed", os.O_WRONLY | os.O_CREAT), 1)
+    runpy.run_module(f"tests.e2e.workers.{script}")
+
+for directory in directories:
+    child = multiprocessing.get_context("fork").Process(target=train, args=(directory,))
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+"""
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_a_trainer_reports_its_steps_and_phases(package: str, tmp_path: Path) -> None:
-    page, printed = train(package, tmp_path)
+def test_a_trainer_reports_its_progress_and_stops_at_the_agreed_step(package, tmp_path_factory):
+    if importlib.util.find_spec(package) is None:
+        pytest.skip(f"{package} is not installed")
+    whole, stopped = tmp_path_factory.mktemp("whole"), tmp_path_factory.mktemp("stopped")
+    first, second = WorkerPage(str(whole / "page")), WorkerPage(str(stopped / "page"))
+    second.words[Word.GATE] = second.words[Word.STOP_AT] = 4
+    command = [sys.executable, "-c", TRAIN, package, PACKAGES[package][0], PATH, whole, stopped]
+    subprocess.run(command, cwd=ROOT, env={**os.environ, "HF_HUB_OFFLINE": "1"}, check=True, timeout=250)
+    check_progress(package, first, (whole / "printed").read_text())
+    check_torn_files(whole)
+    check_stop(second, stopped)
+
+
+def check_progress(package, page, printed):
     assert (page.words[Word.STEP], page.words[Word.DONE], page.phase) == (6, 1, "")
     assert page.words[Word.PHASE] / 2 >= PACKAGES[package][1], "evaluations and checkpoints are phases"
     assert "goes on after its training" in printed
     # Transformers reports to Kubeflow Trainer itself, and the launcher does so only if it has a total.
     assert ("total=6" in page.text(FACTS, FACTS_BYTES)) == (package == "pytorch_lightning")
-    check_torn_files(tmp_path)
 
 
 def check_torn_files(directory):
@@ -57,9 +77,7 @@ def check_torn_files(directory):
         path.write_bytes(content)
 
 
-@pytest.mark.parametrize("package", PACKAGES)
-def test_a_trainer_saves_its_state_and_leaves_at_the_agreed_step(package: str, tmp_path: Path) -> None:
-    page, printed = train(package, tmp_path, stop_at=4)
+def check_stop(page, directory):
     assert (page.words[Word.STEP], page.words[Word.STOPPED]) == (4, 1)
-    assert (tmp_path / "stopped.ckpt").exists() or (tmp_path / "checkpoint-4").exists()
-    assert "goes on after its training" not in printed
+    assert (directory / "stopped.ckpt").exists() or (directory / "checkpoint-4").exists()
+    assert "goes on after its training" not in (directory / "printed").read_text()

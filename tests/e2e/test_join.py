@@ -38,6 +38,7 @@ def test_processes_go_on_when_others_die_and_join(jobs: JobHarness) -> None:
     nodes[two.nodes[0]].prints("job succeeded")
 
 
+@pytest.mark.slow
 def test_a_process_whose_script_fails_leaves_and_says_why(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: start(jobs, name, "1:2") for name in ("a", "b")}
@@ -51,6 +52,7 @@ def test_a_process_whose_script_fails_leaves_and_says_why(jobs: JobHarness) -> N
     assert nodes[two.nodes[0]].ends() == 0
 
 
+@pytest.mark.slow
 def test_it_trains_with_nodes_of_rdzvrun(jobs: JobHarness) -> None:
     jobs.daemon()
     other = jobs.launch("a", "2", options=("--recovery=inprocess",), worker=(STAND_IN, "--rounds"))
@@ -60,6 +62,7 @@ def test_it_trains_with_nodes_of_rdzvrun(jobs: JobHarness) -> None:
     assert [other.ends(), joined.ends()] == [0, 0]
 
 
+@pytest.mark.slow
 def test_a_process_can_join_one_job_after_the_other(jobs: JobHarness) -> None:
     """A notebook does this."""
     jobs.daemon()
@@ -89,6 +92,7 @@ def test_the_loop_raises_the_reason_if_the_job_ends_before(jobs: JobHarness) -> 
     assert "RuntimeError: job closed" in node.text()
 
 
+@pytest.mark.slow
 def test_the_loop_ends_if_the_connection_to_the_daemon_dies(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: start(jobs, name, "1:2") for name in ("a", "b")}

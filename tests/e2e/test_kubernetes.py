@@ -16,7 +16,7 @@ from tests.e2e.named_hosts import named_hosts
 from tests.e2e.pods import Pod, manifest, pod_spec
 from tests.slow import slow
 
-pytestmark = pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+pytestmark = pytest.mark.system(sandbox.missing())
 
 ETCD = ("etcd-0", "etcd-1", "etcd-2")
 DAEMONS = ("rendezvousd-a", "rendezvousd-b")
@@ -74,8 +74,9 @@ def test_a_job_at_two_daemons_with_etcd(jobs: JobHarness, tmp_path: Path) -> Non
         first, second = (pod.start(jobs, **ONE_WORKER) for pod in pods)
         world = jobs.world(2)
         assert world.nodes == nodes
-        assert daemons[0].passes("livenessProbe", jobs)
-        assert daemons[1].passes("readinessProbe", jobs)
+        # The job needs only one daemon, so the other one may still be starting. A kubelet also repeats its probes.
+        jobs.until(lambda: daemons[0].passes("livenessProbe", jobs), "the first daemon lives")
+        jobs.until(lambda: daemons[1].passes("readinessProbe", jobs), "the second daemon is ready")
         assert pods[0].passes("livenessProbe", jobs)
 
         shown = daemons[1].execute(jobs, "rdzvctl", "why", "train")

@@ -18,12 +18,11 @@ ECHO = ("--no-python", "sh", "-c", "echo ran as $TORCHELASTIC_RUN_ID, $RANK of $
 @pytest.fixture
 def hosts(tmp_path):
     """Two hosts on which the default port is free."""
-    if why := sandbox.missing():
-        pytest.skip(why)
     with named_hosts(tmp_path, ["one", "two"]) as found:
         yield found
 
 
+@pytest.mark.system(sandbox.missing())
 def test_two_nodes_meet_at_the_default_endpoint(hosts, jobs):
     nodes = [jobs.run(f"n{i}", "--nnodes=2", f"--node_rank={i}", *ECHO, before=hosts[0].inside) for i in (1, 0)]
     for rank, node in zip((1, 0), nodes, strict=True):
@@ -33,6 +32,7 @@ def test_two_nodes_meet_at_the_default_endpoint(hosts, jobs):
 
 
 @pytest.mark.slow
+@pytest.mark.system(sandbox.missing())
 def test_only_the_same_user_and_command_join_at_the_default_endpoint(hosts, jobs):
     line, here = ("--nnodes=1:4", "--max_restarts=3", *STAND_IN), hosts[0].inside
     first = jobs.run("a", *line, before=here)
@@ -65,6 +65,7 @@ def test_one_node_runs_although_its_master_port_is_taken(jobs):
 
 
 @pytest.mark.slow
+@pytest.mark.system(sandbox.missing())
 def test_two_hosts_reach_the_store_at_the_master_port_and_only_one_of_them_is_local(hosts, jobs):
     def start(rank):
         where = ("--nnodes=2", f"--node-rank={rank}", "--master-addr=one", "--master-port=6000")

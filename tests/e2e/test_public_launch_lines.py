@@ -20,7 +20,7 @@ from tests.e2e import slurm
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost, named_hosts
 
-pytestmark = pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+pytestmark = pytest.mark.system(sandbox.missing())
 
 HOSTS = ("node-a", "node-b")
 # Pods have further names: that of a pod in its headless Service, and that of the Service, which all pods have.

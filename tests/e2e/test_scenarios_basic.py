@@ -21,6 +21,8 @@ from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, until
 from tests.ports import free_port
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 PROBE = (str(Path(__file__).parents[2] / "examples/env_probe.py"),)
 NAMES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
 
@@ -36,6 +38,7 @@ def probed(text: str) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("nodes", [slow(1), 2])
+@pytest.mark.torch(True)
 def test_an_unmodified_script_gets_its_ranks_and_a_process_group(jobs: JobHarness, nodes: int) -> None:
     jobs.daemon()
     conf = {"last_call_timeout": "3"}
@@ -140,6 +143,7 @@ def test_a_dead_worker_restarts_all_nodes_within_the_budget_and_ends_all_beyond_
     assert not jobs.progress(event="start", round=3)
 
 
+@pytest.mark.torch(True)
 def test_the_summary_has_the_traceback_that_the_worker_recorded(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", worker=[*STAND_IN, "--record"]) for name in ("a", "b")}
@@ -178,6 +182,7 @@ def test_a_traceback_is_shown_once_though_earlier_rounds_had_one_too(jobs: JobHa
             assert sum("Traceback (most recent call last)" in line for line in own) == 1
 
 
+@pytest.mark.torch(True)
 def test_a_traceback_of_any_size_becomes_a_few_lines_that_are_marked_as_cut(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch(name, "2", worker=[*STAND_IN, "--report"]) for name in ("a", "b")]
@@ -201,6 +206,7 @@ def test_an_endpoint_with_a_port_is_found(jobs: JobHarness, text: str) -> None:
     assert jobs.launch("a", endpoint=text.format(port)).ends() == 0
 
 
+@pytest.mark.xdist_group("default ports")
 def test_an_endpoint_without_a_port_uses_the_default_port(jobs: JobHarness) -> None:
     with socket.socket() as knock:
         if knock.connect_ex(("127.0.0.1", 29400)) == 0:
@@ -220,6 +226,7 @@ def test_an_endpoint_without_a_port_uses_the_default_port(jobs: JobHarness) -> N
         ("--rdzv-conf", "no_such_key=1"),
     ],
 )
+@pytest.mark.torch(True)
 def test_an_invalid_command_line_is_refused_in_one_line(option: str, value: str) -> None:
     command = [str(RDZVRUN), "--rdzv-endpoint=127.0.0.1", "--rdzv-id=job", f"{option}={value}", *STAND_IN]
     if value == "gpu" and Path("/dev/nvidiactl").exists():
@@ -275,6 +282,7 @@ def occupied(port: int) -> Iterator[None]:
         yield
 
 
+@pytest.mark.xdist_group("default ports")
 def test_many_parallel_jobs_do_not_clash(jobs: JobHarness) -> None:
     with occupied(29500), occupied(29400):
         jobs.daemon()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import signal
 import subprocess
 
@@ -10,10 +9,13 @@ import pytest
 
 from rdzv.agent.exit_codes import USAGE
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from tests import needs
 from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until
 from tests.e2e.relay import relay
 from tests.ports import free_port
 from tests.slow import slow
+
+pytestmark = pytest.mark.torch(False)
 
 # With this library, a process believes that it is 15 minutes later.
 WRONG_CLOCK = r"""
@@ -215,7 +217,7 @@ def test_recover_no_worker_notices_a_restart_of_a_daemon_without_memory(
 # ---------------------------------------------------------------------------------------------------- clocks
 
 
-@pytest.mark.skipif(shutil.which("cc") is None, reason="the clock is bent by a library that must be compiled")
+@pytest.mark.system(needs.program("cc"))
 def test_a_node_whose_clock_is_15_minutes_wrong_is_a_normal_node(jobs: JobHarness) -> None:
     library = jobs.directory / "wrong_clock.so"
     source = library.with_suffix(".c")

@@ -12,6 +12,8 @@ from tests.e2e.relay import relay
 from tests.ports import free_port
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 
 def gone_from_job(jobs: JobHarness, name: str) -> None:
     """Wait until the daemon has noticed that a node has ended."""
@@ -213,6 +215,7 @@ def test_a_launcher_that_receives_a_signal_leaves_and_the_others_continue_withou
 # ---------------------------------------------------------------------------------------------------- blame
 
 
+@pytest.mark.torch(True)
 def test_root_cause_a_node_killed_in_a_collective_is_the_cause_and_uses_no_restart(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=0, worker=HASTY) for name in ("a", "b")}
@@ -230,6 +233,7 @@ def test_root_cause_a_node_killed_in_a_collective_is_the_cause_and_uses_no_resta
     assert (survivor.ends(), returned.ends()) == (0, 0)
 
 
+@pytest.mark.torch(True)
 def test_root_cause_the_first_failure_is_the_cause_and_not_those_that_follow_from_it(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=0, worker=TOGETHER) for name in ("a", "b")}

@@ -13,6 +13,8 @@ from tests.e2e.relay import relay
 from tests.ports import free_port
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 BATCH = {"SLURM_JOB_ID": "4711"}
 PBS = {"PBS_JOBID": "4711.head"}
 

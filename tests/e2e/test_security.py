@@ -19,6 +19,7 @@ from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, 
 from tests.e2e.named_hosts import NamedHost, named_hosts
 from tests.e2e.test_torchrun_plugin import torchrun
 from tests.ports import free_port
+from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
 SECRET, NEW_SECRET = "0123456789abcdef-of-the-nodes", "another-0123456789abcdef"
@@ -56,7 +57,7 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     stranger.prints(r"the daemon at \S+ requires a certificate: set RENDEZVOUSD_CLIENT_CERT")
 
 
-@pytest.mark.parametrize("launcher", ["rdzvrun", "torchrun"])
+@pytest.mark.parametrize("launcher", ["rdzvrun", slow("torchrun")])
 def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: JobHarness, launcher: str) -> None:
     jobs.daemon()
     options = ["--local-addr=127.0.0.2"]
@@ -130,7 +131,7 @@ def test_a_secret_is_in_no_command_line_and_no_output(jobs: JobHarness, monkeypa
     assert not [text for text in (*texts, ended.out, node.text(), served.text()) if SECRET in text]
 
 
-@pytest.mark.skipif(bool(sandbox.missing()), reason=sandbox.missing())
+@pytest.mark.system(sandbox.missing())
 def test_without_a_token_only_the_host_of_the_daemon_controls_the_job(jobs: JobHarness) -> None:
     """Other machines can join. The launcher warns, and says how to give the job a token."""
     rdzvctl = (str(RDZVRUN.with_name("rdzvctl")), "--endpoint=node-a:29500", "jobs")

@@ -20,6 +20,8 @@ from tests.e2e.speaking import SPEAKER, start, wait_for_output
 from tests.ports import free_port
 from tests.slow import slow
 
+pytestmark = pytest.mark.torch(False)
+
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
 def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
@@ -34,6 +36,7 @@ def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
     assert launcher.summary() == [f"left the job: got {number.name}"]
 
 
+@pytest.mark.torch(True)
 def test_sighup_is_ignored_if_the_launcher_was_started_with_it_ignored(jobs: JobHarness) -> None:
     process = subprocess.Popen(
         ["nohup", RDZVRUN, SPEAKER, "signals"],
@@ -97,6 +100,7 @@ def _handles(launcher: LauncherProcess, number: signal.Signals) -> bool:
 
 
 @pytest.mark.parametrize("zygote", [True, slow(False)], ids=["zygote", "exec"])
+@pytest.mark.torch(True)
 def test_a_signal_to_every_process_of_a_node_ends_none(jobs: JobHarness, zygote: bool) -> None:
     """Schedulers send their warning to all processes, and so does systemctl kill. Workers receive it, and their helpers
     survive."""
@@ -142,6 +146,7 @@ def test_a_launcher_alone_that_was_stopped_for_longer_than_a_lease_keeps_its_wor
 @pytest.mark.parametrize(
     ("how", "method"), [("blocked", "zygote"), ("ignored", "exec"), slow("blocked", "exec"), slow("ignored", "zygote")]
 )
+@pytest.mark.torch(True)
 def test_a_launcher_started_with_sigchld_ignored_notices_exits_and_its_workers_start_with_it_ignored(
     jobs: JobHarness, how: str, method: str
 ) -> None:

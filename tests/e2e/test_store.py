@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.e2e.harness import JobHarness
 
-USER = ("-m", "tests.e2e.workers.store_user")
+USER = ("--start-method=zygote", "-m", "tests.e2e.workers.store_user")
 
 
 def test_workers_synchronise_through_the_store_and_its_job_data_outlives_the_round(jobs: JobHarness) -> None:

@@ -183,6 +183,7 @@ def test_a_second_run_of_the_same_submission_is_another_job(jobs: JobHarness) ->
     assert uids[0] != uids[1]
 
 
+@pytest.mark.slow
 def test_a_failed_worker_is_counted_by_its_own_agent(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [torchrun(jobs, name, "2", restarts=1) for name in "ab"]
@@ -269,6 +270,7 @@ def test_a_drained_node_leaves_at_once(jobs: JobHarness) -> None:
     finish(jobs, nodes[0])
 
 
+@pytest.mark.slow
 def test_a_surplus_node_waits_and_ends_with_the_job(jobs: JobHarness) -> None:
     jobs.daemon()
     a = torchrun(jobs, "a", "1")
@@ -279,6 +281,7 @@ def test_a_surplus_node_waits_and_ends_with_the_job(jobs: JobHarness) -> None:
     finish(jobs, a, b)
 
 
+@pytest.mark.slow
 def test_recover_the_daemon_may_be_restarted(jobs: JobHarness) -> None:
     """A daemon without memory learns of the round from its nodes, and no worker notices."""
     served = jobs.daemon()

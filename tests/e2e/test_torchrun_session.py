@@ -76,6 +76,7 @@ def test_it_does_not_outlive_torchrun(jobs: JobHarness, number: signal.Signals) 
     until(lambda: not jobs.job().nodes, "the daemon knows that the node is gone")
 
 
+@pytest.mark.slow
 def test_a_signal_to_all_processes_does_not_end_it(jobs: JobHarness) -> None:
     """It reports that the node leaves, after torchrun has stopped its workers."""
     jobs.daemon()

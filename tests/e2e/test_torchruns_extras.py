@@ -131,6 +131,7 @@ def test_torchs_handler_gets_the_events(jobs: JobHarness) -> None:
     assert json.loads(events[1]["metadata"]["metadata"])["exit_code"] == [7]
 
 
+@pytest.mark.slow
 def test_an_unknown_handler_is_named(jobs: JobHarness) -> None:
     (jobs.directory / "ends.py").touch()
     node = jobs.run("a", "--event-log-handler=mine", str(jobs.directory / "ends.py"))

@@ -9,6 +9,8 @@ import pytest
 from tests.e2e.harness import JobHarness
 from tests.train_job_server import train_job_server
 
+pytestmark = pytest.mark.torch(False)
+
 SCRIPT = """
 import os, time, rdzv
 rdzv.progress(step=10, total=20, loss=0.25)

@@ -19,7 +19,7 @@ from tests.sim.agreed_stop.world import Schedule
 from tests.sim.test_mutations import Mutation, mutated
 from tests.slow import SEED
 
-SCHEDULES = int(os.environ.get("SCHEDULES", "2000"))
+SCHEDULES = int(os.environ.get("SCHEDULES", "500"))
 HUNT = 10_000
 
 

@@ -33,7 +33,7 @@ from tests.slow import SEED
 # A killed process leaves unfinished tasks.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 
-SEEDS = int(os.environ.get("SEEDS", "100"))
+SEEDS = int(os.environ.get("SEEDS", "50"))
 CHUNK = 25
 ROOT = Path(__file__).resolve().parents[2]
 

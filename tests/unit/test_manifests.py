@@ -14,6 +14,7 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, USAGE
+from tests import needs
 from tests.daemon import ROOT
 from tests.e2e.pods import MANIFESTS, manifest, pod_spec
 
@@ -60,7 +61,7 @@ def test_a_kustomization_has_all_manifests_of_its_folder(folder: Path) -> None:
     )
 
 
-@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed")
+@pytest.mark.system(needs.program("kubectl"))
 @pytest.mark.parametrize("folder", FOLDERS, ids=lambda folder: folder.name)
 def test_kustomize_builds_a_folder(folder: Path, tmp_path: Path) -> None:
     copied = shutil.copytree(folder, tmp_path / folder.name)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from rendezvousd.http.metrics import Metrics
 from rendezvousd.leader_gate import LeaderGate
+from tests import needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 RULES = DEPLOY / "prometheus" / "rendezvousd.rules.yml"
@@ -36,7 +36,7 @@ RAISED_BY = {
 }
 HEALTHY = {"rendezvousd_leader": "1x60"}
 
-needs_promtool = pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool (Debian: prometheus)")
+needs_promtool = pytest.mark.system(needs.program("promtool"))
 
 
 @pytest.mark.parametrize("path", [RULES, DASHBOARD], ids=lambda path: path.name)

@@ -100,7 +100,8 @@ def test_grow_a_full_round_is_not_broken() -> None:
 def pass_time(sim: JobSim, seconds: int) -> None:
     for _ in range(seconds):
         sim.wait(1)
-        sim.exchange()
+        if sim.job.running is None:  # nodes have nothing new to report while a round runs
+            sim.exchange()
 
 
 def arrivals(sim: JobSim, count: int, *, every_s: int) -> int:

@@ -18,9 +18,10 @@ from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.election import TTL_S, Election, Term, boottime
 from rendezvousd.etcd_pb import etcd_pb2 as pb
-from tests.etcd import EtcdCluster, EtcdProxy, binaries, connected, etcd, until
+from tests import needs
+from tests.etcd import EtcdCluster, EtcdProxy, connected, etcd, until
 
-PROGRAMS = pytest.mark.parametrize("program", binaries() or [None], ids=str)
+PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 ROOT = Path(__file__).resolve().parents[2]
 LEADER = b"/rendezvousd/leader"
 

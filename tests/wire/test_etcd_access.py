@@ -18,13 +18,13 @@ from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
 from rendezvousd.config import ConfigError, load
 from rendezvousd.leadership import access
 from rendezvousd.options import EtcdOptions
+from tests import needs
 from tests.daemon import DaemonProcess, daemon
 from tests.etcd import (
     PATIENCE_S,
     EtcdCluster,
     EtcdMember,
     EtcdProxy,
-    binaries,
     connected,
     etcd,
     failing,
@@ -33,7 +33,7 @@ from tests.etcd import (
     until,
 )
 
-PROGRAMS = pytest.mark.parametrize("program", binaries() or [None], ids=str)
+PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 PREFIX = b"/k/"
 
 
@@ -55,7 +55,7 @@ def as_user(name: str, password: str, *endpoints: str) -> Access:
 
 @PROGRAMS
 def test_an_expired_token_is_renewed_for_calls_leases_and_watches(tmp_path: Path, program: Path | None) -> None:
-    """etcd forgets a token that was not used for two seconds, and logs it."""
+    """etcd forgets a token that was not used for two seconds, and logs it; newer versions at debug level."""
 
     def expired() -> int:
         return (tmp_path / "m0.log").read_text().count("deleted a simple token")
@@ -84,7 +84,7 @@ def test_an_expired_token_is_renewed_for_calls_leases_and_watches(tmp_path: Path
                     await other.txn(put(PREFIX + b"2"))
                 assert [event.kv.key for event in await following] == [PREFIX + b"2"]
 
-    with etcd(tmp_path, "--auth-token-ttl=2", "--logger=zap", program=program) as cluster:
+    with etcd(tmp_path, "--auth-token-ttl=2", "--logger=zap", "--log-level=debug", program=program) as cluster:
         aio.run(story(cluster))
 
 

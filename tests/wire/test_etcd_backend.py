@@ -27,10 +27,11 @@ from rendezvousd.core.model import (
     WorkerGroupStatus,
 )
 from rendezvousd.etcd_pb import etcd_pb2 as pb
+from tests import needs
 from tests.etcd import EtcdCluster, EtcdProxy, binaries, connected, etcd, until
 from tests.wire.etcd_records import gone, job, keys, lead, leading, node_report, put_of, stored
 
-PROGRAMS = pytest.mark.parametrize("program", binaries() or [None], ids=str)
+PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 # ------------------------------------------------------------------------------------------------------ one leader
 
 

@@ -13,9 +13,10 @@ from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
-from tests.etcd import EtcdCluster, EtcdMember, EtcdProxy, binaries, connected, etcd, failing, put, trouble, until
+from tests import needs
+from tests.etcd import EtcdCluster, EtcdMember, EtcdProxy, connected, etcd, failing, put, trouble, until
 
-PROGRAMS = pytest.mark.parametrize("program", binaries() or [None], ids=str)
+PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 PREFIX = b"/k/"
 
 

@@ -17,10 +17,11 @@ from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.kv import Namespace
 from rendezvousd.core.model import JobUid
 from rendezvousd.rpc.durable import Durable
-from tests.etcd import binaries, connected, etcd, until
+from tests import needs
+from tests.etcd import connected, etcd, until
 from tests.wire.etcd_records import job, keys, lead
 
-PROGRAMS = pytest.mark.parametrize("program", binaries() or [None], ids=str)
+PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 JOB = JobUid("job")
 STORES = b"/rendezvousd/stores/"
 

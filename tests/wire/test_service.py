@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from rendezvousd.service_manager import READY, STOPPING
+from tests import needs
 from tests.daemon import ROOT
 
 UNIT = ROOT / "deploy/systemd/rendezvousd.service"
@@ -23,7 +24,7 @@ CONFIG = 'secure = true\nlisten = ["127.0.0.1:0"]\n'
 LIMIT_S = 60
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze")
+@pytest.mark.system(needs.program("systemd-analyze"))
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
     unit.write_text(UNIT.read_text().replace("/opt/rendezvousd/bin/rendezvousd", str(PROGRAM)))  # it must exist
@@ -31,7 +32,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.skipif(shutil.which("systemctl") is None, reason="needs systemctl")
+@pytest.mark.system(needs.program("systemctl"))
 def test_the_service_can_start_with_the_host(tmp_path: Path) -> None:
     units = tmp_path / "etc/systemd/system"
     units.mkdir(parents=True)

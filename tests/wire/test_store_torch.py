@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from rdzv.store import Store
 from rdzv.worker import NotAWorkerError
+from tests.slow import slow
 from tests.wire.store_daemon import PATIENCE_S, StoreDaemon, serving
 
 
@@ -201,7 +202,7 @@ def run_workers(daemon: StoreDaemon, what: str, world_size: int) -> None:
         assert (worker.returncode, own) == (0, ["all went well 1"]), err
 
 
-@pytest.mark.parametrize("world_size", [2, 4])
+@pytest.mark.parametrize("world_size", [2, slow(4)])
 @pytest.mark.parametrize("what", ["group-by-store", "group-by-url"])
 def test_a_process_group(daemon: StoreDaemon, what: str, world_size: int) -> None:
     run_workers(daemon, what, world_size)

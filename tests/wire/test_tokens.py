@@ -17,6 +17,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from rdzv.net import credentials
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
+from tests import needs
 from tests.certificates import make_certificate, make_certificates
 from tests.daemon import daemon
 from tests.e2e.harness import until
@@ -225,7 +226,7 @@ def test_tokens_are_created_and_revoked_while_the_daemon_runs(tmp_path: Path) ->
         assert code(second) == "OK"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root may give a file to another user")
+@pytest.mark.system(needs.root())
 def test_root_leaves_the_token_file_to_the_user_of_the_daemon(tmp_path: Path) -> None:
     tokens = tmp_path / "tokens"
     tokens.write_text(FILE)

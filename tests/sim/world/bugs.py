@@ -54,7 +54,7 @@ def _bug(first: int, function: Callable[..., Any], guard: str, instead: str) -> 
 
 BUGS: dict[str, Bug] = {
     "the guard against news of an older round is dropped": _bug(
-        952,
+        963,
         report._apply_worker_group,
         "here = worker_group is not None and worker_group.round_uid == round_.uid",
         "here = worker_group is not None",
@@ -142,7 +142,7 @@ BUGS: dict[str, Bug] = {
         1013, Survivors._received, 'LoopPhase(body["is"])', 'LoopPhase("out" if body["is"] == "in" else body["is"])'
     ),
     "workers that wait are stopped with the others": _bug(
-        1013, Launcher._stop_processes, "keep=order.survivors", "keep=frozenset()"
+        1041, Launcher._stop_processes, "keep=order.survivors", "keep=frozenset()"
     ),
     "a worker goes on with the environment of its last round": _bug(
         1013, Survivors.begin_round, "if worker.env.get(name) != value", "if False"
@@ -197,7 +197,7 @@ BUGS: dict[str, Bug] = {
         116, admit.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
     ),
     "a straggler stops a round that runs": _bug(
-        80,
+        98,
         admit.merge_watermark,
         "learning = job.running is None or now < job.spec.timing.recovery_max_s or is_sole_member(report)",
         "learning = True",
