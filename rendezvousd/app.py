@@ -177,7 +177,7 @@ def _metrics(config: Config, leader_gate: LeaderGate, streams: RendezvousStreams
 
         from rendezvousd.http.metrics import Metrics
     except ImportError as error:
-        text = f"--http needs the package {error.name}: pip install 'rendezvousd[http]'"
+        text = f"--http needs the package {error.name}: pip install aiohttp prometheus-client"
         raise ConfigError(text) from None
     return Metrics(leader_gate, lambda: len(streams))
 

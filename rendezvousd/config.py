@@ -29,6 +29,7 @@ from rendezvousd.options import (
     EtcdOptions,
     Option,
 )
+from rendezvousd.text_files import read_text
 
 EPILOG = f"""\
 examples:
@@ -84,7 +85,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str]) -> Config:
         option = _BY_NAME[name]
         values[option.part][option.field] = _read(option, found)
     config = Config(
-        **{"token": environ.get(TOKEN_VARIABLE, "").strip(), **values[""]},
+        **{"token": environ.get(TOKEN_VARIABLE, "").strip().removeprefix("\ufeff"), **values[""]},
         timing=Timing(**values["timing"]),
         limits=Limits(**values["limits"]),
         etcd=EtcdOptions(**values["etcd"]),
@@ -184,8 +185,7 @@ def _from_file(path: str) -> dict[str, _Given]:
         import tomli as tomllib
 
     try:
-        with open(path, "rb") as file:
-            document = tomllib.load(file)
+        document = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"configuration file {path}: {error.strerror}") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:

@@ -13,7 +13,6 @@ import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from pathlib import Path
 
 from rendezvousd import aio
 from rendezvousd.backends.base import Shared, Stores
@@ -32,6 +31,8 @@ from rendezvousd.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.server import Health
 from rendezvousd.rpc.store import StoreService
+from rendezvousd.text_files import read_ascii, read_text
+from rendezvousd.tls_files import ca_warning
 
 log = logging.getLogger(__name__)
 
@@ -143,21 +144,22 @@ def access(etcd: EtcdOptions) -> Access:
     """Return how to connect to etcd. Raises ConfigError if a file cannot be read."""
 
     def read(path: str) -> bytes | None:
-        return Path(path).read_bytes() if path else None
+        return read_ascii(path).encode() if path else None
 
     def secrets() -> Secrets:
-        password = read(etcd.password_file)
         return Secrets(
             ca=read(etcd.ca),
             cert=read(etcd.cert),
             key=read(etcd.key),
-            password="" if password is None else password.decode().strip(),
+            password=read_text(etcd.password_file).strip() if etcd.password_file else "",
         )
 
     try:
         secrets()
     except (OSError, UnicodeDecodeError) as error:
         raise ConfigError(f"cannot read the files for etcd: {error}") from error
+    if etcd.cert and (warning := ca_warning(etcd.cert)):
+        log.warning("%s", warning)
     return Access(endpoints=etcd.endpoints, tls=bool(etcd.ca or etcd.cert), user=etcd.user, secrets=secrets)
 
 

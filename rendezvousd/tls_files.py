@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ssl
 
+from rendezvousd.text_files import read_ascii
+
 
 def find_problem(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str]) -> str:
     """Return which option names an unusable file, and why. Empty: all can be used. Each is an option and its path;
@@ -12,6 +14,22 @@ def find_problem(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str
         if path and not _has_certificate(path):
             return f"{option}={path}: expected a certificate in PEM format"
     return _key_problem(cert, key) if cert[1] and key[1] else ""
+
+
+def ca_warning(path: str) -> str:
+    """Return a warning if the first certificate in the file can sign others. Empty: it cannot, or cannot be read."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        body = read_ascii(path).partition(ssl.PEM_HEADER)[2].partition(ssl.PEM_FOOTER)[0]
+        context.load_verify_locations(cadata=ssl.PEM_cert_to_DER_cert(ssl.PEM_HEADER + body + ssl.PEM_FOOTER))
+    except (OSError, ValueError):
+        return ""
+    if not context.cert_store_stats()["x509_ca"]:
+        return ""
+    return (
+        f"the certificate in {path} is a CA, so its key can sign certificates with any name: "
+        "make a new CA and new certificates as in docs/security.md"
+    )
 
 
 def _has_certificate(path: str) -> bool:

@@ -7,6 +7,8 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
+from rendezvousd.token_lines import HEADER
+
 NAME = "tokens"
 SECRET_BYTES = 24
 
@@ -26,4 +28,4 @@ def make_token_file(path: Path) -> None:
     except FileExistsError:
         return
     with open(descriptor, "w") as file:
-        file.write(f"owner:node,operator,reader:*:{secrets.token_hex(SECRET_BYTES)}\n")
+        file.write(f"{HEADER}\nowner:node,operator,reader:*:{secrets.token_hex(SECRET_BYTES)}\n")

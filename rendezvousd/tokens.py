@@ -20,13 +20,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
+from rendezvousd.text_files import read_text
+from rendezvousd.token_lines import COMMON_NAME, fields_of, has_header, names_certificates
+
 log = logging.getLogger(__name__)
 
 ROLES = ("node", "operator", "reader")
 WORKER = "worker"  # the role of derived tokens
 LOOK_S = 1.0  # how often the file is checked for changes
 SECRET_MIN = 16  # characters
-URI, COMMON_NAME = "://", "cn="  # what a line has that names certificates
 KNOWN_MAX = 4096  # tokens whose result is remembered
 
 
@@ -74,27 +76,24 @@ def owner(name: str, secret: str) -> Token:
 def parse(text: str, *, one_job: bool = False) -> tuple[Token, ...]:
     """Return the tokens of a file. Empty lines and comments (#) are ignored. `one_job`: the daemon serves a single job,
     and a line may be a secret alone. Raises ValueError, without a secret in its text."""
+    has_header(text)
     found = []
     for number, line in enumerate(text.splitlines(), 1):
-        if not line.strip() or line.lstrip().startswith("#"):
+        if not (fields := fields_of(line)):
             continue
-        fields = line.strip().split(":", 3)
         if one_job and len(fields) == 1:
             fields = ["owner", ",".join(ROLES), "*", *fields]
-        names_certificates = URI in fields[-1] or fields[-1].startswith(COMMON_NAME)
-        if len(fields) != 4 or not all(fields) or (":" in fields[-1] and not names_certificates):
+        if len(fields) != 4 or not all(fields) or (":" in fields[-1] and not names_certificates(fields[-1])):
             raise ValueError(f"line {number}: expected name:roles:jobs:secret")
         name, roles, jobs, secret = fields
         if unknown := set(roles.split(",")) - set(ROLES):
             raise ValueError(f"line {number}: role {min(unknown)}: expected {', '.join(ROLES)}, separated by commas")
-        if names_certificates:
+        if names_certificates(secret):
             found.append(Token(name, frozenset(roles.split(",")), jobs, certificate=secret))
             continue
         if len(secret) < SECRET_MIN:
             raise ValueError(f"line {number}: the secret is too short: expected at least {SECRET_MIN} characters")
         found.append(Token(name, frozenset(roles.split(",")), jobs, secret))
-    if not found:
-        raise ValueError("it has no token")
     return tuple(found)
 
 
@@ -107,6 +106,7 @@ class Tokens:
         self._stamp: tuple[int, int, int] | None = None
         self._problem = ""  # why the file cannot be used now
         self._looked_at = 0.0
+        self._empty_at: float | None = None  # since when the file has no content
         self._known: dict[str, Grant | None] = {}
         self._tokens: tuple[Token, ...] = self._more
         self.version = 0  # changes when the file was read again
@@ -117,6 +117,10 @@ class Tokens:
     def names_certificates(self) -> bool:
         """Return whether a line names client certificates."""
         return any(token.certificate for token in self._tokens)
+
+    def __bool__(self) -> bool:
+        """Tokens are required, also when all are revoked."""
+        return True
 
     def __len__(self) -> int:
         return len(self._tokens)
@@ -173,7 +177,6 @@ class Tokens:
         try:
             if self._stamp != _stamp(self._path):
                 self._read()
-                log.info("read %d tokens from %s", len(self._tokens) - len(self._more), self._path)
         except (OSError, ValueError) as error:
             self._stamp = None
             if str(error) != self._problem:
@@ -182,8 +185,17 @@ class Tokens:
 
     def _read(self) -> None:
         stamp = _stamp(self._path)
-        with open(self._path, encoding="utf-8") as file:
-            tokens = parse(file.read(), one_job=self._one_job)
+        text = read_text(self._path)
+        tokens = parse(text, one_job=self._one_job)
+        if not self.version and not tokens and not has_header(text):  # probably the wrong file
+            raise ValueError("it has no token")
+        self._empty_at = None if text else self._empty_at or time.monotonic()
+        if self._empty_at is not None and time.monotonic() < self._empty_at + LOOK_S:
+            return  # an editor empties the file before it writes it
+        if not tokens and not self._more:
+            log.warning("%s has no token: all clients are refused", self._path)
+        elif self.version:
+            log.info("read %d tokens from %s", len(tokens), self._path)
         self._tokens, self._stamp, self._known, self._problem = (*tokens, *self._more), stamp, {}, ""
         self.version += 1
 

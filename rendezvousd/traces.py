@@ -59,7 +59,8 @@ def _provider(environ: Mapping[str, str]) -> TracerProvider | None:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        log.warning("%s is set, but traces need the package %s: pip install 'rendezvousd[otel]'", given, error.name)
+        packages = "opentelemetry-sdk opentelemetry-exporter-otlp-proto-http"
+        log.warning("%s is set, but traces need the package %s: pip install %s", given, error.name, packages)
         return None
     service = {"service.name": environ.get("OTEL_SERVICE_NAME", "rendezvousd")}
     provider = TracerProvider(resource=Resource.create(service), shutdown_on_exit=False)

@@ -21,12 +21,17 @@ from tests.daemon import ROOT
 from tests.installed import Environment, build, environment
 
 DIRECTORY = ROOT / "build" / "matrix"
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
 TORCHES = ("none", "2.4.1", "2.9.1", "2.13.0", "2.14.1")
 # The oldest ones that pyproject.toml accepts, and the newest that exist.
 LIBRARIES = {"oldest": ("grpcio==1.62.*", "protobuf==4.25.*"), "newest": ("grpcio", "protobuf")}
 TOOLS = ("pytest>=9,!=9.2.0", "pytest-timeout", "pytest-xdist", "hypothesis", "psutil", "numpy")
-OF_THE_DAEMON = ("tests/sim/test_engine.py", "tests/wire/test_daemon.py", "tests/wire/test_service.py")
+OF_THE_DAEMON = (
+    "tests/sim/test_engine.py",
+    "tests/wire/test_daemon.py",
+    "tests/wire/test_service.py",
+    "tests/unit/test_legacy.py",
+)
 WITH_TORCH = (
     *OF_THE_DAEMON,
     "tests/unit/test_kept_group.py",

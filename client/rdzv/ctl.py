@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from rdzv.net.channels import RESOLVER
+from rdzv.net.own_certificate import certificate_warnings
 from rdzv.operator.command_line import parse
 from rdzv.operator.failures import ExitCode, Failure
 
@@ -54,6 +55,7 @@ def run(argv: Sequence[str], environ: Mapping[str, str]) -> int:
     """Run a command, and return its exit code."""
     try:
         options = parse(argv, environ)
+        sys.stderr.writelines(f"rdzvctl: warning: {text}\n" for text in certificate_warnings({}, environ))
         return _run(options)
     except Failure as failure:
         sys.stderr.write(f"rdzvctl: {failure.text}\n")

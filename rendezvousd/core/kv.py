@@ -9,8 +9,8 @@ No method waits. A caller that waits for a change compares `version`.
 
 from __future__ import annotations
 
-import heapq
 import re
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -78,6 +78,7 @@ class Namespace:
         self._limits = limits
         self._entries: dict[str, _Entry] = {}
         self._queues: dict[str, deque[tuple[int, bytes]]] = {}
+        self._listed: list[str] | None = None  # all keys in order, from the first listing on
         self._items = 0  # since the beginning
         self._ops: OrderedDict[str, Done] = OrderedDict()
         self._ops_bytes = 0
@@ -111,12 +112,16 @@ class Namespace:
     def list_keys(self, prefix: str, after: str | None, most: int) -> list[str]:
         """Return the first keys with this prefix that have a value or a queue, in order. `after`: only those behind
         this key."""
-        found = (
-            key
-            for key in self._entries.keys() | self._queues.keys()
-            if key.startswith(prefix) and (after is None or key > after)
-        )
-        return heapq.nsmallest(most, found)
+        if self._listed is None:
+            self._listed = sorted(self._entries.keys() | self._queues.keys())
+        first = max(bisect_left(self._listed, prefix), 0 if after is None else bisect_right(self._listed, after))
+        return [key for key in self._listed[first : first + most] if key.startswith(prefix)]
+
+    def _relist(self, key: str) -> None:
+        """Keep the sorted keys right after a change of this key."""
+        if self._listed is not None:
+            first, end = bisect_left(self._listed, key), bisect_right(self._listed, key)
+            self._listed[first:end] = [key] if self.present(key) else []
 
     def multi_get(self, keys: Sequence[str]) -> list[bytes]:
         """Return the values of these keys. Raises KeyError if one is missing, and LimitExceeded."""
@@ -183,6 +188,7 @@ class Namespace:
         entry = self._entries.pop(key, None)
         if entry is None:
             return False
+        self._relist(key)
         self.bytes_held -= _cost(key, entry.value)
         if self.journal is not None:
             self.journal.value(key, None)
@@ -203,6 +209,7 @@ class Namespace:
         self._check_bytes(_cost(key, value))
         self._items += 1
         self._queues.setdefault(key, deque()).append((self._items, value))
+        self._relist(key)
         self.bytes_held += _cost(key, value)
         if self.journal is not None:
             self.journal.item(self._items, key, value)
@@ -220,6 +227,7 @@ class Namespace:
         at, value = queue.popleft()
         if not queue:  # otherwise every name that was ever used would be kept
             del self._queues[key]
+            self._relist(key)
         self.bytes_held -= _cost(key, value)
         if self.journal is not None:
             self.journal.item(at, key, None)
@@ -237,6 +245,7 @@ class Namespace:
         for key, value in values.items():
             self._changes += 1
             self._entries[key] = _Entry(value, self._changes)
+            self._relist(key)
             if self.journal is not None:
                 self.journal.value(key, value)
         self.bytes_held += grown

@@ -15,6 +15,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 COOKIE = "rendezvousd"
 # A function that returns whether the token of an open request is still valid. Missing if the daemon has no tokens.
 STILL_ALLOWED = "still_allowed"
+JOBS = "jobs"  # the pattern of the token for run ids; missing in the same case
 OPEN = ("/healthz", "/readyz", "/login", "/static/")  # probes have no token, and the form needs its style
 SEES = frozenset({"reader", "operator"})
 FORM = Path(__file__).with_name("static") / "login.html"
@@ -35,9 +36,9 @@ def protected(tokens: Tokens) -> Middleware:
                 raise web.HTTPSeeOther("/login")
             raise web.HTTPUnauthorized(text="a token with the role reader or operator is required\n")
         if not _covers(request, grant):
-            wanted = "this job" if request.query.get("id") else "all jobs. Add # and the id of a job to the address"
-            raise web.HTTPForbidden(text=f"Token {grant.token.name} is not for {wanted}.\n")
-        request[STILL_ALLOWED] = lambda: (now := _find(tokens, given)) is not None and _covers(request, now)
+            raise web.HTTPForbidden(text=f"Token {grant.token.name} is not for this job.\n")
+        jobs = request[JOBS] = grant.token.jobs
+        request[STILL_ALLOWED] = lambda: (now := _find(tokens, given)) is not None and now.token.jobs == jobs
         return await handler(request)
 
     return check
@@ -50,8 +51,9 @@ def _find(tokens: Tokens, given: str) -> Grant | None:
 
 
 def _covers(request: web.Request, grant: Grant) -> bool:
-    """Return whether the token is for what is asked: one job, or all. Metrics name no job."""
-    return not request.path.startswith("/api/") or grant.covers(request.query.get("id", ""))
+    """Return whether the token is for the job that is asked for. Lists are filtered, and metrics name no job."""
+    run_id = request.query.get("id", "")
+    return not request.path.startswith("/api/") or not run_id or grant.covers(run_id)
 
 
 def routes(tokens: Tokens) -> list[web.RouteDef]:

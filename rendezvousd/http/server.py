@@ -7,6 +7,7 @@ import contextlib
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
 from rendezvousd.engine import Engine
 from rendezvousd.http import shown
-from rendezvousd.http.login import STILL_ALLOWED, protected, routes
+from rendezvousd.http.login import JOBS, STILL_ALLOWED, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
 from rendezvousd.leader_gate import LeaderGate
 from rendezvousd.rpc.views import Views
@@ -93,7 +94,7 @@ class Pages:
         self._tokens = tokens
         self._metrics = metrics
         self._views: Views | None = None
-        self._kept: dict[str, Kept] = {}  # by run id
+        self._kept: dict[tuple[str, str], Kept] = {}  # by run id, or by the pattern of a list
         self._making = asyncio.Lock()
         self._streams = 0
         self._busy: set[Any] = set()  # connections with a request
@@ -165,7 +166,7 @@ class Pages:
 
     async def job(self, request: web.Request) -> web.StreamResponse:
         """Reply with the state of the job `id`, or of all jobs without one."""
-        return web.Response(body=await self._state(request.query.get("id", "")), content_type="application/json")
+        return web.Response(body=await self._state(request), content_type="application/json")
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Send the state of the job `id`, or of all jobs, each time that it has changed (server-sent events)."""
@@ -178,7 +179,7 @@ class Pages:
         try:
             while not self._closing.is_set() and is_allowed():
                 try:
-                    data = await self._state(request.query.get("id", ""))
+                    data = await self._state(request)
                 except Refusal as refusal:
                     data = shown.encode({"problem": str(refusal), "leader": self._leader_gate.leader})
                 # a comment shows the page that the daemon is alive
@@ -193,25 +194,27 @@ class Pages:
             self._streams -= 1
         return reply
 
-    async def _state(self, run_id: str) -> bytes:
-        """Return one job with its nodes and events, or all jobs. Raises NotLeader, NoSuchJob."""
+    async def _state(self, request: web.Request) -> bytes:
+        """Return one job with its nodes and events, or all jobs of the token. Raises NotLeader, NoSuchJob."""
+        run_id = request.query.get("id", "")
+        pattern = "" if run_id else request.get(JOBS, "*")
         engine, now = self._leader_gate.engine, asyncio.get_running_loop().time
         async with self._making:  # one page makes it, and the others use it
-            kept, job = self._kept.get(run_id), engine.job_entry(run_id).job if run_id else None
+            kept, job = self._kept.get((run_id, pattern)), engine.job_entry(run_id).job if run_id else None
             if kept is None or not kept.is_fresh(engine, job, now()):
                 self._kept = {name: it for name, it in self._kept.items() if now() < it.stale_at}
                 nodes = len(job.nodes) if job is not None else 0
-                data, made_at = await self._make(engine, run_id), now()
+                data, made_at = await self._make(engine, run_id, pattern), now()
                 rests_until = made_at + max(FRESH_S, nodes * FRESH_NODE_S)
                 stale_at = made_at + max(FRESH_S, nodes * UNCHANGED_NODE_S)
-                kept = self._kept[run_id] = Kept(engine, job, data, rests_until, stale_at)
+                kept = self._kept[run_id, pattern] = Kept(engine, job, data, rests_until, stale_at)
             return kept.data
 
-    async def _make(self, engine: Engine, run_id: str) -> bytes:
+    async def _make(self, engine: Engine, run_id: str, pattern: str) -> bytes:
         if self._views is None or self._views.engine is not engine:
             self._views = Views(engine)
         if not run_id:
-            jobs = pb.ListJobsReply.FromString(await self._views.jobs()).jobs
+            jobs = pb.ListJobsReply.FromString(await self._views.jobs(lambda it: fnmatchcase(it, pattern))).jobs
             return shown.encode({"jobs": [shown.job(view) for view in jobs], "daemon": self._leader_gate.explain()})
         job_entry = engine.job_entry(run_id)
         view = await self._views.job(job_entry)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import TypeVar
 from urllib.parse import unquote
 
@@ -172,9 +173,9 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise BadRequest(f"spec: need 1 <= min_nodes <= max_nodes, got {spec.min_nodes} and {spec.max_nodes}")
     unfit = []
-    if spec.min_nodes > limits.nodes_per_job:
+    if spec.max_nodes > limits.nodes_per_job:
         unfit.append(
-            f"spec.min_nodes: {spec.min_nodes} nodes are more than this daemon accepts in one job "
+            f"--nnodes: {spec.max_nodes} nodes are more than this daemon accepts in one job "
             f"(--max-nodes-per-job={limits.nodes_per_job})"
         )
     _check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
@@ -397,10 +398,14 @@ def _check_size(name: str, nodes: int, limits: Limits) -> None:
         )
 
 
+# Characters that control a terminal or reverse the direction of its text. Single lines have them escaped.
+_CONTROLS = re.compile(r"[\x00-\x08\x0a-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
+
+
 def cut(text: str, limit: int, *, one_line: bool = False) -> str:
     """Return the text, cut in the middle to at most `limit` bytes. A note has the number of bytes that were cut."""
     if one_line:
-        text = " ".join(text.splitlines())
+        text = _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], " ".join(text.splitlines()))
     raw = text.encode(errors="replace")
     if len(raw) <= limit:
         return text

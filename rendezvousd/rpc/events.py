@@ -12,6 +12,7 @@ from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.history import Recorded
 from rendezvousd.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import CAUSES
+from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.status import refusals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -42,7 +43,8 @@ class EventStreams:
             self._open += 1
             try:
                 while (recorded := await reader.next()) is not None:
-                    yield event_pb(recorded)
+                    if may_see(recorded.run_id):
+                        yield event_pb(recorded)
                 if reader.too_slow:
                     raise LimitExceeded("this stream was read too slowly; resume after the last event")
                 if request.follow:

@@ -16,6 +16,7 @@ from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.engine import Engine
 from rendezvousd.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
+from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.stacks import get_stacks
 from rendezvousd.rpc.status import refusals
@@ -151,7 +152,7 @@ class OperatorService:
     async def list_jobs(self, _request: pb.ListJobsRequest, context: Context) -> bytes:
         """Return a ListJobsReply, serialised."""
         async with refusals(context):
-            return await self._current_views().jobs()
+            return await self._current_views().jobs(may_see)
 
     async def watch_job(self, request: pb.GetJobRequest, context: Context) -> AsyncIterator[bytes]:
         """Yield JobViews, serialised."""

@@ -56,6 +56,10 @@ class _OpenCall:
             return grpc.StatusCode.PERMISSION_DENIED, f"token {grant.token.name} is not for {what}"
         return None
 
+    def covers(self, run_id: str) -> bool:
+        grant = self._grant()
+        return grant is not None and grant.covers(run_id)
+
     @property
     def token_name(self) -> str:
         grant = self._grant()
@@ -93,6 +97,12 @@ def check_job(run_id: str) -> None:
         call.run_id = run_id
         if refusal := call.check():
             raise Forbidden(refusal[1])
+
+
+def may_see(run_id: str) -> bool:
+    """Return whether a reply about all jobs may show this job to the caller."""
+    call = CALL.get()
+    return call is None or call.covers(run_id)
 
 
 def token_name() -> str:
@@ -238,7 +248,9 @@ def _run_id(request: Any) -> str | None:
     fields = request.DESCRIPTOR.fields_by_name
     if "scope" in fields:
         return str(request.scope.run_id)
-    if "run_id" in fields or request.DESCRIPTOR.name in ("ListJobsRequest", "CordonRequest"):
+    if request.DESCRIPTOR.name == "WatchEventsRequest":
+        return str(request.run_id) or None  # the reply is filtered, as that of ListJobs
+    if "run_id" in fields or request.DESCRIPTOR.name == "CordonRequest":
         return str(getattr(request, "run_id", ""))
     return None
 

@@ -10,7 +10,8 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd.tls_files import find_problem
+from rendezvousd.text_files import read_ascii
+from rendezvousd.tls_files import ca_warning, find_problem
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,8 @@ class _Files:
         self._warned_of: Stamps | None = None
 
     def read(self) -> grpc.ServerCertificateConfiguration:
+        if warning := ca_warning(self._cert):
+            log.warning("%s", warning)
         pair = (_bytes(self._key), _bytes(self._cert))
         return grpc.ssl_server_certificate_configuration([pair], _bytes(self._client_ca) if self._client_ca else None)
 
@@ -97,5 +100,4 @@ def _stamps(*paths: str) -> Stamps:
 
 
 def _bytes(path: str) -> bytes:
-    with open(path, "rb") as file:
-        return file.read()
+    return read_ascii(path).encode()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import TypeVar
@@ -89,9 +89,11 @@ class Views:
                 making = self._making[job_entry] = asyncio.create_task(self._make(job_entry, kept))
             await asyncio.shield(making)  # other callers need it too
 
-    async def jobs(self) -> bytes:
+    async def jobs(self, is_shown: Callable[[str], bool] = lambda _: True) -> bytes:
         """Return the ListJobsReply: all jobs by run id without their nodes, and the jobs that are not served."""
-        job_entries = [self.engine.job_entries[run_id] for run_id in sorted(self.engine.job_entries)]
+        job_entries = [
+            self.engine.job_entries[run_id] for run_id in sorted(self.engine.job_entries) if is_shown(run_id)
+        ]
         pieces: list[bytes] = []
         for slice_ in _slices(job_entries):
             for job_entry in slice_:
@@ -99,7 +101,7 @@ class Views:
                 pieces += (_JOBS_TAG, _varint(len(data)), data)
             await asyncio.sleep(0)
         others = self.engine.unserved.keys() | self.engine.cordons.jobs(self.engine.now())
-        for run_id in sorted(others - self.engine.job_entries.keys()):
+        for run_id in sorted(filter(is_shown, others - self.engine.job_entries.keys())):
             data = self._unserved(run_id)
             pieces += (_JOBS_TAG, _varint(len(data)), data)
         return b"".join(pieces)

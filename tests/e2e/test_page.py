@@ -72,7 +72,7 @@ def test_a_token_for_some_jobs_opens_their_pages_only(browser: Any, tmp_path: Pa
         page.locator("[name=token]").fill(secret)
         page.locator("[name=token]").press("Enter")
         alert = page.get_by_role("alert")
-        alert.filter(has_text="Token team is not for all jobs. Add # and the id of a job to the address.").wait_for()
+        page.get_by_text("No job has joined this daemon yet.").wait_for()
         page.evaluate("location.hash = 'team-1'")
         alert.filter(has_text="there is no job 'team-1'").wait_for()
         page.evaluate("location.hash = 'other'")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import subprocess
 from dataclasses import replace
 from typing import Any
 
 import msgspec
 import pytest
 
+from rdzv.operator import command_line
 from rdzv.operator.diagnosis import Facts, Topic, why_job, why_node
 from rdzv.operator.records import Cause, Event, Job, Node
 
@@ -128,3 +130,11 @@ def test_workers_that_fail_on_every_start_are_told_from_a_single_failure() -> No
 )
 def test_a_node_that_has_gone_is_explained(kind: str, topic: Topic) -> None:
     assert why_node(replace(facts(), events=[event(kind)]), "b").topic == topic
+
+
+@pytest.mark.parametrize("name", ["lr 0.1 (v2)", "$(echo x)", "it's {job}", "-x"])
+def test_a_suggested_command_can_be_copied_into_a_shell(name):
+    [runs, *_] = CASES[Topic.RUNNING]
+    command = why_job(replace(runs, job=msgspec.structs.replace(runs.job, id=name))).todo.rpartition("rdzvctl ")[2]
+    words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {command}"], text=True).splitlines()
+    assert command_line.parse(words, {}).job == name

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -125,10 +126,13 @@ def test_a_script_that_holds_a_group_of_an_earlier_round_gets_one_warning(
     ("make", "text", "has_note"),
     [(wrapper, "gloo: Connection reset", True), (object, "gloo: Connection reset", False), (wrapper, "shape", False)],
 )
-def test_the_error_of_a_collective_names_an_old_wrapper(make: Callable[[], object], text: str, has_note: bool) -> None:
+def test_the_error_of_a_collective_names_an_old_wrapper(
+    make: Callable[[], object], text: str, has_note: bool, caplog
+) -> None:
     world = World(Loop(lambda *_: Link()), None)  # type: ignore[arg-type]
     with world.process_group("gloo"):
         _held = make()
     with pytest.raises(RuntimeError) as raised, world.process_group("gloo"):
         raise RuntimeError(text)
-    assert ("still holds a process group of round 1" in raised.exconly()) is has_note
+    shown = raised.exconly() if sys.version_info >= (3, 11) else caplog.text
+    assert ("still holds a process group of round 1" in shown) is has_note

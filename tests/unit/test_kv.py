@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -322,3 +323,14 @@ def test_no_limit_is_ever_exceeded(pairs: list[tuple[str, bytes]]) -> None:
         assert kv.num_keys() <= 2
         assert kv.bytes_held <= 2 * ITEM_BYTES + 8
         assert len(kv.get(key) or b"") <= 6
+
+
+def test_pages_of_keys_follow_each_change():
+    chance, kv = random.Random(1), Namespace()
+    keys = sorted(a + b for a in "abc" for b in ("", "x", "y"))
+    changes = (lambda key: kv.set(key, b""), lambda key: kv.queue_push(key, b""), kv.delete, kv.queue_pop, kv.queue_pop)
+    for _ in range(1000):
+        chance.choice(changes)(chance.choice(keys))
+        prefix, after = chance.choice(["", *keys]), chance.choice([None, *keys])
+        expected = [key for key in keys if kv.present(key) and key.startswith(prefix) and key > (after or "")]
+        assert kv.list_keys(prefix, after, 3) == expected[:3]

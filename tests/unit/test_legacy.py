@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 
+from rdzv.cli import options
 from rdzv.cli.rdzv_conf import parse_rdzv_conf
 from rendezvousd import aio, config, legacy
 from rendezvousd.rpc import permissions
@@ -92,3 +93,7 @@ def test_a_hosted_daemon_refuses_operators_of_other_hosts_at_old_routes(monkeypa
     context = SimpleNamespace(peer=lambda: "ipv4:192.0.2.1:1", abort=AsyncMock())
     aio.run(aio.run(permissions.LocalOperators().intercept_service(inner, details)).unary_unary(message, context))
     assert context.abort.await_count == refusals
+
+
+def test_a_node_can_be_named_in_rdzv_conf():
+    assert options.parse(["--rdzv-conf=node_name=n1", __file__], {}).node_name == "n1"

@@ -186,8 +186,7 @@ def test_nodes_of_one_submission_share_the_id_of_the_scheduler(environ: dict[str
 def test_a_node_has_the_name_of_its_host_by_default() -> None:
     assert options().node_name == ""
     assert options("--node-name=n1").node_name == "n1"
-    with pytest.raises(UsageError, match="use --node-name=n1"):
-        options("--rdzv-conf=node_name=n1")
+    assert "use --node-name" in options("--rdzv-conf=node_name=n1").notes[0]
 
 
 def test_launchers_of_one_job_on_one_host_have_different_names() -> None:

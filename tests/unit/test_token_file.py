@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from rdzv.net import credentials
+from rendezvousd import config
 from rendezvousd.tokens import Tokens, owner, parse
 
 SECRET = "0123456789abcdef"
@@ -18,7 +20,7 @@ SECRET = "0123456789abcdef"
         (f"a:node:{SECRET}", "expected name:roles:jobs:secret"),
         (f"a:admin:*:{SECRET}", "role admin: expected node, operator, reader, separated by commas"),
         ("a:node:*:short", "the secret is too short: expected at least 16 characters"),
-        ("# only a comment", "it has no token"),
+        ("# rendezvousd tokens, version 2", "its version is 2"),
     ],
 )
 def test_a_wrong_line_is_named_without_its_secret(line: str, why: str) -> None:
@@ -52,3 +54,32 @@ def test_a_file_that_cannot_be_used_is_reported_once(tmp_path: Path, caplog: pyt
             tokens.refresh()
         assert tokens.find(SECRET) is not None
     assert len(caplog.messages) == 2, caplog.messages
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("newline", ["\n", "\r\n"])
+def test_files_are_read_as_editors_save_them(tmp_path, encoding, newline):
+    def saved(text):
+        (tmp_path / "file").write_text(text, encoding=encoding, newline=newline)
+        return str(tmp_path / "file")
+
+    path = saved(f"#old:node:*:{'x' * 16}\nb:node:*:cn=Team #1 # ops\n a:node:*:{SECRET}  # für: a:b:c\n")
+    tokens = Tokens(path)
+    assert (len(tokens), tokens.find("x" * 16), tokens.find(SECRET).token.name) == (2, None, "a")
+    assert tokens.find_certificate((), "Team #1").token.name == "b"
+    assert credentials.token({credentials.TOKEN_FILE: path}) == SECRET
+    assert credentials.token({credentials.TOKEN_FILE: saved(f"{SECRET} # since 12:00:00: mine")}) == SECRET
+    assert config.load(["--config", saved("heartbeat = 2\n")], {}).timing.heartbeat_s == 2
+
+
+def test_an_empty_file_closes_the_daemon_unless_it_is_being_written(tmp_path, monkeypatch):
+    file = tmp_path / "tokens"
+    file.write_text(f"a:node:*:{SECRET}\n")
+    tokens = Tokens(str(file))
+    file.write_text("")
+    for look_s, is_valid in ((1000.0, True), (0.0, False)):
+        monkeypatch.setattr("rendezvousd.tokens.LOOK_S", look_s)
+        tokens.refresh()
+        assert (tokens.find(SECRET) is not None) is is_valid
+    with pytest.raises(ValueError, match="it has no token"):
+        Tokens(str(file))

@@ -171,4 +171,4 @@ def test_a_port_in_use_and_a_missing_package_are_usage_errors(tmp_path: Path) ->
     hidden = "import sys; sys.modules['aiohttp'] = None; from rendezvousd.cli import main; main()"
     command = [sys.executable, "-c", hidden, "--listen=127.0.0.1:0", "--http=127.0.0.1:0"]
     failed = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (failed.returncode, "pip install 'rendezvousd[http]'" in failed.stderr) == (2, True)
+    assert (failed.returncode, "pip install aiohttp prometheus-client" in failed.stderr) == (2, True)

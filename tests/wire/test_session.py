@@ -133,7 +133,7 @@ async def until(true: Callable[[], object]) -> None:
 
 
 def run(story: Callable[[], Any]) -> None:
-    asyncio.run(story())
+    aio.run(story())
 
 
 def test_the_first_message_has_everything_and_heartbeats_differ_only_in_their_last_8_bytes() -> None:

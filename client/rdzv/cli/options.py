@@ -52,6 +52,7 @@ from rdzv.cli.values import (
     uninterruptible_limit,
 )
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.own_certificate import certificate_warnings
 
 __all__ = ["Options", "UsageError", "digest_entry", "entry_digest", "parse"]
 
@@ -143,7 +144,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     conf = values.take("rdzv_conf", RdzvConf(), reading(parse_rdzv_conf))
     notes += [f"--rdzv-conf: {note}" for note in conf.notes]
     if conf.node_name is not None:
-        raise UsageError(f"--rdzv-conf: node_name={conf.node_name}: use --node-name={conf.node_name}")
+        notes.append("--rdzv-conf: node_name is deprecated here: use --node-name")
     run_id = values.take("rdzv_id", "", as_name)
     on_daemon_loss = _on_daemon_loss(values, conf)
     if on_daemon_loss == "stop" and not rendezvous.endpoints:
@@ -152,6 +153,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     how = _how(values, line, notes)
     numa = values.take("numa_binding", "", as_choice("node", "socket", "exclusive", "core-complex"))
     notes += _notes(values, environ)
+    notes += certificate_warnings(conf.credentials, environ)
     options = Options(
         min_nodes=rendezvous.nodes[0],
         max_nodes=rendezvous.nodes[1],
@@ -169,7 +171,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         run_id_given=bool(run_id),
         rdzv_conf=replace(conf, topology=conf.topology or scheduler_place(environ)),
         submission=conf.submission or scheduler_submission(environ),
-        node_name=values.take("node_name", "", as_name),
+        node_name=values.take("node_name", conf.node_name or "", as_name),
         local_addr=values.take("local_addr", None, as_address),
         on_daemon_loss=on_daemon_loss,
         module=how.module,

@@ -15,6 +15,10 @@ import secrets
 from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
+from rdzv.net.own_certificate import CERT as CERT
+from rendezvousd.text_files import read_ascii
+from rendezvousd.token_lines import fields_of, has_header, names_certificates
+
 if TYPE_CHECKING:
     import ssl
 
@@ -22,7 +26,7 @@ if TYPE_CHECKING:
 
 TOKEN = "RENDEZVOUSD_TOKEN"  # a secret, or a worker's token
 TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file of a daemon
-CA, CERT, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_CERT", "RENDEZVOUSD_CLIENT_KEY"
+CA, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_KEY"
 # The keys of --rdzv-conf that set them.
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
 WORKER = "worker"
@@ -35,15 +39,25 @@ class CredentialsError(OSError):
 def token(environ: Mapping[str, str] = os.environ) -> str:
     """Return the token; empty: none. Raises CredentialsError."""
     if given := environ.get(TOKEN, "").strip():
-        return given
+        return _sendable(given.removeprefix("\ufeff"), TOKEN)
     path = environ.get(TOKEN_FILE, "")
     if not path:
         return ""
-    lines = [line.strip() for line in _read(TOKEN_FILE, path).decode(errors="replace").splitlines()]
-    lines = [line for line in lines if line and not line.startswith("#")]
-    if not lines:
-        raise CredentialsError(f"{TOKEN_FILE}={path}: the file has no token")
-    return lines[0].rpartition(":")[2]  # a daemon's file has name:roles:jobs:secret
+    text, source = _read(TOKEN_FILE, path).decode(), f"{TOKEN_FILE}={path}"
+    try:
+        has_header(text)
+    except ValueError as error:
+        raise CredentialsError(f"{source}: {error}") from None
+    for fields in filter(None, map(fields_of, text.splitlines())):
+        if not names_certificates(fields[-1]):
+            return _sendable(fields[-1], source)
+    raise CredentialsError(f"{source}: the file has no token")
+
+
+def _sendable(secret: str, source: str) -> str:
+    if not (secret.isascii() and secret.isprintable()):
+        raise CredentialsError(f"{source}: expected a secret of printable ASCII characters")
+    return secret
 
 
 def is_given(environ: Mapping[str, str] = os.environ) -> bool:
@@ -174,7 +188,6 @@ def channel(target: str, options: Any) -> grpc.Channel:
 
 def _read(name: str, path: str) -> bytes:
     try:
-        with open(path, "rb") as file:
-            return file.read()
+        return read_ascii(path).encode()
     except OSError as error:
         raise CredentialsError(f"{name}={path}: {error.strerror}") from None

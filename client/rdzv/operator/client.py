@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, TypeVar
 
 import grpc
@@ -53,8 +55,11 @@ class Client:
         self._endpoints = tuple(endpoints)
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
+
+    @cached_property
+    def _metadata(self) -> tuple[tuple[str, str], ...]:
         try:
-            self._metadata = credentials.metadata()
+            return credentials.metadata()
         except credentials.CredentialsError as error:
             raise Failure(ExitCode.USAGE, str(error)) from None
 
@@ -90,6 +95,16 @@ class Client:
         leads = any(it.view is not None and it.view.leads for it in answers)
         others = [parse_endpoint(name) for name in named]
         return answers if leads else [*answers, *self._ask([it for it in others if it not in listed], everywhere=True)]
+
+    def accepting(self, secret: str) -> list[Endpoint]:
+        """Return the daemons that reply, and accept this secret."""
+        found = []
+        for endpoint in (each for listed in self._endpoints for each in addresses(listed)):
+            stub = self._channel(endpoint).unary_unary("/rendezvousd.v1.Rendezvous/GetDaemon")
+            with contextlib.suppress(grpc.RpcError):
+                stub(b"", timeout=LOOK_S, metadata=(("authorization", f"Bearer {secret}"),))
+                found.append(endpoint)
+        return found
 
     def call(self, method: str, request: Any, reply: type[Reply], service: str = "Operator") -> Reply:
         """Return the reply of the daemon that leads."""

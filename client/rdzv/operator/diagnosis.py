@@ -6,12 +6,14 @@ The rules for jobs are in RULES. The first one that applies answers, so causes s
 from __future__ import annotations
 
 import enum
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
+from rdzv.operator.safe_text import argument
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
@@ -142,7 +144,7 @@ def _ended(facts: Facts) -> Diagnosis | None:
         refused = facts.absent("node-refused")
         if cause.kind == "join-timeout" and refused:
             return _options(f"{job.id} has failed: {cause.text}", refused[0])
-        todo = f"{REMEDIES[CAUSES[cause.kind]].format(job=job.id, node=cause.node)} Then start the job again."
+        todo = f"{_remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
         text = f"{job.id} has failed: {cause.text}{_each_time(facts)}."
         return Diagnosis(topic=CAUSES[cause.kind], text=text, todo=todo, details=_tail(cause.traceback))
     return Diagnosis(topic=Topic.ENDED, text=f"{job.id}: {job.explain}.")
@@ -164,7 +166,7 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
         return None
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."
-    todo = REMEDIES[Topic.WORKER].format(job=job.id, node=cause.node)
+    todo = _remedy(Topic.WORKER, job=job.id, node=cause.node)
     return Diagnosis(topic=Topic.WORKER, text=text, todo=todo, details=_tail(cause.traceback))
 
 
@@ -177,7 +179,7 @@ def _unreachable(facts: Facts) -> Diagnosis | None:
     state = "runs without a node" if out else "tries again"
     text = f"{job.id} {state if job.state == 'running' else 'waits'}: {cause.text}."
     topic = CAUSES[cause.kind]
-    return Diagnosis(topic=topic, text=text, todo=REMEDIES[topic].format(job=job.id, node=cause.node))
+    return Diagnosis(topic=topic, text=text, todo=_remedy(topic, job=job.id, node=cause.node))
 
 
 def _stopping(facts: Facts) -> Diagnosis | None:
@@ -188,7 +190,7 @@ def _stopping(facts: Facts) -> Diagnosis | None:
     longest = max((node.state_s for node in busy), default=0.0)
     names, first = _names([node.name for node in busy]), busy[0].name if busy else "NODE"
     text = f"All nodes of {job.id} wait for workers to stop on {names}, for {duration(longest)} now."
-    return Diagnosis(topic=Topic.STOPPING, text=text, todo=REMEDIES[Topic.STOPPING].format(node=first))
+    return Diagnosis(topic=Topic.STOPPING, text=text, todo=_remedy(Topic.STOPPING, node=first))
 
 
 def _too_few(facts: Facts) -> Diagnosis | None:
@@ -210,15 +212,15 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         others = f"Another job waits too, with {counts}: {alike[0].id}."
         if len(alike) > 1:
             others = f"{len(alike)} other jobs wait too: {_names([it.id for it in alike])}."
-        todo = REMEDIES[Topic.SIMILAR_IDS].format(job=job.id)
+        todo = _remedy(Topic.SIMILAR_IDS, job=job.id)
         return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=todo)
     if lost := facts.absent("node-lost"):
-        todo = REMEDIES[Topic.LOST].format(job=job.id, node=lost[0].node)
+        todo = _remedy(Topic.LOST, job=job.id, node=lost[0].node)
         return Diagnosis(topic=Topic.LOST, text=f"{text} {sentence(lost[0].text)}", todo=todo)
     if gone := facts.absent("node-removed") or facts.absent("node-left"):
-        todo = REMEDIES[Topic.TOO_FEW].format(job=job.id)
+        todo = _remedy(Topic.TOO_FEW, job=job.id)
         return Diagnosis(topic=Topic.ASKED, text=f"{text} {sentence(gone[0].text)}", todo=todo)
-    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=REMEDIES[Topic.TOO_FEW].format(job=job.id))
+    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_remedy(Topic.TOO_FEW, job=job.id))
 
 
 def _other_waits(facts: Facts) -> Diagnosis | None:
@@ -234,7 +236,7 @@ def _other_waits(facts: Facts) -> Diagnosis | None:
         return None
     missing = facts.absent("node-lost")
     node = missing[0].node if missing else "the missing node"
-    todo = REMEDIES.get(topic, "").format(job=job.id, node=node)
+    todo = _remedy(topic, job=job.id, node=node)
     return Diagnosis(topic=topic, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
@@ -250,10 +252,10 @@ def _running(facts: Facts) -> Diagnosis:
     states = {node.state for node in facts.nodes}
     for state, topic in (("cooling down", Topic.SITS_OUT), ("spare", Topic.JOINS)):
         if state in states:
-            return Diagnosis(topic=topic, text=text, todo=REMEDIES[topic].format(job=job.id))
+            return Diagnosis(topic=topic, text=text, todo=_remedy(topic, job=job.id))
     if job.last_break is not None:
         text += f" The previous round broke because {job.last_break.text}."
-    return Diagnosis(topic=Topic.RUNNING, text=text, todo=REMEDIES[Topic.RUNNING].format(job=job.id))
+    return Diagnosis(topic=Topic.RUNNING, text=text, todo=_remedy(Topic.RUNNING, job=job.id))
 
 
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
@@ -316,12 +318,12 @@ def _gone(facts: Facts, name: str) -> Diagnosis:
     kinds = {"node-refused": Topic.OPTIONS, "node-lost": Topic.LOST}
     event = next(it for it in reversed(facts.events) if it.node == name and it.kind.startswith("node-"))
     topic = kinds.get(event.kind, Topic.ASKED)
-    todo = REMEDIES[topic].format(job=facts.job.id, node=name)
+    todo = _remedy(topic, job=facts.job.id, node=name)
     return Diagnosis(topic=topic, text=f"In {facts.job.id}, {event.text}.", todo=todo)
 
 
 def _options(text: str, refused: Event) -> Diagnosis:
-    todo = REMEDIES[Topic.OPTIONS].format(node=refused.node)
+    todo = _remedy(Topic.OPTIONS, node=refused.node)
     return Diagnosis(topic=Topic.OPTIONS, text=f"{text}. {sentence(refused.text)}", todo=todo)
 
 
@@ -329,21 +331,21 @@ def _cordoned(text: str, job: Job) -> Diagnosis:
     (host, why), *more = job.cordoned_hosts.items()
     others = f" So are {len(more)} other hosts." if len(more) > 1 else f" So is {more[0][0]}." if more else ""
     text += f" A launcher on {host} was refused, because this host is cordoned: {why.rstrip('.')}.{others}"
-    return Diagnosis(topic=Topic.CORDONED, text=text, todo=REMEDIES[Topic.CORDONED].format(host=host))
+    return Diagnosis(topic=Topic.CORDONED, text=text, todo=_remedy(Topic.CORDONED, host=host))
 
 
 def _kept_out(text: str, facts: Facts) -> Diagnosis:
     lines = " ".join(map(sentence, facts.job.kept_out))
-    return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=REMEDIES[Topic.SAME_ID].format(job=facts.job.id))
+    return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=_remedy(Topic.SAME_ID, job=facts.job.id))
 
 
 def _spare(facts: Facts, text: str) -> Diagnosis:
     job = facts.job
     if job.round_nodes >= (job.target_nodes or job.max_nodes):
         nodes = f"{job.min_nodes}:{max(job.max_nodes, job.node_count)}"
-        todo = f"It takes the place of a node that is lost. To use it at once: rdzvctl scale {job.id} {nodes}"
+        todo = f"It takes the place of a node that is lost. To use it at once: rdzvctl scale {argument(job.id)} {nodes}"
     else:
-        todo = f"It joins when the round ends: rdzvctl restart {job.id}"
+        todo = f"It joins when the round ends: rdzvctl restart {argument(job.id)}"
     return Diagnosis(topic=Topic.SPARE, text=text, todo=todo)
 
 
@@ -394,3 +396,12 @@ def _names(names: Sequence[str]) -> str:
 def sentence(text: str) -> str:
     """Return a line as a sentence."""
     return f"{text[:1].upper()}{text[1:].rstrip('.')}."
+
+
+def _remedy(topic: Topic, **names: str) -> str:
+    """Return the remedy with these names. A name that follows a command of rdzvctl is quoted for the shell."""
+    return re.sub(
+        r"(rdzvctl \w+ )?\{(\w+)\}",
+        lambda found: found[1] + argument(names[found[2]]) if found[1] else names[found[2]],
+        REMEDIES.get(topic, ""),
+    )

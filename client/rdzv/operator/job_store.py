@@ -10,6 +10,7 @@ from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import StoreKey
+from rdzv.operator.safe_text import argument
 from rdzv.operator.show import get_job
 from rendezvousd.v1 import store_pb2 as pb
 
@@ -23,7 +24,7 @@ def store(client: Client, options: Namespace, printer: Printer) -> None:
         printer.records(found, columns=("KEY", "BYTES", "QUEUE"), rows=rows)
         return
     if key is None:
-        raise Failure(ExitCode.USAGE, f"no key is given: rdzvctl store {job.id} {options.action} KEY")
+        raise Failure(ExitCode.USAGE, f"no key is given: rdzvctl store {argument(job.id)} {options.action} KEY")
     if options.action == "set":
         if options.value is None:
             raise Failure(ExitCode.USAGE, f"no value for {key!r} is given: add one, or - to read it from the input")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 
 def one_line(text: str) -> str:
     """Escape line ends and other control characters."""
@@ -11,3 +13,8 @@ def one_line(text: str) -> str:
 def paragraph(text: str) -> str:
     """Escape control characters, but no line ends."""
     return "\n".join(map(one_line, text.split("\n")))
+
+
+def argument(name: str) -> str:
+    """Return a name as the first positional argument of a command that people copy into a shell."""
+    return f"-- {shlex.quote(name)}" if name.startswith("-") else shlex.quote(name)

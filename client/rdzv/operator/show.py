@@ -130,15 +130,17 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
     try:
         return why_job(facts(client, get_job(client, name)))
     except Failure as failure:
-        if failure.code is not ExitCode.NOT_FOUND or name is None:
+        if name is None or not (failure.code is ExitCode.NOT_FOUND or isinstance(failure, Denied)):
             raise
         refused = next((job for job in visible_jobs(client) if name in job.cordoned_hosts), None)
         if refused is not None:  # a node mostly has the name of its host
             return why_job(facts(client, get_job(client, refused.id)))
-        with contextlib.suppress(Denied):  # a token for one job does not open the events of all
+        with contextlib.suppress(Denied):  # by a daemon of release 0.2, if the token is only for some jobs
             last = next((it for it in reversed(read_events(client, "")) if it.node == name), None)
             if last is not None:
                 return why_node(facts(client, get_job(client, last.job)), name)
+        if isinstance(failure, Denied):
+            raise
         raise _neither_job_nor_node(client, name) from None
 
 
@@ -214,7 +216,7 @@ def list_jobs(client: Client) -> list[Job]:
 
 
 def visible_jobs(client: Client) -> list[Job]:
-    """Return all jobs; none if the token is only for some."""
+    """Return the jobs of the token; none if it may not list them."""
     try:
         return list_jobs(client)
     except Denied:

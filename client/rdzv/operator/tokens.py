@@ -3,68 +3,146 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 import secrets
 import stat
 import tempfile
+import time
 from argparse import Namespace
+from collections.abc import Iterator
+from fnmatch import fnmatchcase
 
 from rdzv.net.credentials import TOKEN_FILE
+from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
+from rendezvousd.text_files import read_text
+from rendezvousd.token_file import SECRET_BYTES, default_path
+from rendezvousd.token_lines import HEADER, fields_of, has_header, names_certificates
+from rendezvousd.tokens import ROLES, Token, parse
 
-ROLES = ("node", "operator", "reader")
-SECRET_BYTES = 24
+CONFIRM_S = 3.0  # a daemon looks at its file once a second
+RETRY_S = 0.25
 
 
-def token(_: object, options: Namespace, printer: Printer) -> None:
-    path = options.file or os.environ.get(TOKEN_FILE) or _default_path()
-    lines = _read(path, missing_is_empty=options.action == "create")
+def token(client: Client, options: Namespace, printer: Printer) -> None:
+    default = str(default_path(os.environ))
+    path = os.path.realpath(options.file or os.environ.get(TOKEN_FILE) or default)
     if options.action == "list":
-        for fields in (line.split(":") for line in lines if _name(line)):
-            printer.text(f"{fields[0]}: {fields[1]}, jobs {fields[2]}")
-        return
-    if not options.name:
+        for fields in map(fields_of, _read(path, missing_is_empty=False)):
+            if len(fields) == 4:
+                certificates = f", certificates {fields[3]}" if names_certificates(fields[3]) else ""
+                printer.text(f"{fields[0]}: {fields[1]}, jobs {fields[2]}{certificates}")
+    elif not options.name:
         raise Failure(ExitCode.USAGE, f"rdzvctl token {options.action} needs the name of the token")
-    rest = [line for line in lines if _name(line) != options.name]
-    if options.action == "revoke":
-        if len(rest) == len(lines):
-            names = ", ".join(filter(None, map(_name, lines))) or "none"
-            raise Failure(ExitCode.NOT_FOUND, f"{path} has no token {options.name!r}; its tokens: {names}")
-        _write(path, rest)
-        printer.text(f"{options.name} is revoked. The daemon ends open connections with it.")
-        return
-    if len(rest) < len(lines):
+    elif options.action == "create":
+        _check(options)
+        with _locked(path, create=True):
+            printer.text(_create(path, options))
+    else:
+        may_be_copy = not options.file and path != os.path.realpath(default)
+        with _locked(path, create=False):
+            printer.text(_revoke(client, path, options.name, may_be_copy=may_be_copy))
+
+
+def _create(path: str, options: Namespace) -> str:
+    """Add a token, and return its secret."""
+    lines = _read(path, missing_is_empty=True)
+    if any(it.name == options.name for it in _tokens(path, lines)):
         raise Failure(ExitCode.USAGE, f"{path} has a token {options.name!r} already: revoke it first")
-    _check(options)
     secret = secrets.token_hex(SECRET_BYTES)
-    _write(path, [*lines, f"{options.name}:{options.roles}:{options.jobs}:{secret}"])
-    printer.text(secret)
+    _write(path, [*_with_header(lines), f"{options.name}:{options.roles}:{options.jobs}:{secret}"])
+    return secret
+
+
+def _revoke(client: Client, path: str, name: str, *, may_be_copy: bool) -> str:
+    """Remove a token, and check that the daemons refuse it. Return the result for people. `may_be_copy`: the path is
+    from the variable that clients use too, so only a daemon can show that it reads this file."""
+    lines = _read(path, missing_is_empty=False)
+    revoked = {fields_of(line)[3] for line in lines if _name(line) == name}
+    if not revoked:
+        names = ", ".join(filter(None, map(_name, lines))) or "none"
+        raise Failure(ExitCode.NOT_FOUND, f"{path} has no token {name!r}; its tokens: {names}")
+    others = _tokens(path, ["" if _name(line) == name else line for line in lines])
+    if twin := next((it for it in others if _admits(it, revoked)), None):
+        text = f"token {twin.name} in {path} admits the same clients as {name}: edit the file; nothing was changed"
+        raise Failure(ExitCode.FAILED, text)
+    copy = f"{TOKEN_FILE} names {path}, which no daemon is known to read: give the daemon's file with --file"
+    before = _accepting(client, revoked)
+    if may_be_copy and not before:
+        raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
+    _write(path, _with_header([line for line in lines if _name(line) != name]))
+    still, give_up_at = before, time.monotonic() + CONFIRM_S
+    while still and time.monotonic() < give_up_at:
+        time.sleep(RETRY_S)
+        still = _accepting(client, revoked)
+    if may_be_copy and still == before:
+        _write(path, lines)
+        raise Failure(ExitCode.FAILED, f"{name} is not revoked. {copy}")
+    if still:
+        text = f"{name} is removed from {path}, but still works at {', '.join(still)}"
+        raise Failure(ExitCode.FAILED, f"{text}: revoke it in the --token-file of each daemon")
+    last = "" if others else " The file has no token left, so it admits no client."
+    if not before:
+        return f"{name} is removed from {path}. No daemon has confirmed that it reads this file.{last}"
+    return f"{name} is revoked. The daemon ends open connections with it.{last}"
+
+
+def _admits(other: Token, revoked: set[str]) -> bool:
+    """Return whether this token has the secret or the certificates of a revoked one."""
+    return other.secret in revoked or any(fnmatchcase(it, other.certificate) for it in revoked if other.certificate)
+
+
+def _accepting(client: Client, revoked: set[str]) -> list[str]:
+    """Return the daemons that accept one of these secrets. Certificates cannot be tried without their keys."""
+    tried = [it for it in revoked if it.isascii() and it.isprintable() and not names_certificates(it)]
+    return sorted({str(at) for secret in tried for at in client.accepting(secret)})
+
+
+def _tokens(path: str, lines: list[str]) -> tuple[Token, ...]:
+    try:
+        return parse("\n".join(lines))
+    except ValueError as error:
+        raise Failure(ExitCode.FAILED, f"a daemon would ignore a change of {path}: {error}") from None
+
+
+def _with_header(lines: list[str]) -> list[str]:
+    return lines if has_header("\n".join(lines)) else [HEADER, *lines]
+
+
+@contextlib.contextmanager
+def _locked(path: str, *, create: bool) -> Iterator[None]:
+    """Let other commands wait in this scope, because they would write a revoked token back."""
+    directory = os.path.dirname(path)
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # some file systems have no locks; the edit reports other errors
+            if create:
+                os.makedirs(directory, mode=0o700, exist_ok=True)
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
 
 
 def _check(options: Namespace) -> None:
     if unknown := set(options.roles.split(",")) - set(ROLES):
         raise Failure(ExitCode.USAGE, f"--roles={options.roles}: unknown {min(unknown)!r}: expected {', '.join(ROLES)}")
     for value in (options.name, options.jobs):
-        if not value or ":" in value or not value.isprintable() or value.startswith("#"):
+        if not value or ":" in value or not value.isprintable() or value.startswith(("#", " ")):
             raise Failure(ExitCode.USAGE, f"{value!r}: expected printable text without a colon")
 
 
 def _name(line: str) -> str:
     """Return the name of the token in a line; empty: the line has none."""
-    return "" if line.startswith("#") or line.count(":") != 3 else line.partition(":")[0]
-
-
-def _default_path() -> str:
-    """Return the path that `rendezvousd --secure` uses."""
-    state = os.environ.get("XDG_STATE_HOME") or os.path.join(os.path.expanduser("~"), ".local", "state")
-    return os.path.join(state, "rendezvousd", "tokens")
+    return fields[0] if len(fields := fields_of(line)) == 4 else ""
 
 
 def _read(path: str, *, missing_is_empty: bool) -> list[str]:
     try:
-        with open(path, encoding="utf-8") as file:
-            return file.read().splitlines()
+        return read_text(path).splitlines()
+    except UnicodeDecodeError:
+        raise Failure(ExitCode.FAILED, f"{path}: expected text in UTF-8") from None
     except FileNotFoundError:
         if missing_is_empty:
             return []
@@ -82,6 +160,8 @@ def _write(path: str, lines: list[str]) -> None:
         with open(descriptor, "w", encoding="utf-8") as file:
             _keep_access(path, descriptor)
             file.writelines(f"{line}\n" for line in lines)
+            file.flush()
+            os.fsync(descriptor)
         os.replace(new, path)
     except OSError as error:
         raise Failure(ExitCode.FAILED, f"{path}: {error.strerror}") from None

@@ -26,6 +26,7 @@ from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.node_name import host_name
+from rdzv.net.own_certificate import certificate_warnings
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger("rdzv.torchrun")
@@ -68,6 +69,8 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
     """
     own, conf = _split(params.config)
     credentials.use(conf.credentials)
+    for warning in certificate_warnings(conf.credentials, os.environ):
+        log.warning("rendezvousd: %s", warning)
     for note in conf.notes:
         log.warning("rendezvousd: --rdzv-conf: %s", note)
     if conf.daemon_loss_timeout_s is not None:

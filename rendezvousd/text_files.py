@@ -1,0 +1,24 @@
+"""Reads files that people edit, however their editor saves them."""
+
+from __future__ import annotations
+
+import codecs
+
+
+def read_text(path: str) -> str:
+    """Return the text of a file in UTF-8, or in UTF-16 with a byte order mark. The mark is removed, and lines end with
+    a newline. Raises OSError and UnicodeDecodeError."""
+    with open(path, "rb") as file:
+        return _decode(file.read(), "strict")
+
+
+def read_ascii(path: str) -> str:
+    """Like `read_text`, for a file that has other characters than ASCII only in comments. Raises OSError."""
+    with open(path, "rb") as file:
+        return _decode(file.read(), "replace")
+
+
+def _decode(data: bytes, errors: str) -> str:
+    encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    text = data.decode(encoding, errors).replace("\r\n", "\n").replace("\r", "\n")
+    return text.replace("\n\ufeff", "\n")  # files that were joined have further marks
