@@ -158,7 +158,7 @@ def _address(text: str) -> Address:
     try:
         if host.startswith("["):
             host = host[1:-1]
-            ipaddress.IPv6Address(host)
+            ipaddress.ip_address(host)  # also IPv4, so that one manifest fits both families
         elif host.rpartition(".")[2].isdigit():
             ipaddress.IPv4Address(host)
     except ValueError:

@@ -2,8 +2,8 @@
 # Train for longer than one job of Slurm may run. Submit it with: sbatch requeue.sbatch
 #
 # Five minutes before the end of the time limit the workers save their state, and the job goes back into the queue. It
-# also goes back if the infrastructure has failed, and not if the training has failed. The script must call
-# rdzv.should_stop(): see docs/worker-api.md. Change the #SBATCH lines, and `train.py` below.
+# also goes back if it is preempted or the infrastructure has failed, and not if the training has failed. The script
+# must call rdzv.should_stop(): see docs/worker-api.md. Change the #SBATCH lines, and `train.py` below.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -29,10 +29,24 @@ trap 'stopped=yes; kill -USR1 "$srun"' USR1 # srun passes it on to rdzvrun on ev
 
 outcome=slurm-$SLURM_JOB_ID.outcome
 rm -f "$outcome"
+
+# This script and srun die with the first node, and with --no-kill Slurm would keep the allocation until its time limit.
+# So three other nodes watch. They requeue the job, or end it if the training is over or requeueing is not allowed.
+# shellcheck disable=SC2016
+srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
+  trap "" USR1
+  while ((SLURM_NODEID >= 1 && SLURM_NODEID <= 3)); do
+    sleep 60
+    nodes=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) && [ "$nodes" ] || continue
+    names=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$names" || continue
+    case $(cat "$2") in "" | 91 | 93) scontrol requeue "$SLURM_JOB_ID" && exit ;; esac
+    scancel --state=RUNNING "$SLURM_JOB_ID"
+  done' watch "${SLURMD_NODENAME:-$head_node}" "$outcome" >/dev/null 2>&1 &
+
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="$head_node:$port" --outcome-file="$outcome" \
-  --drain-signals=USR1 --drain-grace=240 \
+  --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &
 srun=$!
 wait "$srun"
@@ -47,6 +61,8 @@ if [ -s "$outcome" ]; then
 elif [ "$stopped" ]; then
   code=93
 fi
+# scancel sends TERM too, and a cancelled job must not come back.
+[ "$(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%T)" != COMPLETING ] || exit "$code"
 case $code in
   91 | 93) [ "${SLURM_RESTART_COUNT:-0}" -ge "$max_requeues" ] || scontrol requeue "$SLURM_JOB_ID" ;;
 esac

@@ -4,6 +4,7 @@
 #
 # No port is needed on the compute nodes, and operators see all jobs in one place: `rdzvctl jobs`. Change the #SBATCH
 # lines, the daemons' names and your token's file, and `train.py` below.
+# Each node writes its own output file, because the training may outlive srun.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -11,16 +12,33 @@
 #SBATCH --gpus-per-node=8
 #SBATCH --cpus-per-task=64
 #SBATCH --no-kill
+#SBATCH --open-mode=append
 
 min_nodes=1 # the training waits while it has fewer nodes than this
 daemons=head-1:29400,head-2:29400
 export RENDEZVOUSD_TOKEN_FILE="$HOME/.rendezvousd-token"
 
+head_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
 outcome=slurm-$SLURM_JOB_ID.outcome
 rm -f "$outcome"
+
+# This script and srun die with the first node, and with --no-kill Slurm would keep the allocation until its time limit.
+# So three other nodes watch. They requeue the job, or end it if the training is over or requeueing is not allowed.
+# shellcheck disable=SC2016
+srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
+  trap "" USR1
+  while ((SLURM_NODEID >= 1 && SLURM_NODEID <= 3)); do
+    sleep 60
+    nodes=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) && [ "$nodes" ] || continue
+    names=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$names" || continue
+    case $(cat "$2") in "" | 91 | 93) scontrol requeue "$SLURM_JOB_ID" && exit ;; esac
+    scancel --state=RUNNING "$SLURM_JOB_ID"
+  done' watch "${SLURMD_NODENAME:-$head_node}" "$outcome" >/dev/null 2>&1 &
+
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+  --output=slurm-%j-%N.out --open-mode=append \
   rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
-  --rdzv-endpoint="$daemons" --outcome-file="$outcome" \
+  --rdzv-endpoint="$daemons" --outcome-file="$outcome" --drain-grace=240 \
   train.py
 code=$?
 

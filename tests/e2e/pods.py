@@ -16,6 +16,7 @@ from typing import Any
 
 import yaml  # type: ignore[import-untyped]
 
+from rdzv.net.endpoints import format_endpoint
 from tests.daemon import ROOT
 from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost
@@ -50,6 +51,7 @@ class Pod:
 
     host: NamedHost
     spec: Mapping[str, Any]
+    namespace: str = "default"
     metadata: Mapping[str, str] = field(default_factory=dict)
     volumes: Mapping[str, Path] = field(default_factory=dict)
 
@@ -91,13 +93,17 @@ class Pod:
         """Return whether an HTTP probe of the container succeeds."""
         get = self.container[probe]["httpGet"]
         port = next(each["containerPort"] for each in self.container["ports"] if each["name"] == get["port"])
-        url = f"http://{self.host.address}:{port}{get['path']}"
+        url = f"http://{format_endpoint(self.host.address, port)}{get['path']}"
         return self.execute(jobs, sys.executable, "-c", _GET, url).ends() == 0
 
     def _field(self, path: str) -> str:
         if in_brackets := re.fullmatch(r"metadata\.(?:labels|annotations)\['(.+)'\]", path):
             return self.metadata[in_brackets[1]]
-        return {"metadata.name": self.host.name, "status.podIP": self.host.address}[path]
+        return {
+            "metadata.name": self.host.name,
+            "metadata.namespace": self.namespace,
+            "status.podIP": self.host.address,
+        }[path]
 
     def _expand(self, text: str, environment: Mapping[str, str]) -> str:
         text = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], text)

@@ -14,7 +14,9 @@ PROGRAMS = Path(__file__).with_name("programs")
 
 
 def install(directory: Path) -> None:
-    """Install sbatch, srun and scontrol in this directory."""
+    """Install sbatch, srun, scontrol and squeue in this directory."""
+    (directory / "squeue").write_text("#!/bin/sh\necho RUNNING\n")
+    (directory / "squeue").chmod(0o755)
     for name in ("sbatch", "srun", "scontrol"):
         (directory / name).write_text(f'#!/bin/sh\nexec {sys.executable} {PROGRAMS / name}.py "$@"\n')
         (directory / name).chmod(0o755)

@@ -79,7 +79,7 @@ def test_a_job_at_two_daemons_with_etcd(jobs: JobHarness, tmp_path: Path) -> Non
         jobs.until(lambda: daemons[1].passes("readinessProbe", jobs), "the second daemon is ready")
         assert pods[0].passes("livenessProbe", jobs)
 
-        shown = daemons[1].execute(jobs, "rdzvctl", "why", "train")
+        shown = daemons[1].execute(jobs, "rdzvctl", "why", "default/train")
         assert shown.ends() == 0
         assert "train runs" in shown.text()
 

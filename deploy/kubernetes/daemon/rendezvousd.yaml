@@ -29,8 +29,8 @@ spec:
           image: rendezvousd
           command:
             - rendezvousd
-            - --listen=$(POD_IP):29400  # a standby sends this address of the leader to the nodes
-            - --http=$(POD_IP):8080
+            - --listen=[$(POD_IP)]:29400  # a standby sends this address of the leader to the nodes
+            - --http=[$(POD_IP)]:8080  # the brackets fit IPv4 and IPv6
             - --backend=etcd
             - --etcd-endpoints=etcd-0.etcd:2379,etcd-1.etcd:2379,etcd-2.etcd:2379
           env:

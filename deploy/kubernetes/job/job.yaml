@@ -6,7 +6,13 @@ spec:
   completionMode: Indexed
   completions: 2   # nodes; also PET_NNODES
   parallelism: 2
-  backoffLimit: 6  # failed pods in all; a job that fails has one for each node
+  # Failures and their back-off count for each node, because a job that fails has one failed pod for each.
+  backoffLimitPerIndex: 3
+  maxFailedIndexes: 0
+  # A pod succeeds when the training has. A missing pod must not run it again.
+  successPolicy:
+    rules:
+      - succeededCount: 1
   # The exit codes of rdzvrun decide whether a pod is replaced: docs/rdzvrun.md
   podFailurePolicy:
     rules:
@@ -33,8 +39,11 @@ spec:
             - {name: PET_MAX_RESTARTS, value: "3"}
             - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
             - {name: PET_RDZV_ENDPOINT, value: "rendezvousd.rendezvousd:29400"}
-            - name: PET_RDZV_ID
+            - name: POD_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: JOB_NAME
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}
+            - {name: PET_RDZV_ID, value: $(POD_NAMESPACE)/$(JOB_NAME)}  # the daemons serve all namespaces
             - name: PET_NODE_RANK
               valueFrom: {fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}}
             # If the Job is deleted and created again, its new pods do not join the old ones.

@@ -14,7 +14,13 @@ spec:
           completionMode: Indexed
           completions: 2   # nodes; also PET_NNODES
           parallelism: 2
-          backoffLimit: 6  # failed pods in all; a job that fails has one for each node
+          # Failures and their back-off count for each node, because a job that fails has one failed pod for each.
+          backoffLimitPerIndex: 3
+          maxFailedIndexes: 0
+          # A pod succeeds when the training has. A missing pod must not run it again.
+          successPolicy:
+            rules:
+              - succeededCount: 1
           # The exit codes of rdzvrun decide whether a pod is replaced: docs/rdzvrun.md
           podFailurePolicy:
             rules:

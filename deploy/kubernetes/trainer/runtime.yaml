@@ -17,7 +17,14 @@ spec:
               labels:
                 trainer.kubeflow.org/trainjob-ancestor-step: trainer
             spec:
-              backoffLimit: 6  # failed pods in all; a job that fails has one for each node
+              completionMode: Indexed
+              # Failures and their back-off count for each node, because a job that fails has one failed pod for each.
+              backoffLimitPerIndex: 3
+              maxFailedIndexes: 0
+              # A pod succeeds when the training has. A missing pod must not run it again.
+              successPolicy:
+                rules:
+                  - succeededCount: 1
               # The exit codes of rdzvrun decide whether a pod is replaced: docs/rdzvrun.md
               podFailurePolicy:
                 rules:

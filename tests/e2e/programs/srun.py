@@ -19,6 +19,8 @@ FOREVER_S = 1_000_000
 
 
 def main() -> None:
+    if "--overlap" in sys.argv:
+        return  # the step that watches the first node: see tests/platforms
     parser = argparse.ArgumentParser(allow_abbrev=False)
     parser.add_argument("--no-kill", action="store_true")
     parser.add_argument("--kill-on-bad-exit", type=int, default=1)

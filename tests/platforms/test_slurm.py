@@ -1,0 +1,173 @@
+"""The batch scripts of deploy/slurm on a real Slurm, with a controller and two nodes."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+
+import pytest
+
+from tests.daemon import ROOT
+from tests.e2e.harness import RDZVRUN, WORKERS, until
+from tests.e2e.named_hosts import named_hosts
+from tests.platforms.servers import Servers
+
+CHANGES = {
+    "#SBATCH --gpus-per-node=8\n": "",
+    "--cpus-per-task=64": "--cpus-per-task=1",
+    "--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=last_call_timeout=30",
+    "sleep 60": "sleep 1",
+}
+CONFIGURATION = """
+ClusterName=trial
+SlurmctldHost=head-1
+SlurmUser=root
+AuthInfo=socket={0}/munge.socket
+StateSaveLocation={0}
+SlurmctldPidFile={0}/controller.pid
+SlurmdSpoolDir={0}/%n
+SlurmdPidFile={0}/%n.pid
+MpiDefault=none
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+NodeName=n[1-2] CPUs=1
+PartitionName=usual Nodes=ALL Default=YES PriorityTier=1 GraceTime=60
+PartitionName=urgent Nodes=ALL PriorityTier=2 PreemptMode=OFF
+"""
+
+
+class Slurm:
+    """A cluster, and the one job that a test submits."""
+
+    def __init__(self, jobs, servers, head, nodes):
+        self.jobs, self.servers, self.head = jobs, servers, head
+        here = jobs.directory
+        (here / "slurm.conf").write_text(CONFIGURATION.format(here))
+        (here / "munge.key").write_bytes(os.urandom(1024))
+        files = (f"--{name}-file={here}/munge.{name}" for name in ("key", "pid", "seed", "log"))
+        servers.start(head, "munged", "--foreground", "--force", f"--socket={here}/munge.socket", *files)
+        until((here / "munge.socket").exists, "munged runs")
+        servers.start(head, "slurmctld", "-D", "-i")
+        self.nodes = {node.name: servers.start(node, "slurmd", "-D") for node in nodes}
+        until(lambda: servers.ask(head, "sinfo", "-h", "-pusual", "-o%D %t", check=False) == "2 idle", "nodes are idle")
+
+    def run(self, *command):
+        env = {"PATH": f"{RDZVRUN.parent}:{os.environ['PATH']}", "PYTHONPATH": str(ROOT), "PET_START_METHOD": "exec"}
+        env["HOME"] = str(self.jobs.directory)
+        return self.servers.ask(self.head, *command, env=self.jobs.environment("slurm", env))
+
+    def start_daemon(self):
+        (self.jobs.directory / ".rendezvousd-token").write_text("0123456789abcdef")
+        self.servers.start(self.head, RDZVRUN.with_name("rendezvousd"), "--insecure")
+
+    def submit(self, name, *options):
+        """Submit a script, and return when both nodes train."""
+        text = (ROOT / "deploy/slurm" / name).read_text()
+        for old, new in CHANGES.items():
+            assert old in text
+            text = text.replace(old, new)
+        (self.jobs.directory / name).write_text(text.replace(",head-2:29400", ""))
+        (self.jobs.directory / "train.py").write_text((WORKERS / "saver.py").read_text().replace("0.002", "0.05"))
+        self.run("sbatch", *options, name)
+        self.trains(2)
+
+    def trains(self, size):
+        until(lambda: self.jobs.progress(event="step", world=size, rank=size - 1), f"{size} ranks train")
+        until(lambda: self.jobs.progress(event="step", world=size, rank=0), "rank 0 trains")
+
+    def mark_down(self, node):
+        """Do what the controller does after SlurmdTimeout."""
+        self.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=lost")
+
+    def next_state(self):
+        """Return the state of the job after it has stopped running."""
+
+        def state():
+            time.sleep(0.3)  # between two questions to the controller
+            found = re.search(r"JobState=(\w+)", self.run("scontrol", "show", "job", "1"))[1]
+            return found not in ("RUNNING", "COMPLETING") and found
+
+        return until(state, "the job stops")
+
+    def output(self):
+        return "".join(path.read_text() for path in self.jobs.directory.glob("slurm-*.out"))
+
+
+@pytest.fixture
+def slurm(jobs, tmp_path):
+    env = {"SLURM_CONF": str(tmp_path / "slurm.conf")}
+    with named_hosts(tmp_path, ("head-1", "n1", "n2")) as (head, *nodes), Servers(tmp_path, env) as servers:
+        cluster = Slurm(jobs, servers, head, nodes)
+        yield cluster
+        print(cluster.output())
+
+
+def test_the_job_is_complete_although_its_second_node_dies(slurm, jobs):
+    slurm.submit("train.sbatch")
+    slurm.nodes["n2"].kill()
+    slurm.mark_down("n2")
+    slurm.trains(1)
+    jobs.order("finish")
+    assert slurm.next_state() == "COMPLETED"
+
+
+@pytest.mark.parametrize(
+    ("name", "option", "state"),
+    [("requeue.sbatch", "--requeue", "PENDING"), ("train.sbatch", "--no-requeue", "CANCELLED")],
+)
+def test_a_job_does_not_keep_its_allocation_after_its_first_node_dies(slurm, name, option, state):
+    slurm.submit(name, option)
+    slurm.nodes["n1"].kill()
+    slurm.mark_down("n1")
+    assert slurm.next_state() == state
+
+
+def test_a_training_that_outlives_the_first_node_keeps_its_output_and_ends_the_job(slurm, jobs):
+    slurm.start_daemon()
+    slurm.submit("train-etcd.sbatch")
+    slurm.nodes["n1"].kill()
+    slurm.trains(1)
+    jobs.order("finish")
+    until(lambda: "job succeeded" in slurm.output(), "the output has the outcome")
+    slurm.mark_down("n1")
+    assert slurm.next_state() == "CANCELLED"
+    assert (jobs.directory / "slurm-1.outcome").read_text() == "0\n"
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["scancel --batch --signal=USR1 1", "sbatch --partition=urgent --nodes=2 --wrap=true"],
+    ids=["time limit", "preemption"],
+)
+def test_the_workers_save_before_the_job_goes_back_into_the_queue(slurm, jobs, command):
+    slurm.submit("requeue.sbatch")
+    slurm.run(*command.split())
+    assert slurm.next_state() == "PENDING"
+    saved = int((jobs.directory / "saved").read_text())
+    assert [event["step"] for event in jobs.progress(event="stopped")] == [saved, saved]
+
+
+def test_a_cancelled_job_does_not_come_back(slurm):
+    slurm.submit("requeue.sbatch")
+    slurm.run("scancel", "1")
+    assert slurm.next_state() == "CANCELLED"
+
+
+def test_two_commands_of_one_allocation_are_two_jobs(slurm):
+    """One has an srun for each node. The other has one srun, and arguments that differ between its nodes."""
+    slurm.start_daemon()
+    start = "rdzvrun --nnodes=2 --rdzv-endpoint=head-1 --no-python"
+    slurm.run("sbatch", "--wait", "--nodes=2", f"""--wrap=
+        srun --overlap -N1 -n1 -wn1 {start} echo first &
+        until grep -q '1 of 2 nodes' slurm-1.out; do sleep 0.1; done
+        srun --overlap sh -c 'exec {start} echo second on $SLURMD_NODENAME'
+        srun --overlap -N1 -n1 -wn2 {start} echo first
+        wait""")  # fmt: skip
+    lines = re.findall("^(?:first|second).*", slurm.output(), re.MULTILINE)
+    assert sorted(lines[:2]) + lines[2:] == ["second on n1", "second on n2", "first", "first"]
