@@ -10,7 +10,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-system test-kept-wrappers test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -70,6 +70,10 @@ test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT
 	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/test_signal_state.py \
 	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
 	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
+
+test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run deploy/ on them; needs root
+	tests/platforms/install.sh build/kubernetes
+	PATH="$(abspath build/kubernetes/bin):$$PATH" $(PYTEST) --no-skips tests/platforms
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py

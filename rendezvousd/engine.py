@@ -41,7 +41,7 @@ from rendezvousd.delivery import ABSENT, Delivery, Envelope, JobEntry
 from rendezvousd.faults import Faults
 from rendezvousd.history import History
 from rendezvousd.job_limit import JobLimit, next_look_at
-from rendezvousd.job_log import log_changes
+from rendezvousd.job_log import log_changes, log_overlap
 from rendezvousd.namespaces import Lifetimes, Namespaces
 from rendezvousd.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
 from rendezvousd.waiting import Waiter, WaitingNodes, gave_up
@@ -408,6 +408,7 @@ class Engine:
         one. Raises BadRequest, NoRoom, NoSuchJob."""
         if (why := self._finished.get(report.watermark.job_uid)) is not None:
             raise NoSuchJob(why)
+        warning = log_overlap(job, report)
         match instance(job, report, now):
             case Instance.THIS:
                 assert job is not None
@@ -417,7 +418,8 @@ class Engine:
             case Instance.BESIDE:
                 raise BadRequest(OTHER_COMMAND)
             case Instance.SUPERSEDED:
-                raise NoSuchJob(f"job {run_id!r} was submitted again; the job that this node belongs to is over")
+                over = f"job {run_id!r} was submitted again; the job that this node belongs to is over"
+                raise NoSuchJob(f"{over}; {warning}" if warning else over)
             case Instance.NEW:
                 if report.unfit and not report.watermark.round:  # a job that ran elsewhere may continue
                     raise BadRequest(report.unfit)

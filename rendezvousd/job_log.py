@@ -7,7 +7,8 @@ import re
 from collections.abc import Iterable
 
 from rendezvousd.core.history import JobEvent, JobEventKind
-from rendezvousd.core.model import NodeReport
+from rendezvousd.core.model import Job, NodeReport
+from rendezvousd.core.rules.admit import overlap
 from rendezvousd.delivery import JobEntry
 from rendezvousd.logging_setup import LineLimit
 
@@ -48,3 +49,11 @@ def describe(report: NodeReport) -> str:
     if report.leaving is not None:
         parts.append(f"leaving: {report.leaving}")
     return "; ".join(parts) or "no workers, no store"
+
+
+def log_overlap(job: Job | None, report: NodeReport) -> str:
+    """Log and return a warning if this node has trained beside the job. Empty: it has not."""
+    warning = overlap(job, report)
+    if job is not None and warning:
+        log.warning("%s", warning, extra={"run_id": job.run_id})
+    return warning

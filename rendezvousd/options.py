@@ -322,6 +322,16 @@ OPTIONS: tuple[Option, ...] = (
         _text,
         in_file=False,
     ),
+    Option(
+        "first-round-delay",
+        "first_round_delay_s",
+        "SECONDS",
+        "without etcd, form no first round that lacks nodes for this long after the start",
+        _whole(0, 3600),
+        part="limits",
+        number=True,
+        in_file=False,
+    ),
     Option("host-command", "host_command", "JSON", "command and user of that node", _command, in_file=False),
     Option(
         "share-port",

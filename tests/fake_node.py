@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.assignment import Assigned, DesiredState
@@ -79,6 +80,7 @@ class FakeNode:
     failed_at: dict[int, float] = field(default_factory=dict)  # by rank: failures that were not reported yet
     entry: str = ""
     command: Command | None = None
+    reached: Map[str, bool] | None = None
     host: str = ""
     does: dict[str, Any] = field(default_factory=dict)  # what its workers do: fields of WorkerEvidence
     outbox: list[NodeReport] = field(default_factory=list)
@@ -286,6 +288,7 @@ class FakeNode:
             exclusive=self.exclusive and bool(self.submission),
             entry=self.entry,
             command=self.command,
+            reached=self.reached,
             host=self.host,
             uptime_s=now - self.started_at,
             watermark=self.watermark,

@@ -42,6 +42,7 @@ class InvariantChecker(ReportRecords):
         self.rosters: dict[RoundUid, tuple[Seat, ...]] = {}
         self.stores: set[str] = set()  # offers that were used
         self.charged: set[RoundUid] = set()
+        self.cut_off: set[NodeUid] = set()  # left out because of a broken link
         self.greatest = 0
         self.content = True  # no invariant was broken so far
         self.faulty: dict[str, tuple[int, int]] = {}  # by name: rounds in a row that it caused to fail, pauses in a row
@@ -216,7 +217,7 @@ class InvariantChecker(ReportRecords):
         assert last.broken_at is not None
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
-            assert excused, f"live member {uid} lost its seat"
+            assert excused or uid in self.cut_off, f"live member {uid} lost its seat"
 
     def _verdict_is_complete(self, job: Job, record: RoundRecord, now: float) -> None:
         for uid in record.members - record.ended:
@@ -239,6 +240,13 @@ class InvariantChecker(ReportRecords):
             return
         self._verdict_is_complete(before, record, now)
         first = min(record.causes, key=lambda e: (not e.hopeless, e.victim, e.at))
+        if before.peer_check.members and any(False in it.reached.values() for it in after.nodes.values() if it.reached):
+            cause = after.last_cause if sealed else after.round.cause
+            if cause.kind is CauseKind.NETWORK:  # Broken links
+                assert first.victim or first.kind is CauseKind.WORKER_HUNG
+                assert not charged
+                self.cut_off = {uid for uid, it in after.nodes.items() if it.cooling_until_at is not None}
+                return
         if after.round is not None and not sealed:  # otherwise the next round hides it
             assert after.round.cause is not None
             blamed = after.round.cause

@@ -10,7 +10,7 @@ from msgspec import Struct
 from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.exit_codes import USAGE
 from rendezvousd.core.model import NO_ROUND, Departure, Ending, Grow, Job, NodeUid, Round, RoundUid, Seat
-from rendezvousd.core.rules import ending, growth, recover, sealing, worker_lease
+from rendezvousd.core.rules import ending, growth, peers, recover, sealing, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
 
 
@@ -94,6 +94,7 @@ def urgent(job: Job) -> object:
         active_round_uid(job),
         job.watermark.round_uid,
         hang_check(job),
+        peers.wanted(job),
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,
     )

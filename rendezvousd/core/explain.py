@@ -146,6 +146,8 @@ def _gathering(job: Job, now: float) -> str:
     if job.round is not None and job.round.cause is not None and not lost:
         sure = "" if job.round.final else " (not final yet)"
         why = f"; round {job.round.number} broke because {job.round.cause.text}{sure}"
+    if sealing.expects_survivors(job, now) and waits_for(job) is WaitsFor.LAST_CALL:
+        why = "; other nodes may still look for the daemon at an old address"
     return f"{_waiting(job, now)}{_sitting_out(job, now)}{why}"
 
 

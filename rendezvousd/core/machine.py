@@ -41,6 +41,7 @@ from rendezvousd.core.rules import (
     growth,
     hangs,
     lost,
+    peers,
     recover,
     report,
     root_cause,
@@ -90,6 +91,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = agreed_stop.advance(job, limits, now)
     job = root_cause.give_up_overdue(job, now)
     job = hangs.settle(job, now)
+    job = peers.settle(job, now)
     job = root_cause.fix_root_cause(job, now)
     job = suspects.take_back(job, now)
     job = ending.succeed(job, now)
@@ -116,6 +118,7 @@ def wakes_at(job: Job) -> float | None:
         worker_lease.due_at(job),
         hangs.due_at(job),
         job.hold_until_at,
+        job.peer_check.due_at,
         ending.may_exit_at(job),
         ending.forgettable_at(job),
     )

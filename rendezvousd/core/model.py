@@ -191,6 +191,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     leaving: str | None = None  # the reason
     drain: Drain | None = None
     promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
+    reached: Map[str, bool] | None = None  # replies to a PeerCheck, by offer id; None: it gives none
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
@@ -263,6 +264,7 @@ class Node(Struct, frozen=True, kw_only=True):
     command: Command | None = None
     host: str = ""
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
+    reached: Map[str, bool] | None = None  # as in NodeReport; not stored
     cooling_until_at: float | None = None  # the end of its pause
     sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
     unreachables: int = 0  # rounds in a row in which it could not reach the bootstrap store
@@ -352,6 +354,15 @@ class HangCheck(Struct, frozen=True, kw_only=True):
     replies: Map[NodeUid, None] = Map()
     next_at: float | None = None  # when the next one begins, if workers may still hang
     is_second: bool = False  # the one before had too little evidence
+
+
+class PeerCheck(Struct, frozen=True, kw_only=True):
+    """Which nodes of a broken round reach each other (see rules.peers)."""
+
+    round_uid: RoundUid = NO_ROUND  # the last round that was considered
+    members: tuple[NodeUid, ...] = ()  # they connect to each other; empty: no check is open
+    due_at: float | None = None  # when it ends without the missing replies
+    apart: Map[NodeUid, tuple[NodeUid, ...]] = Map()  # nodes that sit out until these others reach them
 
 
 class StopPlan(Struct, frozen=True, kw_only=True):
@@ -494,6 +505,9 @@ class Job(Struct, frozen=True, kw_only=True):
     # The job was founded by a node that knew of no round, on a daemon without memory. Until this instant it yields to
     # an older job if a node of that job returns.
     provisional_until_at: float = 0.0
+    expects_until_at: float = 0.0  # until then, its first round waits for nodes of such an older job. Not stored
+    notice: str = ""  # a warning for the next round. Not stored
+    peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
     counts: NodeCounts = NodeCounts()
     # When each condition began. None: it does not hold.
     last_arrival_at: float = 0.0  # when the last newcomer arrived

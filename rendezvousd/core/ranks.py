@@ -32,6 +32,11 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
             places[rank] = node
         else:
             displaced.append(node)
+    # A host that left with notice is not in the last round, in which a survivor has taken its rank.
+    host = next((node for node in newcomers if node.hosts_daemon and node.spec.node_rank == 0), None)
+    if host is not None:
+        displaced += [places[0]] if places[0] is not None else []
+        places[0], newcomers = host, [node for node in newcomers if node is not host]
     host_returns = any(node.hosts_daemon and node.name == last.seats[0].name for node in newcomers)
     if places[0] is None and survivors and not host_returns:
         places[0] = displaced.pop(0) if displaced else _take_first(places)

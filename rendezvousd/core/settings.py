@@ -77,6 +77,9 @@ class Limits(Struct, frozen=True, kw_only=True):
 
     # Nodes of one job. 10,000 were measured with 250 MB; this is the next power of two.
     nodes_per_job: int = 16384
+    # Seconds after the start of a daemon without memory in which it forms no first round that lacks nodes. They may
+    # train on from an earlier daemon, and still look for it at its old address.
+    first_round_delay_s: int = 0
     # Jobs at a time, including ended ones. The head host of a busy cluster sees tens.
     jobs: int = 1024
     # Open calls at a time, of all clients: one of each node, and one of each worker that waits for a key of a store.

@@ -34,6 +34,7 @@ from rendezvousd.logging_setup import LineLimit
 from rendezvousd.node_leases import NodeLease
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.convert import Specs, last_cause_pb, peer_host, read_report, read_spec, status_pb, watermark_pb
+from rendezvousd.rpc.peers import add_check, read_replies
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.progress import read_end
 from rendezvousd.rpc.shared_port import real_peer
@@ -157,6 +158,7 @@ class Renderer:
         message.job_uid = job.uid
         message.active_round_uid = active_round_uid(job)
         message.hang_check = hang_check(job)
+        add_check(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:
             stop = job.running.stop
@@ -295,8 +297,8 @@ class JoinStream:
         if self._specs is None:
             raise BadRequest("the first message of a stream must have a spec")
         report = read_report(state, self._specs, engine.limits, self._host)
-        if report.name == self._renderer.hosting.node:
-            report = replace(report, hosts_daemon=True)
+        reached = read_replies(state) if state.HasField("peers") else None
+        report = replace(report, reached=reached, hosts_daemon=report.name == self._renderer.hosting.node)
         if log.isEnabledFor(logging.DEBUG):
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")

@@ -229,7 +229,7 @@ class _CauseKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     GROWTH: _CauseKind.ValueType  # 5
     OPERATOR: _CauseKind.ValueType  # 6
     NETWORK: _CauseKind.ValueType  # 7
-    """a node could not reach the round's bootstrap store"""
+    """a node could not reach the round's bootstrap store, or another node"""
     STORE_LOST: _CauseKind.ValueType  # 8
     """the bootstrap store died"""
     JOIN_TIMEOUT: _CauseKind.ValueType  # 9
@@ -254,7 +254,7 @@ NODE_REMOVED: CauseKind.ValueType  # 4
 GROWTH: CauseKind.ValueType  # 5
 OPERATOR: CauseKind.ValueType  # 6
 NETWORK: CauseKind.ValueType  # 7
-"""a node could not reach the round's bootstrap store"""
+"""a node could not reach the round's bootstrap store, or another node"""
 STORE_LOST: CauseKind.ValueType  # 8
 """the bootstrap store died"""
 JOIN_TIMEOUT: CauseKind.ValueType  # 9
@@ -431,6 +431,7 @@ class NodeReport(google.protobuf.message.Message):
     SUBMISSION_EXCLUSIVE_FIELD_NUMBER: builtins.int
     DRAIN_FIELD_NUMBER: builtins.int
     STOP_PROMISE_FIELD_NUMBER: builtins.int
+    PEERS_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     SEQ_FIELD_NUMBER: builtins.int
     run_id: builtins.str
@@ -495,6 +496,10 @@ class NodeReport(google.protobuf.message.Message):
         """after DesiredState.agreed_stop, about the round of `worker_group`"""
 
     @property
+    def peers(self) -> global___PeerReplies:
+        """absent: this node does not answer a PeerCheck, and no daemon waits for it"""
+
+    @property
     def progress(self) -> global___Progress:
         """Only for people. It changes with each message, so it comes after the fields that matter."""
 
@@ -519,11 +524,12 @@ class NodeReport(google.protobuf.message.Message):
         submission_exclusive: builtins.bool = ...,
         drain: global___Drain | None = ...,
         stop_promise: global___StopPromise | None = ...,
+        peers: global___PeerReplies | None = ...,
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "progress", b"progress", "spec", b"spec", "stop_promise", b"stop_promise", "watermark", b"watermark", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "stop_promise", b"stop_promise", "watermark", b"watermark", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
 
@@ -635,6 +641,64 @@ class StopPromise(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["call", b"call", "refusal", b"refusal"]) -> None: ...
 
 global___StopPromise = StopPromise
+
+@typing.final
+class PeerCheck(google.protobuf.message.Message):
+    """Which nodes reach each other? A node in `node_uids` connects to the store of each offer but its own. It repeats a
+    failed attempt for as long as the offer is listed.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_UIDS_FIELD_NUMBER: builtins.int
+    OFFERS_FIELD_NUMBER: builtins.int
+    @property
+    def node_uids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @property
+    def offers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Offer]: ...
+    def __init__(
+        self,
+        *,
+        node_uids: collections.abc.Iterable[builtins.str] | None = ...,
+        offers: collections.abc.Iterable[global___Offer] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_uids", b"node_uids", "offers", b"offers"]) -> None: ...
+
+global___PeerCheck = PeerCheck
+
+@typing.final
+class PeerReplies(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class ReachedEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        value: builtins.bool
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: builtins.bool = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    REACHED_FIELD_NUMBER: builtins.int
+    @property
+    def reached(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bool]:
+        """by offer_id: whether the last attempt succeeded"""
+
+    def __init__(
+        self,
+        *,
+        reached: collections.abc.Mapping[builtins.str, builtins.bool] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["reached", b"reached"]) -> None: ...
+
+global___PeerReplies = PeerReplies
 
 @typing.final
 class Observed(google.protobuf.message.Message):
@@ -1166,6 +1230,7 @@ class DesiredState(google.protobuf.message.Message):
     HANG_CHECK_FIELD_NUMBER: builtins.int
     AGREED_STOP_FIELD_NUMBER: builtins.int
     DRAIN_FIELD_NUMBER: builtins.int
+    PEER_CHECK_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -1226,6 +1291,8 @@ class DesiredState(google.protobuf.message.Message):
     def drain(self) -> global___Drain:
         """An operator drains this node. Return it in NodeReport.drain, so that a daemon without memory learns it again."""
 
+    @property
+    def peer_check(self) -> global___PeerCheck: ...
     def __init__(
         self,
         *,
@@ -1250,10 +1317,11 @@ class DesiredState(google.protobuf.message.Message):
         hang_check: builtins.int = ...,
         agreed_stop: global___AgreedStop | None = ...,
         drain: global___Drain | None = ...,
+        peer_check: global___PeerCheck | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState

@@ -103,3 +103,17 @@ def test_silence_never_makes_a_host(network: dict[str, Listener]) -> None:
         assert await find_host(rule, 0.0) == (Endpoint("10.0.0.1", 1),)
 
     asyncio.run(story())
+
+
+def test_only_a_name_that_may_have_moved_delays_a_first_round():
+    own, pod = socket.gethostname(), {"KUBERNETES_SERVICE_HOST": "api"}
+    assert host_rule.may_have_moved("train-0.train", {})
+    assert host_rule.may_have_moved(own, pod) or own == "localhost"
+    for host, env in (
+        (own, {}),
+        ("localhost", pod),
+        ("10.0.0.1", pod),
+        ("fd00::1", pod),
+        ("n1", {"SLURM_JOB_ID": "1"}),
+    ):
+        assert not host_rule.may_have_moved(host, env), host

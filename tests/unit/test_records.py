@@ -42,6 +42,7 @@ from rendezvousd.core.model import (
     OfferState,
     OnDaemonLoss,
     Outcome,
+    PeerCheck,
     Recovery,
     Round,
     RoundUid,
@@ -70,6 +71,8 @@ INSTANTS = st.integers(0, 4000).map(lambda eighths: eighths / 8)  # differences 
 
 BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Command | None": st.none(),
+    "Map[str, bool] | None": st.none(),
+    "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
     "str": TEXT,
     "int": st.integers(0, 99),
@@ -211,6 +214,8 @@ def as_stored(job: Job) -> Job:
         lost_at=None if job.lost_at is None else NOW,
         hold_until_at=NOW + timing.recovery_s if job.lost_at is not None and job.nodes else None,
         provisional_until_at=0.0,
+        expects_until_at=0.0,
+        notice="",
         command=None,
     )
     nodes = {}

@@ -16,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from rdzv.output.relay import TAIL_BYTES, Copy, Relay, Stream, channel
+from rdzv.output.relay import Copy, Relay, Stream, channel
+from rdzv.output.tail import TAIL_BYTES
 from rdzv.output.writer import Writer
 from rendezvousd import aio
 from tests.in_thread import in_thread
@@ -157,9 +158,9 @@ def test_the_end_of_a_stream_is_known_when_it_was_drained() -> None:
                 write(fd, b"line %d\n" % i)
             write(other, b"no one sees this")
             await relay.drain([shown, hidden])
-            assert len(shown.tail) == TAIL_BYTES
-            assert shown.tail.endswith(b"line 2998\nline 2999\n")
-            assert hidden.tail == b"no one sees this"
+            assert len(shown.tail.last) == TAIL_BYTES
+            assert shown.tail.last.endswith(b"line 2998\nline 2999\n")
+            assert hidden.tail.last == b"no one sees this"
             os.close(fd)
             os.close(other)
             await relay.finish([shown, hidden])
@@ -230,7 +231,7 @@ def test_a_log_file_that_cannot_be_read_delays_no_other_stream(monkeypatch: pyte
             stream, theirs = worker(relay, writer, 1)
             write(theirs, b"trains\n")
             await relay.drain([log, stream])
-            assert stream.tail == b"trains\n"
+            assert stream.tail.last == b"trains\n"
             await relay.finish([log, stream])
             os.close(theirs)
             os.write(end, b"late\n")
@@ -316,7 +317,10 @@ def test_on_a_terminal_a_prompt_is_shown_and_its_rest_has_a_prefix_after_other_l
         await relay.finish([stream])
         await relay.close()
         writer.close()
-        assert os.read(console, 1000) == b"\n[host:1] two\n[host:0] done\n"
+        shown = b""
+        while not shown.endswith(b"done\n"):  # a terminal delivers each write by itself
+            shown += os.read(console, 1000)
+        assert shown == b"\n[host:1] two\n[host:0] done\n"
 
     run(story)
     os.close(console)

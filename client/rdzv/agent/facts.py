@@ -74,6 +74,12 @@ class MasterUnreachable:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PeerTried:
+    offer_id: str
+    reached: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WorkersStarted:
     round_uid: str
 
@@ -227,6 +233,7 @@ Fact: TypeAlias = (
     | LeaveRequested
     | DrainRequested
     | Signalled
+    | PeerTried
     | LoopChanged
     | LinkClosed
     | LeaseEnds

@@ -168,6 +168,8 @@ class DesiredState:
     hosted_by: str = ""  # the node of that launcher
     hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
     agreed_stop: AgreedStop | None = None
+    checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`
+    peers: tuple[Offer, ...] = ()
     drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
 
 
@@ -331,4 +333,5 @@ class NodeReport:
     offer: Offer | None = None  # only with a port
     leaving: str | None = None  # the reason
     outcome_seen: str = ""
+    reached: Mapping[str, bool] = field(default_factory=dict)  # whether it reaches the store of a peer, by offer id
     drain: tuple[str, float] | None = None  # it leaves after an agreed stop: the reason, and the grace in seconds

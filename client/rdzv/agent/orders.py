@@ -6,7 +6,7 @@ import enum
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from rdzv.agent.model import Assignment, Cause, NodeReport
+from rdzv.agent.model import Assignment, Cause, NodeReport, Offer
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +27,14 @@ class ReachMaster:
     addr: str
     port: int
     own_port: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReachPeer:
+    """Connect to the store that another node offers, after `after_s`. The answer is PeerTried."""
+
+    offer: Offer
+    after_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,6 +178,7 @@ Order: TypeAlias = (
     OpenStore
     | DropStore
     | ReachMaster
+    | ReachPeer
     | Spawn
     | CollectEvidence
     | Stop

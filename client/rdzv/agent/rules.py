@@ -9,7 +9,7 @@ import signal
 from dataclasses import replace
 from typing import TypeAlias
 
-from rdzv.agent import agreed_stop, messages, survivors
+from rdzv.agent import agreed_stop, messages, peers, survivors
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.agent.hangs import collect_evidence, stop_grace_s
@@ -63,6 +63,7 @@ def settle(agent: Agent, now: float) -> Step:
         collect_evidence,
         agreed_stop.take_part,
         _keep_offer,
+        peers.check,
         _end,
     ):
         agent, more = rule(agent, now)

@@ -92,6 +92,8 @@ class Agent:
     skips_grace: bool = False  # in all further stops
     signalled_at: float | None = None  # of the last signal
     got_sigterm: bool = False
+    reached: Mapping[str, bool] = field(default_factory=dict)  # as in NodeReport
+    reaching: frozenset[str] = frozenset()  # offer ids with an open attempt
     hang_checked: tuple[str, int] = ("", 0)  # the round and number of the last check for which evidence was ordered
     steps: Steps = field(default_factory=Steps)  # of the rounds before `worker_group`
     offer: Offer | None = None  # open, or being opened
@@ -162,6 +164,7 @@ def report(agent: Agent) -> NodeReport:
         observed_term=desired_state.term if desired_state is not None else "",
         observed_revision=desired_state.revision if desired_state is not None else 0,
         watermark=agent.watermark,
+        reached=agent.reached,
         worker_group=agent.worker_group,
         offer=offer if offer is not None and offer.port is not None and not offer.unconfirmed else None,
         leaving=agent.leaving.reason if agent.leaving is not None else None,

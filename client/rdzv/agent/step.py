@@ -21,7 +21,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, messages, round_facts, survivors
+from rdzv.agent import agreed_stop, messages, peers, round_facts, survivors
 from rdzv.agent.facts import (
     CannotHost,
     DaemonAway,
@@ -37,6 +37,7 @@ from rdzv.agent.facts import (
     LoopChanged,
     MasterReached,
     MasterUnreachable,
+    PeerTried,
     Signalled,
     SpawnFailed,
     StopPromised,
@@ -165,8 +166,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:
             return _asked_to_leave(agent, fact, now)
         case LeaseEnds():
             return _lease_ends(agent, fact, now)
-        case TimePassed():
-            return agent, []
+        case PeerTried() | TimePassed():
+            return (peers.tried(agent, fact) if isinstance(fact, PeerTried) else agent), []
         case _:
             assert_never(fact)
 

@@ -21,6 +21,7 @@ from rdzv.agent.model import (
     Hang,
     JobWatermark,
     NodeReport,
+    Offer,
     Outcome,
     Progress,
     Removed,
@@ -152,6 +153,7 @@ def node_state(
         resumed=report.resumed,
         lease_ms=round(report.lease_s * 1000),
         outcome_seen=report.outcome_seen,
+        peers=pb.PeerReplies(reached=report.reached),
         watermark=pb.JobWatermark(**_watermark_fields(report.watermark)),
     )
     if report.observed_term:
@@ -202,6 +204,10 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         run_id=message.run_id,
         hosted_by=message.hosted_by,
         hang_check=message.hang_check,
+        checkers=tuple(message.peer_check.node_uids),
+        peers=tuple(
+            Offer(offer_id=it.offer_id, after="", address=it.address, port=it.port) for it in message.peer_check.offers
+        ),
         drain=(message.drain.reason, message.drain.grace_ms / 1000) if message.HasField("drain") else None,
         agreed_stop=AgreedStop(call=message.agreed_stop.call, reason=message.agreed_stop.reason)
         if message.HasField("agreed_stop")

@@ -40,6 +40,7 @@ WorkerOrder: TypeAlias = (
     | orders.OpenGate
 )
 
+PEER_S = 1.0  # to repeat a refused connection to a peer
 ADDRESS_S = 5.0  # to look up the daemon's name; without an answer, a store listens on all addresses
 
 
@@ -193,6 +194,8 @@ class NodeDriver(ABC):
                 self._tasks.create_task(self._open_store(order.offer_id))
             case orders.DropStore():
                 self._tasks.create_task(self._drop_store(order.offer_id))
+            case orders.ReachPeer():
+                self._tasks.create_task(self._reach_peer(order))
             case orders.ReachMaster():
                 self._tasks.create_task(self._reach_master(order))
             case _:
@@ -228,6 +231,11 @@ class NodeDriver(ABC):
     async def _drop_store(self, offer_id: str) -> None:
         async with self._storing:
             await self._close_store(offer_id)
+
+    async def _reach_peer(self, order: orders.ReachPeer) -> None:
+        await asyncio.sleep(order.after_s)
+        error = await reach(Endpoint(order.offer.address, order.offer.port or 0), 0, PEER_S)
+        self._apply(facts.PeerTried(offer_id=order.offer.offer_id, reached=not error))
 
     async def _reach_master(self, order: orders.ReachMaster) -> None:
         where = Endpoint(order.addr, order.port)

@@ -6,6 +6,8 @@ from rdzv.cli.options import Options
 from rdzv.hosting.host_rule import HostRule
 from rdzv.hosting.hosting import HostPlan
 
+_USUAL_S = 30.0  # the default of last_call_max
+
 
 def host_plan(options: Options) -> HostPlan | None:
     """Return when this node hosts the daemon. None: never."""
@@ -25,6 +27,7 @@ def host_plan(options: Options) -> HostPlan | None:
         run_id=options.run_id,
         node_name=options.node_name,
         command=options.command,
+        expects_survivors=options.rdzv_conf.last_call_max_s is None or options.rdzv_conf.last_call_max_s >= _USUAL_S,
         shares_port=options.is_master_addr or options.node_rank is not None,  # torchrun's static rendezvous
     )
 

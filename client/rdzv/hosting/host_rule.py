@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import ipaddress
+import os
 import socket
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
 
@@ -71,6 +74,18 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
                 raise CannotHost(_unclear(rule.endpoints[0], name))
             return _where(rule, name)
         await asyncio.sleep(LOOK_S)
+
+
+def may_have_moved(host: str, environ: Mapping[str, str]) -> bool:
+    """Return whether other nodes may still have another address for this name of the daemon's host. A pod gets a new
+    address when it is replaced, and an alias may be moved. A machine's own name stays."""
+    with contextlib.suppress(ValueError):
+        ipaddress.ip_address(host.partition("%")[0])
+        return False
+    if is_loopback(host) or environ.get("SLURM_JOB_ID"):
+        return False
+    own = os.uname().nodename
+    return bool(environ.get("KUBERNETES_SERVICE_HOST")) or host not in (own, own.partition(".")[0])
 
 
 def _may_host(rule: HostRule, name: _Name) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 
 from rdzv.agent import messages
 from rdzv.cli.command import Command
-from rdzv.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host
+from rdzv.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host, may_have_moved
 from rdzv.hosting.own_daemon import NotServing, OwnDaemon, Start
 from rdzv.net import credentials
 from rdzv.net.endpoints import is_loopback
@@ -19,6 +19,7 @@ from rdzv.net.endpoints import is_loopback
 SERVER_CERT = "RENDEZVOUSD_TLS_CERT"  # the daemon's --tls-cert
 REFUSED_S = 1.0  # connections must be refused for this time, so that a daemon that is just being started wins
 START_S = 5.0  # until it is clear whether this node hosts the daemon; a start takes 1 to 2 s
+STALE_NAME_S = 40  # Kubernetes' name servers keep an answer for 30 s, and then a node has to connect
 AGAIN_S = 0.5  # between two looks at a daemon that answers at the endpoint
 
 
@@ -29,6 +30,7 @@ class HostPlan:
     rule: HostRule
     run_id: str  # empty: the daemon names the job after its endpoint, which a restarted host does too
     node_name: str
+    expects_survivors: bool = True  # False: the user has lowered the longest wait before a first round
     command: Command | None = None  # None: unknown
     shares_port: bool = False  # scripts may expect the bootstrap store at the endpoint
 
@@ -95,6 +97,8 @@ class DaemonHost:
         plan = self._plan
         found = ["--insecure"] if not credentials.is_given() else []
         found += [f"--only-job={plan.run_id or plan.rule.endpoints[0]}", f"--hosted-by={plan.node_name}"]
+        if plan.expects_survivors and may_have_moved(plan.rule.endpoints[0].host, os.environ):
+            found.append(f"--first-round-delay={STALE_NAME_S}")
         if plan.command is not None:
             command = replace(plan.command, user="") if credentials.is_given() else plan.command  # the token decides
             found.append(f"--host-command={json.dumps(asdict(command))}")

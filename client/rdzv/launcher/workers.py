@@ -21,7 +21,15 @@ from rdzv.launcher.worker_env import script_missing, torchruns_variables, worker
 from rdzv.net import credentials
 from rdzv.net.interfaces import interface_variables
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
-from rdzv.output.failure_report import last_words, looks_like_victim, no_space, read_error_file
+from rdzv.output.failure_report import (
+    exception_at,
+    last_output,
+    last_words,
+    looks_like_victim,
+    no_space,
+    read_error_file,
+    shortened,
+)
 from rdzv.output.relay import Stream, columns_variable
 from rdzv.output.stdio import Files, Stdio
 from rdzv.output.writer import Writer
@@ -29,6 +37,8 @@ from rdzv.processes.facts import WorkerCommand, WorkerExited
 from rdzv.processes.interpreter import is_recent
 from rdzv.processes.scratch import Scratch, location
 
+_WAS_CUT = " bytes cut] ...\n"
+_RAISED = 1  # Python's exit code after an exception
 _NO_SCRIPT = 2  # Python's exit code when it cannot open the script
 FILES_S = 5.0  # to read a small file; its file system may hang
 TIDY_S = 2.0  # to remove the directory of error files
@@ -237,7 +247,7 @@ class Workers:
 
     async def ended(self, fact: WorkerExited) -> facts.WorkerEnded:
         """Return the agent's fact for the end of a worker."""
-        text, kind = "", ""
+        text, victim, kind = "", False, ""
         self.survivors.ended(fact.round_uid, fact.local_rank)
         self.pages.ended(fact.local_rank)
         if not fact.exit_code and not fact.signal:
@@ -245,9 +255,7 @@ class Workers:
         else:
             await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
             try:
-                text, kind = await run_blocking(
-                    lambda: (self._text(fact.local_rank), self._kind(fact)), within_s=FILES_S
-                )
+                text, victim, kind = await run_blocking(lambda: (*self._text(fact), self._kind(fact)), within_s=FILES_S)
             except TimeoutError:
                 path = self._error_files[fact.local_rank]
                 self._warn(f"cannot find out why local rank {fact.local_rank} failed: reading {path} takes too long")
@@ -261,7 +269,7 @@ class Workers:
             signal=fact.signal,
             at=fact.at,
             text=text,
-            victim=looks_like_victim(text),
+            victim=victim,
             kind=kind,
             pid=fact.pid,
             unix_s=time.time() - (time.monotonic() - fact.at),
@@ -272,6 +280,8 @@ class Workers:
     def has_shown(self, local_rank: int, text: str) -> bool:
         """Return whether the console has shown the end of this text as stderr of this worker."""
         last = text.rstrip().rpartition("\n")[2].strip()
+        if _WAS_CUT in text:
+            return False  # its beginning has left the screen
         return self._stdio.shows_errors(local_rank) and last in last_words(self._stdio.last_bytes(local_rank))
 
     def _explain(self, local_rank: int, text: str) -> None:
@@ -306,14 +316,19 @@ class Workers:
             except TimeoutError:
                 self._warn(f"cannot remove {scratch.path}")
 
-    def _text(self, local_rank: int) -> str:
-        """Return the error report of a failed worker, or the end of its stderr, as far as there is one. Blocks."""
-        path = self._error_files[local_rank]
+    def _text(self, fact: WorkerExited) -> tuple[str, bool]:
+        """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.
+        Blocks."""
+        path = self._error_files[fact.local_rank]
         report = read_error_file(path) if path else None
-        if report is not None and (text := report.traceback or report.message):
-            return text
-        text, log = last_words(self._stdio.last_bytes(local_rank)), self._stdio.error_log(local_rank)
-        return f"{text}\n{no_space(log)}".strip() if log else text
+        if report is not None and report.traceback:
+            return report.traceback, report.is_secondary
+        whole = last_output(self._stdio.last_bytes(fact.local_rank, raised=fact.exit_code == _RAISED))
+        # The stack is in the middle of an error file, which is not read if the message is huge.
+        if report is not None and report.message and not (_WAS_CUT in report.message and exception_at(whole)):
+            return report.message, report.is_secondary
+        text, log = shortened(whole), self._stdio.error_log(fact.local_rank)
+        return (f"{text}\n{no_space(log)}".strip() if log else text), looks_like_victim(whole)
 
     def _kind(self, fact: WorkerExited) -> str:
         """Return the kind of a failure. Blocks."""

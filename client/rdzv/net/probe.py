@@ -15,8 +15,8 @@ REACH_ONCE_S = 2.0
 REACH_AGAIN_S = 0.2
 
 
-async def reach(where: Endpoint, own_port: int) -> str:
-    """Return an empty text once the endpoint accepts a connection, or after REACH_S the error.
+async def reach(where: Endpoint, own_port: int, within_s: float | None = None) -> str:
+    """Return an empty text once the endpoint accepts a connection, or after `within_s` (REACH_S) the error.
 
     `own_port`: this node's own store had it until now. No other node of this host can have it too. So if the endpoint
     has this port and an address of this host, it is on another host with the same address, and workers would connect to
@@ -27,7 +27,7 @@ async def reach(where: Endpoint, own_port: int) -> str:
             if await run_blocking(lambda: is_ours(where.host), within_s=REACH_ONCE_S):
                 return f"this host has the address {where.host} too"
     loop = asyncio.get_running_loop()
-    until = loop.time() + REACH_S
+    until = loop.time() + (within_s or REACH_S)
     while True:
         try:
             await run_blocking(lambda: _connect(where), within_s=REACH_ONCE_S)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from rdzv.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.agent.orders import Exit, LogLine, Topic
+from rdzv.output.failure_report import headline
 from rdzv.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.output.writer import Writer
 from rendezvousd.backports import assert_never
@@ -170,7 +171,7 @@ class Console:
         failure = line.cause.failure if line.cause is not None else None
         if failure is None or failure.signal in STOPPED_BY:
             return  # its last line is unrelated to the signal
-        last = failure.text.rstrip().rpartition("\n")[2].strip()
+        last = headline(failure.text)
         if last not in line.text and (
             line.cause is None or line.cause.kind == WORKER_HUNG or (failure.rank, failure.pid) not in self._quoted
         ):

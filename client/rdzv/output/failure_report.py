@@ -26,6 +26,7 @@ class ErrorReport:
     message: str
     traceback: str  # empty: none
     timestamp: int  # the worker's clock, seconds since the epoch; 0: none
+    is_secondary: bool = False  # by the whole texts, before they were cut
 
 
 def read_error_file(path: str | os.PathLike[str]) -> ErrorReport | None:
@@ -119,7 +120,8 @@ def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
         seconds = 0
     return ErrorReport(
         message=cut(message.strip(), MESSAGE_BYTES_MAX),
-        traceback=cut(traceback.strip(), TRACEBACK_BYTES_MAX),
+        traceback=shortened(traceback.strip()),
+        is_secondary=looks_like_victim(traceback or message),
         timestamp=max(0, seconds),
     )
 
@@ -129,12 +131,19 @@ _ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _RANK = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback
 _TRACEBACK = "Traceback (most recent call last)"
+_CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
+_UNINDENTED = re.compile(r"\n(?=\S)")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
 def last_words(tail: bytes) -> str:
-    """Return the end of a worker's stderr: its last traceback and the lines after it, or else its last lines. It is
-    bounded like a report's traceback, without colours, and progress bars have their last state."""
+    """Return `last_output`, bounded like a report's traceback."""
+    return shortened(last_output(tail))
+
+
+def last_output(tail: bytes) -> str:
+    """Return the end of a worker's stderr: its last traceback and the lines after it, or else its last lines. It has no
+    colours, and progress bars have their last state."""
     text = _ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
     lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
     lines = [line[found.end() :] if (found := _RANK.match(line)) else line for line in lines]
@@ -144,7 +153,31 @@ def last_words(tail: bytes) -> str:
         start = starts.pop()
         while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):
             start = starts.pop()
-    return cut("\n".join(line.rstrip() for line in lines[start:]).strip(), TRACEBACK_BYTES_MAX)
+    return "\n".join(line.rstrip() for line in lines[start:]).strip()
+
+
+def shortened(text: str) -> str:
+    """Return about TRACEBACK_BYTES_MAX of a text. Stack and message are cut separately, so that the place and the type
+    of the exception, which are between them, stay."""
+    at = exception_at(text)
+    if at is None or len(text.encode("utf-8", "backslashreplace")) <= TRACEBACK_BYTES_MAX:
+        return cut(text, TRACEBACK_BYTES_MAX)
+    message = cut(text[at:], TRACEBACK_BYTES_MAX // 2)
+    stack = cut(text[:at], TRACEBACK_BYTES_MAX - len(message.encode()))
+    return _CUT.sub(r"\n  \1\n  ", stack) + message  # indented, so that the exception is found again
+
+
+def exception_at(text: str) -> int | None:
+    """Return where the line with the type of the last exception begins. None: the text has no traceback."""
+    start = text.rfind(_TRACEBACK)
+    found = _UNINDENTED.search(text, start) if start >= 0 else None
+    return None if found is None else found.end()
+
+
+def headline(text: str) -> str:
+    """Return the one line that describes a failure best: its exception, or else the last line."""
+    at = exception_at(text)
+    return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()
 
 
 # If a worker dies, the others fail too, in a collective or at the store. Their failures are often known first. These
@@ -183,14 +216,32 @@ _VICTIM = re.compile(
     re.IGNORECASE,
 )
 # The operating system's texts for the same. A data loader that talks to a server can fail with them too, so they count
-# only if torch.distributed or one of its transports is named as well.
+# only if the message names torch.distributed or a transport, or if it was raised there. Outer frames show nothing:
+# `@record` and FSDP are around the script's own code.
 _BROKEN = re.compile(r"Connection (?:closed by peer|reset|refused)|Broken pipe|Socket Timeout", re.IGNORECASE)
 _DISTRIBUTED = re.compile(r"gloo|nccl|c10d|ProcessGroup|TCPStore|torch[./]distributed|DistBackendError", re.IGNORECASE)
+_FRAME = re.compile(r'\s*File "(.*)", line \d+')
+_IN_DISTRIBUTED = re.compile(r"torch/(?:distributed/(?!elastic/|checkpoint/filesystem)|nn/parallel/)")
 
 
 def looks_like_victim(text: str) -> bool:
     """Return whether a worker's message or traceback looks like a collective that broke because another worker
     ended."""
-    if _VICTIM.search(text):
+    return any(map(_is_secondary, _ESCAPE.sub("", text).split(_TRACEBACK)))
+
+
+def _is_secondary(text: str) -> bool:
+    """Classify one exception of a chain by its message and its innermost frame."""
+    innermost, in_frame, lines = "", False, []
+    for line in _RANK.sub("", text).split("\n"):
+        if frame := _FRAME.match(line):
+            innermost, in_frame = frame[1], True
+        elif not (in_frame and line.startswith("    ")):  # otherwise it is source code
+            in_frame = False
+            lines.append(line)
+    message = "\n".join(lines)
+    if _VICTIM.search(message):
         return True
-    return bool(_BROKEN.search(text) and _DISTRIBUTED.search(text))
+    # A warning of NCCL at the exit may follow any error, so both must be in one line.
+    broken = [line for line in lines if _BROKEN.search(line)]
+    return any(_DISTRIBUTED.search(line) or _IN_DISTRIBUTED.search(innermost) for line in broken)

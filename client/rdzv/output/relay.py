@@ -28,6 +28,7 @@ from typing import BinaryIO, TypeVar
 
 from rdzv.output.folding import Folding
 from rdzv.output.line_prefixer import LinePrefixer
+from rdzv.output.tail import Tail
 from rdzv.output.writer import Writer
 
 READ_MAX = 256 << 10  # bytes of one read
@@ -43,7 +44,6 @@ PIPE_BYTES = 1 << 20  # the limit for unprivileged users
 DRAIN_MAX = 4 << 20
 DRAIN_S = 5.0  # for a drain; it takes milliseconds unless a file system hangs
 JOIN_S = 1.0  # for the thread to end after the request; it takes microseconds
-TAIL_BYTES = 16 << 10  # kept of each stream's end: the longest traceback, and the lines around it
 
 
 T = TypeVar("T")
@@ -100,7 +100,7 @@ class Stream:
     ) -> None:
         self.fd = fd
         self.follow = follow
-        self.tail = b""
+        self.tail = Tail()
         self.ended = False
         self._writer = writer
         self._lines = None if prefix is None else LinePrefixer(prefix, on_terminal=terminal is not None)
@@ -197,7 +197,7 @@ class Stream:
             self._show(self._lines.live())
 
     def _take(self, chunk: bytes) -> None:
-        self.tail = (self.tail + chunk)[-TAIL_BYTES:]
+        self.tail.feed(chunk, time.monotonic())
         if self._terminal is not None:
             copy_size(self._terminal, self.fd, self._columns_used)
         self._pass_on(chunk if self._folding is None else self._folding.feed(chunk, time.monotonic()))

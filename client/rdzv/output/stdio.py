@@ -26,7 +26,8 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.output.folding import Folding
 from rdzv.output.log_files import ERR, NAMES, OUT, Log, LogDir, append_to, last_bytes, streams_of
 from rdzv.output.logs_specs import LogsPlugin, Placed
-from rdzv.output.relay import TAIL_BYTES, Copy, Relay, Stream, channel, copy_size
+from rdzv.output.relay import Copy, Relay, Stream, channel, copy_size
+from rdzv.output.tail import FILE_BYTES, Tail
 from rdzv.output.writer import Writer, same_file
 
 PREFIX_TEMPLATE = "TORCHELASTIC_LOG_LINE_PREFIX_TEMPLATE"
@@ -187,12 +188,14 @@ class Stdio:
         log = self._logs.get((local_rank, ERR))
         return log.path if log is not None else ""
 
-    def last_bytes(self, local_rank: int) -> bytes:
-        """Return the end of a worker's stderr. Await `caught_up` before. Blocks."""
+    def last_bytes(self, local_rank: int, *, raised: bool = False) -> bytes:
+        """Return the end of a worker's stderr. `raised`: an exception may have ended the worker. Await `caught_up`
+        before. Blocks."""
         stream, log = self._streams.get((local_rank, ERR)), self._logs.get((local_rank, ERR))
-        if stream is not None:
-            return stream.tail
-        return last_bytes(log.path, TAIL_BYTES) if log is not None else b""
+        tail = Tail() if stream is None else stream.tail
+        if stream is None and log is not None:
+            tail.feed(last_bytes(log.path, FILE_BYTES), 0.0)
+        return tail.with_traceback() if raised else tail.last
 
     async def finish(self, keep: frozenset[int] = frozenset()) -> dict[int, Stream]:
         """Show the rest after the round is over. `keep`: local ranks whose workers go on, and so do their streams and

@@ -144,6 +144,20 @@ def yields_to(job: Job, report: NodeReport, now: float) -> bool:
     return provisional and report.resumed and report.watermark.round > 0 and report.watermark.job_uid != job.uid
 
 
+def overlap(job: Job | None, report: NodeReport) -> str:
+    """Return a warning if this node trains in an older job while this job, with the same run id, has had a round.
+    Empty: it does not."""
+    group = report.worker_group
+    if job is None or job.round is None or group is None or not group.alive:
+        return ""
+    if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid in ("", job.uid):
+        return ""
+    return (
+        f"two rounds of this job ran at the same time; node {report.name} was still in its round {group.round}; "
+        f"{job.round.master.name} began another one as rank 0; check the files that both wrote"
+    )
+
+
 def found(run_id: str, report: NodeReport, *, uid: JobUid, seed: str, now: float, remembers: bool = True) -> Job:
     """Return a new job for its first node. The node itself is still to be admitted.
 
@@ -198,6 +212,9 @@ def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job
         return block(job, report.uid, Departure(by=DAEMON, reason=reason, exit_code=RUN_AGAIN), limits), None
     node = Node(uid=report.uid, name=report.name, arrival=job.arrivals, spec=report.spec)
     job = lost.admitted(job, report.uid, report.name, now)
+    if job.provisional_until_at and now < limits.first_round_delay_s:
+        until_at = float(limits.first_round_delay_s)
+        job = replace(job, expects_until_at=until_at, provisional_until_at=max(job.provisional_until_at, until_at))
     if report.exclusive and not job.exclusive:
         job = replace(job, exclusive=report.submission)
     return replace(job, arrivals=job.arrivals + 1, last_arrival_at=now), node
@@ -268,6 +285,7 @@ def merge_watermark(job: Job, report: NodeReport, now: float) -> Job:
 
 def yield_to(job: Job, report: NodeReport, now: float) -> Job:
     """Return the older job that the reporting node belongs to. It replaces what was formed since."""
+    job = replace(job, notice=overlap(job, report))
     watermark = replace(report.watermark, round=max(report.watermark.round, job.watermark.round))
     job = worker_lease.wait_for_all(job, now)
     job = replace(job, uid=report.watermark.job_uid, watermark=watermark, round=None, last_cause=None, ending=None)

@@ -68,6 +68,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         submission=report.submission,
         entry=report.entry,
         command=report.command,
+        reached=report.reached,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
         promise=_promise(job, report),

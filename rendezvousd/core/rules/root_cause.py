@@ -20,6 +20,7 @@ from rendezvousd.core.model import (
     Node,
     NodeUid,
     Outcome,
+    PeerCheck,
     Round,
     SitOut,
     WorkerGroupPhase,
@@ -106,6 +107,8 @@ def fix_root_cause(job: Job, now: float) -> Job:
         return job
     if len(round_.ends) < len(round_.seats):
         return job
+    if job.peer_check.members:
+        return job  # it may find another cause
     assert round_.cause is not None
     apart_at = _apart_at(job, round_)
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
@@ -180,7 +183,9 @@ def end_failed(job: Job, cause: Cause, now: float) -> Job:
 
 def conclude(job: Job, ending: Ending, now: float) -> Job:
     """Return the job with this end. All its waits are over."""
-    return recompute(replace(job, ending=ending, short_at=None, enough_at=None, waiting_at=None), now)
+    return recompute(
+        replace(job, ending=ending, peer_check=PeerCheck(), short_at=None, enough_at=None, waiting_at=None), now
+    )
 
 
 def _cool_down(job: Job, round_: Round, now: float) -> Job:
@@ -195,7 +200,7 @@ def _cool_down(job: Job, round_: Round, now: float) -> Job:
             continue
         until_at = now + pause_s(job.spec.timing, node.unreachables)
         node = replace(node, unreachables=node.unreachables + 1)
-        job = _sit_out(job, node, until_at, SitOut.UNREACHABLE, now)
+        job = sit_out(job, node, until_at, SitOut.UNREACHABLE, now)
     return job
 
 
@@ -206,13 +211,14 @@ def _suspend(job: Job, out: frozenset[NodeUid], now: float) -> Job:
         suspect = job.suspects[node.name]
         assert suspect.until_at is not None
         notes[f"node {node.name} sits out for {suspect.until_at - now:g} s: {suspect.why.text}"] = None
-        job = _sit_out(job, node, suspect.until_at, suspect.why, now)
+        job = sit_out(job, node, suspect.until_at, suspect.why, now)
     assert job.round is not None
     cause, *others = job.round.causes
     cause = replace(cause, note="; ".join(list(notes)[:NAMES_MAX]))
     return replace(job, round=replace(job.round, causes=(cause, *others)))
 
 
-def _sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> Job:
+def sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> Job:
+    """Return the job in which this node gets no seat until that instant."""
     job = give_up_seat(job, node.uid, MembershipEnd.STOPPED)
     return update_node(job, replace(node, cooling_until_at=until_at, sits_out=why), now)

@@ -38,10 +38,20 @@ def blocked(job: Job) -> bool:
     )
 
 
+def expects_survivors(job: Job, now: float) -> bool:
+    """Return whether a first round waits, because the missing nodes may train on from an earlier daemon."""
+    return job.watermark.round == 0 and now < job.expects_until_at
+
+
 def seal_due_at(job: Job) -> float | None:
     """Return when the last call ends. None if the next round has none, or waits for something else too."""
     if not job.gathering or blocked(job) or not settles(job):
         return None
+    due_at = _last_call_ends_at(job)
+    return job.expects_until_at if expects_survivors(job, due_at) else due_at
+
+
+def _last_call_ends_at(job: Job) -> float:
     assert job.enough_at is not None
     timing = job.spec.timing
     cap_at = job.enough_at + timing.last_call_max_s
@@ -90,7 +100,7 @@ def _seal(job: Job, now: float) -> Job:
         sealed_at=now,
         admitted=last is not None and any(n.uid not in last.index for n in newcomers),
         notice="\n".join(
-            filter(None, (unmet_wishes(ordered, frozenset(n.uid for n in newcomers)), differences(ordered)))
+            filter(None, (unmet_wishes(ordered, frozenset(n.uid for n in newcomers)), differences(ordered), job.notice))
         ),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
     )
@@ -99,7 +109,7 @@ def _seal(job: Job, now: float) -> Job:
     job = replace(
         job, round=round_, last_cause=cause, watermark=watermark, enough_at=None, short_at=None, waiting_at=None
     )
-    return recompute(replace(job, lost_at=None), now)
+    return recompute(replace(job, lost_at=None, notice=""), now)
 
 
 def _by_arrival(node: Node) -> int:

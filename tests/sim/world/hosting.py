@@ -132,6 +132,7 @@ def patches() -> list[tuple[Any, str, Any]]:
         (host_rule, "socket", SimpleNamespace(getaddrinfo=_getaddrinfo, SOCK_STREAM=socket.SOCK_STREAM)),
         (host_rule, "is_ours", lambda address: address == current_node().name),
         (host_rule, "listener", _listener),
+        (hosting, "may_have_moved", lambda *_: False),  # simulated hosts keep their addresses
         (hosting, "OwnDaemon", SimOwnDaemon),
         (hosted, "_read", _read),
     ]

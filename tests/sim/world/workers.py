@@ -176,7 +176,7 @@ class SimStdio:
     def error_log(self, local_rank: int) -> str:
         return ""
 
-    def last_bytes(self, local_rank: int) -> bytes:
+    def last_bytes(self, local_rank: int, **_: bool) -> bytes:
         return SECONDARY if any(it.hint and it.local_rank == local_rank for it in self._node.workers) else b""
 
     async def finish(self, keep: frozenset[int] = frozenset()) -> dict[int, Any]:

@@ -1,0 +1,40 @@
+"""The end of a worker's stream, with the beginning of a traceback whose long message has pushed it out. Pure."""
+
+from __future__ import annotations
+
+TAIL_BYTES = 16 << 10  # a usual traceback, and the lines around it
+HEAD_BYTES = 64 << 10  # the deepest stack, and the beginning of the message
+FILE_BYTES = 4 << 20  # of a log file that are searched for the traceback
+# To print one exception. If output pushes a traceback out later, the worker has caught the exception and gone on.
+PRINT_S = 2.0
+_MARK = b"Traceback (most recent call last)"
+
+
+class Tail:
+    """`last` has the last TAIL_BYTES."""
+
+    def __init__(self) -> None:
+        self.last = b""
+        self._head = b""  # from the start of the last traceback; empty: there is none
+        self._since_mark = 0  # bytes
+        self._marked_at = 0.0
+        self._late = 0  # bytes that came more than PRINT_S after it
+
+    def feed(self, chunk: bytes, now: float) -> None:
+        data = self.last + chunk
+        if (at := data.rfind(_MARK, max(0, len(self.last) - len(_MARK) + 1))) >= 0:
+            self._head, self._since_mark = data[at : at + HEAD_BYTES], len(data) - at
+            self._marked_at, self._late = now, 0
+        elif self._head:
+            self._since_mark += len(chunk)
+            self._late += len(chunk) if now > self._marked_at + PRINT_S else 0
+            self._head = b"" if self._late > TAIL_BYTES else self._head + chunk[: HEAD_BYTES - len(self._head)]
+        self.last = data[-TAIL_BYTES:]
+
+    def with_traceback(self) -> bytes:
+        """Return `last`, after the beginning of the last traceback if that is no longer in it."""
+        before = self._since_mark - len(self.last)
+        if not self._head or before <= 0:
+            return self.last
+        missing = before - len(self._head)
+        return self._head[:before] + (b"\n... [%d bytes cut] ...\n" % missing if missing > 0 else b"") + self.last

@@ -1,0 +1,134 @@
+"""Find nodes that cannot reach each other, and train without one of them (Broken links).
+
+Such nodes fail like victims, and so do all others. Their errors do not name the peer. So if a round has only secondary
+failures, or hangs, each node connects to the stores that the others offer for the next round. This takes milliseconds
+if all links work. A node that is left out stays out until its peers reach it again, because another attempt to train
+would cost the timeout of a collective.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.core.counts import update_node
+from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
+from rendezvousd.core.rules.root_cause import NAMES_MAX, sit_out
+
+CHECK_S = 5.0  # for offers and replies; a node gives up a connection after 2 s
+AGAIN_S = 5.0  # between two looks at a node that is left out
+MEMBERS_MAX = 64  # the number of connections grows with the square
+
+
+def settle(job: Job, now: float) -> Job:
+    """Return the job after the next step of its check, if it is time for one."""
+    round_, check = job.round, job.peer_check
+    if job.ending is not None:
+        return job
+    if round_ is None or (check.members and check.round_uid != round_.uid):
+        return replace(job, peer_check=PeerCheck()) if check.members or check.apart else job
+    if job.cause_open and check.round_uid != round_.uid and len(round_.ends) >= len(round_.seats):
+        job = _begin(job, round_, now)
+    check = job.peer_check
+    if check.due_at is not None and (now >= check.due_at or _is_complete(job)):
+        job = _finish(job, round_, now)
+    return _keep_apart(job, now) if job.peer_check.apart else job
+
+
+def wanted(job: Job) -> tuple[tuple[NodeUid, ...], tuple[Offer, ...]] | None:
+    """Return the nodes that must connect, and the offers to connect to. None: there are none."""
+    check = job.peer_check
+    if not check.members and not check.apart:
+        return None
+    nodes = {*check.members, *(uid for others in check.apart.values() for uid in others)}
+    offers = (job.nodes[uid].offer for uid in sorted({*check.members, *check.apart}) if uid in job.nodes)
+    return tuple(sorted(nodes)), tuple(offer for offer in offers if offer is not None)
+
+
+def _begin(job: Job, round_: Round, now: float) -> Job:
+    cause = round_.cause
+    assert cause is not None
+    only_victims = cause.failure is not None and cause.failure.likely_secondary and not cause.failure.kind
+    if not only_victims and cause.kind is not CauseKind.WORKER_HUNG:
+        return job
+    # In a large job: the nodes that failed first, and other ones in each round.
+    first = round_.number * MEMBERS_MAX // 2 % len(round_.seats)
+    seats = (*round_.seats[first:], *round_.seats[:first])
+    uids = dict.fromkeys((*(it.uid for it in round_.causes), *(seat.uid for seat in seats)))
+    able = [uid for uid in uids if (it := job.nodes.get(uid)) is not None and it.member and it.reached is not None]
+    if len(able) < 2:
+        return job
+    members = tuple(sorted(able[:MEMBERS_MAX], key=round_.index.__getitem__))
+    return replace(job, peer_check=replace(job.peer_check, round_uid=round_.uid, members=members, due_at=now + CHECK_S))
+
+
+def _reaches(job: Job, uid: NodeUid, other: NodeUid) -> bool | None:
+    """Return whether a node reaches the present offer of another one. None: unknown."""
+    node, target = job.nodes.get(uid), job.nodes.get(other)
+    if node is None or node.reached is None or target is None or target.offer is None:
+        return None
+    return node.reached.get(target.offer.offer_id)
+
+
+def _is_complete(job: Job) -> bool:
+    members = [uid for uid in job.peer_check.members if uid in job.nodes]
+    return all(_reaches(job, uid, other) is not None for uid in members for other in members if uid != other)
+
+
+def _finish(job: Job, round_: Round, now: float) -> Job:
+    # A node without any reply may have died, which is no fault of a link.
+    members = [uid for uid in job.peer_check.members if uid in job.nodes and job.nodes[uid].reached]
+    broken = [(uid, other) for uid in members for other in members if _reaches(job, uid, other) is False]
+    out = _to_leave_out(broken, round_)
+    apart = job.peer_check.apart.update(
+        {it: tuple(uid for uid, to in broken if to == it and uid not in out) for it in out}
+    )
+    job = replace(job, peer_check=PeerCheck(round_uid=round_.uid, apart=apart))
+    if not broken:
+        return job
+    node, at = job.nodes[out[0]], min(it.at for it in round_.causes)
+    cause = Cause(kind=CauseKind.NETWORK, at=at, text=_describe(job, broken), uid=node.uid, name=node.name)
+    job = replace(job, round=replace(round_, causes=(cause,)))
+    for uid in out:
+        job = sit_out(job, job.nodes[uid], now + AGAIN_S, SitOut.UNREACHABLE, now)
+    return job
+
+
+def _to_leave_out(broken: list[tuple[NodeUid, NodeUid]], round_: Round) -> list[NodeUid]:
+    """Return few nodes without which all links work. Prefer those that cannot be reached, then high ranks."""
+    out = []
+    while broken:
+        links, targets = Counter(uid for link in broken for uid in link), {target for _, target in broken}
+        *_, worst = max((count, uid in targets, round_.index[uid], uid) for uid, count in links.items())
+        out.append(worst)
+        broken = [link for link in broken if worst not in link]
+    return out
+
+
+def _describe(job: Job, broken: list[tuple[NodeUid, NodeUid]]) -> str:
+    texts: dict[frozenset[NodeUid], str] = {}
+    for link in broken:
+        one, other = (job.nodes[uid].name for uid in link)
+        both = frozenset(link) in texts
+        texts[frozenset(link)] = (
+            f"nodes {other} and {one} cannot reach each other" if both else f"node {one} cannot reach {other}"
+        )
+    more = [f"{len(texts) - NAMES_MAX} more links are broken"] if len(texts) > NAMES_MAX else []
+    return "; ".join([*list(texts.values())[:NAMES_MAX], *more])
+
+
+def _keep_apart(job: Job, now: float) -> Job:
+    """Extend the pause of each node that its peers still do not reach."""
+    apart = {}
+    for uid, others in job.peer_check.apart.items():
+        node = job.nodes.get(uid)
+        if node is None or all(_reaches(job, other, uid) for other in others if other in job.nodes):
+            continue
+        apart[uid] = others
+        if node.cooling_until_at is None or now >= node.cooling_until_at:
+            job = update_node(job, replace(node, cooling_until_at=now + AGAIN_S), now)
+    if len(apart) == len(job.peer_check.apart):
+        return job
+    return replace(job, peer_check=replace(job.peer_check, apart=Map(apart)))
