@@ -100,12 +100,12 @@ async def running(
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, hosting, shares)
     store = StoreService(leader_gate, _store_limits(config.limits))
-    about = About(leader_gate, config.backend, hosting)
     metrics = _metrics(config, leader_gate, streams)
     permissions = None if tokens is None else Permissions(tokens)
     interceptors: list[Any] = [Admission(shares, permissions)]
     if metrics is not None:
         interceptors = [Admission(shares, permissions, metrics.count_refusal), CallTimes(metrics.rpc.observe)]
+    about = About(leader_gate, config.backend, hosting, interceptors[0].refused_nodes)
     if permissions is not None:
         interceptors.append(permissions)
     elif config.only_job and not config.tls_client_ca:

@@ -21,7 +21,9 @@ from rendezvousd import aio
 from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit
+from rendezvousd.rpc.convert import peer_host
 from rendezvousd.rpc.permissions import Permissions
+from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.status import status_text
 
@@ -97,6 +99,7 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._shares = shares
         self._permissions = permissions
         self._on_refusal = on_refusal
+        self.refused_nodes = RefusedNodes()
         self._refused = 0  # in this second
         self._second = 0
         self._delayed = 0
@@ -136,6 +139,7 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if self._permissions is not None:
             token, refusal = self._permissions.look(method, context)
         if refusal is not None:
+            self._record_node(method, *refusal, context)
             await self._refuse(context, *refusal)
         try:
             self._shares.begin_call(token)
@@ -146,6 +150,7 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         except grpc.aio.AbortError:
             if context.code() in UNWELCOME:  # permissions may depend on the request
                 self._record(context.code(), context.details(), context)
+                self._record_node(method, context.code(), context.details(), context)
             raise
         finally:
             self._shares.end_call(token)
@@ -176,6 +181,10 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             finally:
                 self._delayed -= 1
         await context.abort(code, status_text(text))
+
+    def _record_node(self, method: str, code: grpc.StatusCode, text: str, context: Context) -> None:
+        if method.endswith("/Join"):
+            self.refused_nodes.add(peer_host(context.peer()), code, text)
 
     def _record(self, code: grpc.StatusCode, text: str, context: Context) -> None:
         self._on_refusal(code.name)

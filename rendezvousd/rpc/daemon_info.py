@@ -9,6 +9,7 @@ import grpc
 import rendezvousd
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
@@ -17,7 +18,10 @@ Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 class About:
     """Answers GetDaemon, even while another daemon leads."""
 
-    def __init__(self, leader_gate: LeaderGate, backend: str, hosting: Hosting = STANDING) -> None:
+    def __init__(
+        self, leader_gate: LeaderGate, backend: str, hosting: Hosting = STANDING, refused: RefusedNodes | None = None
+    ) -> None:
+        self._refused = refused or RefusedNodes()
         self._leader_gate = leader_gate
         self._backend = backend
         self._version = rendezvousd.__version__
@@ -36,6 +40,7 @@ class About:
             run_id=self._hosting.run_id,
             hosted_by=self._hosting.node,
             trouble=leader_gate.trouble,
+            refused_nodes=self._refused.views(),
         )
         if leader_gate.leads:
             view.jobs = len(leader_gate.engine.job_entries)

@@ -1607,6 +1607,7 @@ class DaemonView(google.protobuf.message.Message):
     RUN_ID_FIELD_NUMBER: builtins.int
     HOSTED_BY_FIELD_NUMBER: builtins.int
     TROUBLE_FIELD_NUMBER: builtins.int
+    REFUSED_NODES_FIELD_NUMBER: builtins.int
     daemon_id: builtins.str
     """as in DesiredState"""
     version: builtins.str
@@ -1629,6 +1630,10 @@ class DaemonView(google.protobuf.message.Message):
     """the node whose launcher hosts it; empty: a standing daemon"""
     trouble: builtins.str
     """what is wrong with its backend, for people; empty: nothing is known to be"""
+    @property
+    def refused_nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RefusedNode]:
+        """the last few, newest first"""
+
     def __init__(
         self,
         *,
@@ -1644,10 +1649,35 @@ class DaemonView(google.protobuf.message.Message):
         run_id: builtins.str = ...,
         hosted_by: builtins.str = ...,
         trouble: builtins.str = ...,
+        refused_nodes: collections.abc.Iterable[global___RefusedNode] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["backend", b"backend", "daemon_id", b"daemon_id", "explain", b"explain", "hosted_by", b"hosted_by", "jobs", b"jobs", "leader", b"leader", "leads", b"leads", "nodes", b"nodes", "run_id", b"run_id", "trouble", b"trouble", "up_ms", b"up_ms", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["backend", b"backend", "daemon_id", b"daemon_id", "explain", b"explain", "hosted_by", b"hosted_by", "jobs", b"jobs", "leader", b"leader", "leads", b"leads", "nodes", b"nodes", "refused_nodes", b"refused_nodes", "run_id", b"run_id", "trouble", b"trouble", "up_ms", b"up_ms", "version", b"version"]) -> None: ...
 
 global___DaemonView = DaemonView
+
+@typing.final
+class RefusedNode(google.protobuf.message.Message):
+    """A launcher whose token or certificate was refused. Its job is unknown, because the daemon reads nothing from it."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ADDRESS_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    AGE_MS_FIELD_NUMBER: builtins.int
+    address: builtins.str
+    reason: builtins.str
+    """for people"""
+    age_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        address: builtins.str = ...,
+        reason: builtins.str = ...,
+        age_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "age_ms", b"age_ms", "reason", b"reason"]) -> None: ...
+
+global___RefusedNode = RefusedNode
 
 @typing.final
 class RemoveNodeRequest(google.protobuf.message.Message):

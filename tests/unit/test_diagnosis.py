@@ -11,7 +11,7 @@ import pytest
 
 from rdzv.operator import command_line
 from rdzv.operator.diagnosis import Facts, Topic, why_job, why_node
-from rdzv.operator.records import Cause, Event, Job, Node
+from rdzv.operator.records import Cause, Event, Job, Node, Progress
 
 JOB = Job(
     id="job", uid="u", state="waiting", explain="the daemon's line", waits_for="", left_s=None, spares_explain="",
@@ -59,6 +59,14 @@ CASES: dict[Topic, list[Facts]] = {
         facts(waits_for="nodes", cordoned_hosts={"gpu-1": "new disk", "gpu-2": ""}),
         facts(state="not-served", cordoned_hosts={"gpu-1": "new disk"}),
         facts(state="failed", last_break=cause("join-timeout"), cordoned_hosts={"gpu-1": "new disk"}),
+    ],
+    Topic.TOKEN: [
+        replace(it, refused=[("10.0.0.7", "it has no token", 5.0)])
+        for it in (
+            facts(waits_for="nodes"),
+            facts(state="running"),
+            facts(state="failed", last_break=cause("join-timeout")),
+        )
     ],
     Topic.ASKED: [replace(facts(waits_for="nodes"), events=[event("node-removed")])],
     Topic.SAME_ID: [facts(waits_for="nodes", kept_out=["node c waits"]), facts(state="running", kept_out=["c waits"])],
@@ -138,3 +146,26 @@ def test_a_suggested_command_can_be_copied_into_a_shell(name):
     command = why_job(replace(runs, job=msgspec.structs.replace(runs.job, id=name))).todo.rpartition("rdzvctl ")[2]
     words = subprocess.check_output(["sh", "-c", f"printf '%s\\n' {command}"], text=True).splitlines()
     assert command_line.parse(words, {}).job == name
+
+
+@pytest.mark.parametrize(
+    ("idle_s", "step_s", "phase", "topic"),
+    [
+        (35, 0.2, "", Topic.HANG),
+        (5, 0.2, "", Topic.RUNNING),
+        (35, 20, "", Topic.RUNNING),
+        (35, 0.2, "save", Topic.RUNNING),
+    ],
+)
+def test_a_stall_is_reported_without_a_hang_timeout(idle_s, step_s, phase, topic):
+    progress = Progress(workers=1, step=7, idle_s=idle_s, step_s=step_s, phase=phase, facts={})
+    found = facts(state="running", nodes=[msgspec.structs.replace(node("a", "running"), progress=progress)])
+    assert why_job(found).topic == why_node(found, "a").topic == topic
+
+
+def test_the_details_have_the_place_and_the_type_of_a_long_exception():
+    text = '  File "train.py", line 7, in load\n    read()\nKeyError: missing\n' + "key\n" * 50
+    failed = facts(
+        state="failed", last_break=msgspec.structs.replace(cause("worker-failed"), traceback=f"Traceback\n{text}")
+    )
+    assert why_job(failed).details.startswith(text[:60])

@@ -19,6 +19,10 @@ from rdzv.operator.safe_text import argument
 QUICK_S = 120.0
 # A round that has run this long has shown that its nodes reach each other (s).
 CONNECTED_S = 20.0
+# A worker is reported as stalled after this many of its usual steps without progress, but not before STALLED_S.
+STALLED_STEPS, STALLED_S = 10, 10.0
+FIRST_STEP_S = 120.0  # the same, while the time of a step is unknown
+TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
 NAMES_MAX = 3
 TRACEBACK_LINES = 4
 
@@ -31,6 +35,7 @@ class Topic(str, enum.Enum):
     OPTIONS = "different-options"
     SAME_ID = "two-jobs-under-one-id"
     CORDONED = "a-cordoned-host"
+    TOKEN = "a-refused-token"
     LOST = "a-lost-node"
     WORKER = "a-failing-worker"
     SHORT = "short-rounds"
@@ -81,10 +86,21 @@ class Facts:
     events: Sequence[Event] = ()  # of this job, oldest first
     others: Sequence[Job] = field(default=())
     trouble: str = ""  # of the daemon's backend
+    refused: Sequence[tuple[str, str, float]] = ()  # launchers of any job: address, reason, seconds since
 
     @property
     def nodes(self) -> Sequence[Node]:
         return self.job.nodes or ()
+
+    @property
+    def usable(self) -> int:
+        """The number of nodes that a next round could have."""
+        return sum(node.state not in ("leaving", "cooling down") for node in self.nodes)
+
+    @property
+    def is_below_minimum(self) -> bool:
+        """Whether the running round could not start again, because an operator has raised the minimum."""
+        return 0 < self.usable < self.job.min_nodes and 0 < self.job.round_nodes < self.job.min_nodes
 
     def present(self, name: str) -> bool:
         return any(node.name == name for node in self.nodes)
@@ -115,7 +131,7 @@ def why_node(facts: Facts, name: str) -> Diagnosis:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
         case "spare":
             return Diagnosis(topic=Topic.JOINS, text=f"{name} is let in soon: {job.explain}.")
-        case "running" | "succeeded":
+        case "running" | "succeeded" if not _is_stalled(node):
             return Diagnosis(
                 topic=Topic.RUNNING, text=f"{name} is {node.state} {for_s}: {_ranks(node)} of {job.ranks} in {job.id}."
             )
@@ -144,6 +160,8 @@ def _ended(facts: Facts) -> Diagnosis | None:
         refused = facts.absent("node-refused")
         if cause.kind == "join-timeout" and refused:
             return _options(f"{job.id} has failed: {cause.text}", refused[0])
+        if cause.kind == "join-timeout" and (token := _refused_token(f"{job.id} has failed: {cause.text}.", facts)):
+            return token
         todo = f"{_remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
         text = f"{job.id} has failed: {cause.text}{_each_time(facts)}."
         return Diagnosis(topic=CAUSES[cause.kind], text=text, todo=todo, details=_tail(cause.traceback))
@@ -197,7 +215,7 @@ def _too_few(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "nodes":
         return None
-    here = sum(node.state not in ("leaving", "cooling down") for node in facts.nodes)
+    here = facts.usable
     more = max(1, job.min_nodes - here)
     left = f", {duration(job.left_s)} left" if job.left_s is not None else ""
     text = f"{job.id} waits for {more} more node{'s' * (more > 1)}: {here} of {job.min_nodes} joined{left}."
@@ -207,6 +225,9 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         return _options(text.rstrip("."), refused[0])
     if facts.job.kept_out:
         return _kept_out(text, facts)
+    if token := _refused_token(text, facts):
+        last = [sentence(it.text) for it in facts.absent("node-lost")[:1]]
+        return Diagnosis(topic=token.topic, text=" ".join((token.text, *last)), todo=token.todo)
     if alike := _alike(facts):
         counts = f"{alike[0].node_count} of {job.min_nodes} nodes"
         others = f"Another job waits too, with {counts}: {alike[0].id}."
@@ -240,11 +261,32 @@ def _other_waits(facts: Facts) -> Diagnosis | None:
     return Diagnosis(topic=topic, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
+def _stalled(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    stalled = [node.progress for node in facts.nodes if node.progress is not None and _is_stalled(node)]
+    if job.state != "running" or not stalled:
+        return None
+    worst = max(stalled, key=lambda it: it.idle_s)
+    after = "" if worst.step is None else f" since step {worst.step}"
+    usual = f" A step took {worst.step_s:.3g} s." if worst.step_s else ""
+    text = f"{job.id} has made no progress{after}, for {duration(worst.idle_s)} now.{usual} A worker may hang."
+    todo = f"To see their stacks, with py-spy on the nodes: rdzvctl stacks {argument(job.id)}\n"
+    todo += (
+        _lower_minimum(facts) if facts.is_below_minimum else f"To start them again: rdzvctl restart {argument(job.id)}"
+    )
+    return Diagnosis(topic=Topic.HANG, text=text, todo=todo)
+
+
 def _running(facts: Facts) -> Diagnosis:
     job = facts.job
     text = f"{job.id} runs: {job.explain.partition(': ')[2] or job.explain}."
     if job.kept_out:
         return _kept_out(text, facts)
+    if job.node_count < (job.target_nodes or job.max_nodes) and (token := _refused_token(text, facts)):
+        return token
+    if facts.is_below_minimum:
+        text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
+        return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_lower_minimum(facts))
     if job.spares_explain:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)
         why = "the round is full" if full else "this round lets in no more nodes"
@@ -262,6 +304,7 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _ended,
     _backend,
     _fails_again,
+    _stalled,
     _unreachable,
     _stopping,
     _too_few,
@@ -281,6 +324,10 @@ REMEDIES = {
     Topic.OPTIONS: "Start rdzvrun on {node} again with the options of the other nodes.",
     Topic.SAME_ID: "Give each job its own --rdzv-id, or close the old one: rdzvctl close {job}",
     Topic.CORDONED: "Start the node on another host. Or accept launchers on {host} again: rdzvctl uncordon {host}",
+    Topic.TOKEN: (
+        "If it belongs to this job, start it again with the token of the other nodes (RENDEZVOUSD_TOKEN_FILE or "
+        "RENDEZVOUSD_TOKEN)."
+    ),
     Topic.LOST: (
         "Look at {node}: is the host up, does rdzvrun run there, and does it get enough CPU time? A new node can take "
         "its place."
@@ -300,7 +347,7 @@ REMEDIES = {
     Topic.JOINS: "Nothing: they join by themselves, and all workers start again then.",
     Topic.STOPPING: (
         "Wait: they are killed after --shutdown-timeout (30 s). A process in state D outlives that, and its node loses "
-        "its seat then. To continue without it now: rdzvctl remove {node}"
+        "its seat then. No command ends this wait sooner, because old workers on {node} may still write."
     ),
     Topic.NOT_READY: "Read the output of rdzvrun there. A node that is not ready after 30 s loses its seat.",
     Topic.BACKEND: "Fix etcd. Workers train on, and the daemon continues by itself when etcd answers.",
@@ -334,6 +381,32 @@ def _cordoned(text: str, job: Job) -> Diagnosis:
     return Diagnosis(topic=Topic.CORDONED, text=text, todo=_remedy(Topic.CORDONED, host=host))
 
 
+def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
+    """Explain a missing node by the last refused launcher. None: there was none, or its host has joined since."""
+    for address, reason, ago_s in facts.refused:
+        joined = any(node.address == address for node in facts.nodes)
+        has_returned = joined and facts.job.round > 0 and ago_s > (facts.job.round_age_s or 0) + TOGETHER_S
+        if ago_s < facts.job.age_s + TOGETHER_S and not has_returned:
+            text += f" A launcher at {address} was refused {duration(ago_s)} ago: {reason}."
+            return Diagnosis(topic=Topic.TOKEN, text=text, todo=_remedy(Topic.TOKEN))
+    return None
+
+
+def _lower_minimum(facts: Facts) -> str:
+    job = facts.job
+    return (
+        f"Start the missing nodes. Until then a restart would stop the training. "
+        f"Or lower the minimum: rdzvctl scale {argument(job.id)} {facts.usable}:{job.max_nodes}"
+    )
+
+
+def _is_stalled(node: Node) -> bool:
+    progress = node.progress
+    if progress is None or progress.phase or node.state != "running":
+        return False
+    return progress.idle_s > (max(STALLED_S, STALLED_STEPS * progress.step_s) if progress.step_s else FIRST_STEP_S)
+
+
 def _kept_out(text: str, facts: Facts) -> Diagnosis:
     lines = " ".join(map(sentence, facts.job.kept_out))
     return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=_remedy(Topic.SAME_ID, job=facts.job.id))
@@ -341,9 +414,15 @@ def _kept_out(text: str, facts: Facts) -> Diagnosis:
 
 def _spare(facts: Facts, text: str) -> Diagnosis:
     job = facts.job
-    if job.round_nodes >= (job.target_nodes or job.max_nodes):
+    if facts.is_below_minimum:
+        todo = _lower_minimum(facts)
+    elif any(node.state == "succeeded" for node in facts.nodes):
+        todo = "Nothing: some nodes have finished, and the spare ends with the job."
+    elif job.round_nodes >= (job.target_nodes or job.max_nodes):
         nodes = f"{job.min_nodes}:{max(job.max_nodes, job.node_count)}"
-        todo = f"It takes the place of a node that is lost. To use it at once: rdzvctl scale {argument(job.id)} {nodes}"
+        todo = (
+            f"It takes the place of a node that is lost. To make room for it: rdzvctl scale {argument(job.id)} {nodes}"
+        )
     else:
         todo = f"It joins when the round ends: rdzvctl restart {argument(job.id)}"
     return Diagnosis(topic=Topic.SPARE, text=text, todo=todo)
@@ -377,8 +456,13 @@ def _each_time(facts: Facts) -> str:
 
 
 def _tail(traceback: str) -> str:
-    """Return the end of a traceback."""
-    return "\n".join(traceback.strip().splitlines()[-TRACEBACK_LINES:])
+    """Return the innermost frame of a traceback and the beginning of its exception, or the end of another text."""
+    lines = traceback.strip().splitlines()
+    frame = max((at for at, line in enumerate(lines) if line.startswith('  File "')), default=None)
+    if frame is None:
+        return "\n".join(lines[-TRACEBACK_LINES:])
+    exception = next((at for at in range(frame, len(lines)) if not lines[at].startswith(" ")), frame)
+    return "\n".join(lines[frame : exception + TRACEBACK_LINES])
 
 
 def _ranks(node: Node) -> str:

@@ -146,10 +146,13 @@ def _diagnosis(client: Client, name: str | None) -> Diagnosis:
 
 def facts(client: Client, job: Job) -> Facts:
     """Return what the daemon knows about a job."""
-    trouble = client.daemon().trouble
+    daemon = client.daemon()
+    trouble, refused = daemon.trouble, [(it.address, it.reason, it.age_ms / 1000) for it in daemon.refused_nodes]
     if job.state == "not-served":
         return Facts(job=job, trouble=trouble)
-    return Facts(job=job, events=read_events(client, job.id), others=visible_jobs(client), trouble=trouble)
+    return Facts(
+        job=job, events=read_events(client, job.id), others=visible_jobs(client), trouble=trouble, refused=refused
+    )
 
 
 def goodput(client: Client, options: Namespace, printer: Printer) -> None:
