@@ -305,6 +305,7 @@ def descriptors_left(count: int) -> Iterator[None]:
             os.close(plug)
 
 
+@pytest.mark.slow
 def test_without_descriptors_there_is_no_store_and_later_there_is_one() -> None:
     async def play() -> None:
         async with holder_node() as (n, holder), client() as peer:
@@ -323,6 +324,7 @@ def test_without_descriptors_there_is_no_store_and_later_there_is_one() -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_a_dead_store_server_is_reported_and_a_new_one_serves() -> None:
     async def story() -> None:
         async with client() as user, holder_node() as (n, holder):
@@ -375,6 +377,7 @@ def test_the_store_server_ends_with_its_connection() -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_script_with_its_own_rendezvous_is_told_where_the_store_is(jobs: JobHarness) -> None:
     """As with torchrun, no rank opens a store: each waits for one until its timeout."""
     with free_range(2) as (port, _):

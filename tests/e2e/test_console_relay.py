@@ -38,11 +38,10 @@ def numbered(data: bytes, workers: int) -> tuple[list[int], int]:
     return seen, dropped
 
 
-@pytest.mark.torch(True)
 def test_large_outputs_of_several_workers_arrive_complete_with_whole_lines(jobs: JobHarness) -> None:
     lines = 30_000  # of 85 bytes each, from three workers: less than a console keeps, however slow its reader is
     ours, theirs = os.pipe()
-    launcher = start(jobs, "--nproc-per-node=3", SPEAKER, "torrent", str(lines), stdout=theirs, zygote=True)
+    launcher = start(jobs, "--nproc-per-node=3", SPEAKER, "torrent", str(lines), stdout=theirs)
     os.close(theirs)
     assert numbered(read_all(ours), 3) == ([lines] * 3, 0)
     assert launcher.ends() == 0
@@ -95,6 +94,7 @@ for step in range(4 - dist.get_rank()):
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_a_worker_whose_peer_has_finished(jobs: JobHarness) -> None:
     script = jobs.directory / "uneven.py"
     script.write_text(UNEVEN)
@@ -195,6 +195,7 @@ def _look(console: int) -> None:
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_a_single_worker_writes_to_the_launchers_own_stdout(jobs: JobHarness) -> None:
     launcher = start(jobs, SPEAKER, "streams", zygote=True)
     assert launcher.ends() == 0
@@ -211,6 +212,7 @@ def test_a_common_stream_keeps_the_order_of_stdout_and_stderr(jobs: JobHarness) 
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_closed_descriptors_are_not_passed_on(jobs: JobHarness) -> None:
     command = f"exec '{RDZVRUN}' --nproc-per-node=2 '{SPEAKER}' streams <&- >&- 2>&-"
     done = subprocess.run(["sh", "-c", command], env=jobs.environment("a"), timeout=120, check=False)

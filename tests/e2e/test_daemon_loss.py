@@ -121,6 +121,7 @@ def test_worker_lease_the_next_round_also_waits_for_a_killed_node_because_its_wo
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_worker_lease_a_worker_that_waits_for_the_next_round_ends_with_the_lease(jobs: JobHarness) -> None:
     served = jobs.daemon()
     nodes = {name: jobs.launch(name, "2", conf=LEASE, **RECOVERIES["inprocess"]) for name in ("a", "b")}
@@ -146,6 +147,7 @@ def two_nodes(
     return served, nodes, jobs.world(2)
 
 
+@pytest.mark.slow
 def test_worker_lease_a_daemon_that_returns_within_the_lease_stops_no_worker(jobs: JobHarness) -> None:
     port = free_port()
     served, nodes, world = two_nodes(jobs, port, {"lease": "15", "heartbeat": "0.5"})

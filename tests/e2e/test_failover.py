@@ -41,10 +41,8 @@ OF_ETCD: list[Fault] = [
 PHASES = ("gathering", "running", "worker dies", "node dies", "ending")
 QUICK = {
     ("leader_killed", "gathering"),
-    ("leader_killed", "ending"),
     ("leader_stopped", "node dies"),
     ("all_daemons_killed", "worker dies"),
-    ("etcd_leader_killed", "running"),
     ("quorum_lost", "worker dies"),
 }
 CASES = [

@@ -152,7 +152,8 @@ def test_a_worker_that_does_not_leave_its_round_is_replaced_alone(jobs: JobHarne
     assert node.ends() == 0
 
 
-@pytest.mark.parametrize(("call", "timeout_s"), [("a receive from any rank", 1000), slow("a call with the GIL", 5)])
+@pytest.mark.parametrize(("call", "timeout_s"), [("a receive from any rank", 1000), ("a call with the GIL", 5)])
+@pytest.mark.slow
 def test_a_worker_whose_call_cannot_be_ended_is_replaced_alone(jobs: JobHarness, call: str, timeout_s: int) -> None:
     jobs.daemon()
     options = (*IN_PROCESS, *ZYGOTE, f"--inprocess-timeout={timeout_s}")
@@ -189,6 +190,7 @@ def test_a_job_that_fails_ends_the_workers_that_wait_for_a_next_round(jobs: JobH
     assert not jobs.alive()
 
 
+@pytest.mark.slow
 def test_an_exception_of_the_script_ends_its_worker_and_then_the_job(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", nproc=2, restarts=1, options=IN_PROCESS, worker=ROUNDS)
@@ -273,6 +275,7 @@ def test_the_example_goes_on_after_a_kill(jobs: JobHarness, recovery: str) -> No
     assert node.text().count("done after 100 steps") == 2
 
 
+@pytest.mark.slow
 def test_all_workers_are_replaced_after_a_failure_in_a_second_loop(jobs: JobHarness) -> None:
     """A new worker begins with the first loop, so it could not meet survivors in the second one."""
     jobs.daemon()
@@ -323,6 +326,7 @@ sys.exit(", ".join(path for path in ran if "/rdzv/" in path) or 0)
 """
 
 
+@pytest.mark.slow
 def test_survivors_do_not_wait_for_imports_of_rdzv(jobs: JobHarness) -> None:
     """A new worker finds these modules imported, so it runs none of them."""
     jobs.daemon()

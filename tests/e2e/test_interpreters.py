@@ -27,6 +27,7 @@ def interpreter(path: Path, code: str) -> str:
 
 
 @pytest.mark.parametrize("master", [slow("with"), "without"])
+@pytest.mark.slow
 def test_a_program_opens_its_own_store_where_no_torch_can_serve_one(jobs: JobHarness, bare: str, master: str) -> None:
     """One node has torch. Whichever node is the master, all ranks agree on which of them opens the store."""
     jobs.daemon()

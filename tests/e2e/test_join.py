@@ -83,6 +83,7 @@ def test_a_process_can_join_one_job_after_the_other(jobs: JobHarness) -> None:
     assert cells.text().count("is done") == 3
 
 
+@pytest.mark.slow
 def test_the_loop_raises_the_reason_if_the_job_ends_before(jobs: JobHarness) -> None:
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     node = start(jobs, "a", "1:1")

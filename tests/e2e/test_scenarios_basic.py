@@ -183,6 +183,7 @@ def test_a_traceback_is_shown_once_though_earlier_rounds_had_one_too(jobs: JobHa
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_a_traceback_of_any_size_becomes_a_few_lines_that_are_marked_as_cut(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch(name, "2", worker=[*STAND_IN, "--report"]) for name in ("a", "b")]
@@ -283,6 +284,7 @@ def occupied(port: int) -> Iterator[None]:
 
 
 @pytest.mark.xdist_group("default ports")
+@pytest.mark.slow
 def test_many_parallel_jobs_do_not_clash(jobs: JobHarness) -> None:
     with occupied(29500), occupied(29400):
         jobs.daemon()

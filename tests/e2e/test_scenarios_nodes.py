@@ -41,6 +41,7 @@ def test_grow_a_second_node_is_let_into_a_running_job_in_any_order_of_names(
     assert (early.ends(), late.ends()) == (0, 0)
 
 
+@pytest.mark.slow
 def test_a_node_killed_before_the_round_is_sealed_is_not_in_it(jobs: JobHarness) -> None:
     jobs.daemon()
     jobs.launch("a", "3").prints("waiting: 1 of 3 nodes joined")
@@ -77,6 +78,7 @@ def test_a_spare_takes_the_seat_and_the_rank_of_a_killed_node(jobs: JobHarness, 
     assert (nodes[survivor].ends(), spare.ends()) == (0, 0)
 
 
+@pytest.mark.slow
 def test_no_worker_restarts_when_a_spare_is_killed(jobs: JobHarness) -> None:
     jobs.daemon()
     members = [jobs.launch(name, "2") for name in ("a", "b")]
@@ -102,6 +104,7 @@ def test_a_surplus_node_waits_and_disturbs_no_other(jobs: JobHarness) -> None:
     assert fifth.summary() == ["job succeeded"]
 
 
+@pytest.mark.slow
 def test_members_first_members_keep_their_seats_when_a_worker_fails_though_spares_wait(jobs: JobHarness) -> None:
     jobs.daemon()
     active = [jobs.launch(name, "2", restarts=1) for name in ("a", "b")]
@@ -216,6 +219,7 @@ def test_a_launcher_that_receives_a_signal_leaves_and_the_others_continue_withou
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_root_cause_a_node_killed_in_a_collective_is_the_cause_and_uses_no_restart(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=0, worker=HASTY) for name in ("a", "b")}

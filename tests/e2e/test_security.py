@@ -47,7 +47,7 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
         "tls_key": at["client.key"],
     }
     worker = ("-m", "tests.e2e.workers.store_user")
-    node = jobs.launch("node", nproc=2, restarts=1, conf=conf, worker=worker, options=["--start-method=exec"])
+    node = jobs.launch("node", nproc=2, restarts=1, conf=conf, worker=worker, options=["--start-method=zygote"])
     assert node.ends() == 0, node.text()
     assert len(jobs.progress(event="met")) >= 2
     given = {e["env"].get("RENDEZVOUSD_TOKEN", "")[:7] for e in jobs.progress(event="start")}
@@ -73,6 +73,7 @@ def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: 
     assert node.ends() == 0, node.text()
 
 
+@pytest.mark.slow
 def test_a_job_trains_on_while_its_token_is_replaced(jobs: JobHarness) -> None:
     """The old token is removed from the daemon before the nodes have the new one, which is the wrong order. One worker
     uses the store in each step."""

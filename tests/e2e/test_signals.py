@@ -36,10 +36,9 @@ def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
     assert launcher.summary() == [f"left the job: got {number.name}"]
 
 
-@pytest.mark.torch(True)
 def test_sighup_is_ignored_if_the_launcher_was_started_with_it_ignored(jobs: JobHarness) -> None:
     process = subprocess.Popen(
-        ["nohup", RDZVRUN, SPEAKER, "signals"],
+        ["nohup", RDZVRUN, "--start-method=exec", SPEAKER, "signals"],
         env=jobs.environment("a"), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True,
     )  # fmt: skip
     launcher = LauncherProcess("a", process, jobs.directory / "none")
@@ -144,7 +143,7 @@ def test_a_launcher_alone_that_was_stopped_for_longer_than_a_lease_keeps_its_wor
 
 
 @pytest.mark.parametrize(
-    ("how", "method"), [("blocked", "zygote"), ("ignored", "exec"), slow("blocked", "exec"), slow("ignored", "zygote")]
+    ("how", "method"), [("blocked", "exec"), ("ignored", "exec"), slow("blocked", "zygote"), slow("ignored", "zygote")]
 )
 @pytest.mark.torch(True)
 def test_a_launcher_started_with_sigchld_ignored_notices_exits_and_its_workers_start_with_it_ignored(

@@ -143,6 +143,7 @@ def test_two_nodes_of_two_workers(jobs: JobHarness, worker: Sequence[str]) -> No
     finish(jobs, *nodes)
 
 
+@pytest.mark.slow
 def test_a_lost_node_costs_the_survivors_no_restart(jobs: JobHarness) -> None:
     """Their workers notice nothing. The agents receive the request to start them again. Rank 0 stays on its node."""
     jobs.daemon()
@@ -345,6 +346,7 @@ def check_mixed(jobs: JobHarness, world: TrainingRound) -> None:
     assert len({(env["MASTER_ADDR"], env["MASTER_PORT"], env["RENDEZVOUSD_ROUND_UID"]) for env in envs}) == 1
 
 
+@pytest.mark.slow
 def test_a_missing_daemon_is_reported_as_text(jobs: JobHarness) -> None:
     node = torchrun(jobs, "a", "1", endpoint="127.0.0.1:1", conf={"join_timeout": "5", "is_host": "false"})
     assert node.ends() == 1

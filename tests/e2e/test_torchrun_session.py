@@ -48,6 +48,7 @@ def test_forked_workers_run_and_may_use_the_store(jobs: JobHarness, again: int) 
     assert node.text().splitlines()[-1] == f"{{0: {printed}, 1: {printed}, 2: {printed}, 3: {printed}}}"
 
 
+@pytest.mark.slow
 def test_when_this_process_dies_another_one_replaces_it(jobs: JobHarness) -> None:
     jobs.daemon()
     node = torchrun(jobs, "a", "1")

@@ -28,7 +28,7 @@ import pytest
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
 from tests.sim.world.wide import plan
-from tests.slow import SEED
+from tests.slow import HUNT, SEED
 
 # A killed process leaves unfinished tasks.
 pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
@@ -59,7 +59,7 @@ def test_a_seed_that_failed_once_passes_now(seed: int) -> None:
 
 def test_a_seed_gives_the_same_history_in_every_process() -> None:
     """The memory layout and the order of sets do not change it."""
-    seeds = range(8)
+    seeds = range(8 if HUNT else 4)
     here = [run(seed).digest for seed in seeds]
     assert [run(seed).digest for seed in seeds] == here
     code = f"from tests.sim.world.cluster import run\nfor seed in {seeds!r}: print(run(seed).digest)"
