@@ -10,7 +10,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-finetune test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -49,7 +49,7 @@ test-system: $(VENV)/.installed  ## run the tests that need root or the programs
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
 test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
-test-all: $(VENV)/.installed test-signals-ignored test-kept-wrappers  ## run all tests, also the slow ones; chaos needs root
+test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers  ## run all tests, also the slow ones; chaos needs root
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
@@ -78,6 +78,13 @@ test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run dep
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
 
+$(VENV)/.installed-packages: $(VENV)/.installed
+	$(INSTALL) --quiet --editable '.[packages]'
+	@touch $@
+
+test-packages: $(VENV)/.installed-packages  ## compare common packages in forked workers and in new Pythons
+	$(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
+
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
 
@@ -100,7 +107,7 @@ SEED ?=
 chaos: $(VENV)/.installed  ## cause random faults in a real job for MINUTES (60), from SEED; needs root
 	$(BIN)/python -m tests.chaos soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-bench: $(VENV)/.installed  ## compare the speed with torchrun and an echo server (20 minutes)
+bench: $(VENV)/.installed-packages  ## compare the speed with torchrun and an echo server (45 minutes)
 	$(BIN)/python -m tests.bench all
 
 lease-schedules: $(VENV)/.installed  ## run 200,000 schedules of --on-daemon-loss=stop (15 minutes)

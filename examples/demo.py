@@ -8,6 +8,7 @@ waits for the output of other processes, never for a fixed time.
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import secrets
@@ -26,7 +27,7 @@ import psutil
 
 TRAINING = Path(__file__).with_name("digits_ddp.py")
 WORKERS = 2  # per node
-EPOCHS = 24
+EPOCHS = 1000  # the demo ends the training sooner
 STEP_DELAY_S = 0.06  # makes an epoch last about 1.5 s, so that there is time for faults
 ACCURACY_MIN = 0.95
 
@@ -128,14 +129,13 @@ class Processes:
             f"--rdzv-endpoint=127.0.0.1:{self.port}",
             "--rdzv-id=demo",
             f"--node-name={name}",
-            # DistributedDataParallel imports it: once per node is faster than in each worker of each round
-            "--preload=torch._dynamo",
         ]
         script = [
             str(TRAINING),
             f"--epochs={EPOCHS}",
             f"--step-delay={STEP_DELAY_S}",
             f"--checkpoint={self.checkpoint}",
+            f"--stop-file={self.checkpoint.with_name('stop')}",
         ]
         self._start(name, [command("rdzvrun"), *options, *script])
 
@@ -175,6 +175,25 @@ class Processes:
                 raise DemoFailed(f"{what}: not within {bound_s:.0f} s")
             self.output.wait_for_more(0.2)
         return line
+
+    def wait_for_zygotes(self) -> None:
+        """Wait until both nodes have preloaded what the script imports. A fault before that costs these imports."""
+        self.output.demo("waiting until the zygotes have learned the script's imports; the training goes on")
+        give_up_at = time.monotonic() + START_BOUND_S
+        while [node["learning"] for node in json.loads(self.startup("-o", "json"))] != ["learned"] * 2:
+            if time.monotonic() > give_up_at:
+                raise DemoFailed(f"the zygotes have not learned the imports after {START_BOUND_S:.0f} s")
+            self.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
+        self.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
+
+    def startup(self, *options: str) -> str:
+        """Return the output of `rdzvctl startup`. Raises DemoFailed."""
+        arguments = [command("rdzvctl"), "startup", f"--endpoint=127.0.0.1:{self.port}", *options]
+        env = {**os.environ, "RENDEZVOUSD_TOKEN": self.token}
+        done = subprocess.run(arguments, env=env, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise DemoFailed(done.stderr.strip())
+        return done.stdout
 
     def wait_for_end(self, name: str, bound_s: float) -> None:
         """Wait until the process has ended. Raises DemoFailed if this takes too long, or if its exit code is not 0."""
@@ -248,9 +267,11 @@ def run_steps(processes: Processes) -> list[str]:
     processes.start_node("node-b")
     training = wait_for_training(processes, 2 * WORKERS, began, START_BOUND_S)
     recoveries = [Recovery("both nodes started", None, wait_for_ranks(processes, began) - began, training.at - began)]
-    processes.wait_for("the third epoch", rf"epoch 3/{EPOCHS}:", training.at, AGAIN_BOUND_S)
+    processes.wait_for_zygotes()
 
     recoveries.append(fail_worker(processes, "node-b"))
+    for line in ("$ rdzvctl startup", *processes.startup().splitlines()):
+        output.demo(line)
     recoveries.append(fail_node(processes, "node-b"))
 
     began = time.monotonic()
@@ -260,6 +281,8 @@ def run_steps(processes: Processes) -> list[str]:
         Recovery("node-b started again", None, wait_for_ranks(processes, began) - began, training.at - began)
     )
 
+    processes.wait_for("20 epochs", r"epoch ([2-9]\d|\d{3})/", 0.0, END_BOUND_S)
+    processes.checkpoint.with_name("stop").touch()
     for name in ("node-a", "node-b"):
         processes.wait_for_end(name, END_BOUND_S)
     finished_at = time.monotonic()
@@ -271,9 +294,7 @@ def run_steps(processes: Processes) -> list[str]:
         raise DemoFailed(f"the accuracy is {accuracy:.4f}, below {ACCURACY_MIN}")
     processes.running["daemon"].terminate()
     processes.wait_for_end("daemon", NOTICE_BOUND_S)
-    ending = (
-        f"finished: {EPOCHS} epochs in {finished_at - output.began:.0f} s, accuracy {accuracy:.4f} on held-out digits"
-    )
+    ending = f"finished after {finished_at - output.began:.0f} s, accuracy {accuracy:.4f} on held-out digits"
     return [*table(recoveries), ending]
 
 
@@ -323,7 +344,7 @@ def table(recoveries: list[Recovery]) -> list[str]:
     lines = [f"{'what happened':<26}{'noticed after':>16}{'new ranks after':>18}{'training after':>17}"]
     for recovery in recoveries:
         noticed = "" if recovery.noticed_s is None else f"{recovery.noticed_s:.2f} s"
-        lines.append(f"{recovery.what:<26}{noticed:>16}{recovery.ranks_s:>16.2f} s{recovery.training_s:>15.1f} s")
+        lines.append(f"{recovery.what:<26}{noticed:>16}{recovery.ranks_s:>16.2f} s{recovery.training_s:>15.2f} s")
     return lines
 
 

@@ -143,6 +143,11 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
         if rank == 0:
             save(training, options.checkpoint)
             print(f"epoch {epoch + 1}/{options.epochs}: loss {loss:.4f}, world of {world}", flush=True)
+        if options.stop_file is not None:
+            seen = torch.tensor([int(options.stop_file.exists())], device=device)
+            dist.all_reduce(seen)  # all ranks must end after the same epoch
+            if seen.item():
+                break
     if rank == 0:
         print(f"accuracy on {len(held_out)} held-out digits: {accuracy(model, held_out, device):.4f}", flush=True)
     dist.barrier()  # rank 0 is still computing, and an early exit would look like a failure
@@ -154,6 +159,7 @@ def main() -> None:
     parser.add_argument("--epochs", type=int, default=20, help="epochs (20)")
     parser.add_argument("--checkpoint", type=Path, default=Path("digits.pt"), help="file to save to and resume from")
     parser.add_argument("--step-delay", type=float, default=0.0, metavar="S", help="extra seconds per step (0)")
+    parser.add_argument("--stop-file", type=Path, metavar="FILE", help="end early when this file exists")
     options = parser.parse_args()
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))

@@ -183,6 +183,10 @@ class Engine:
         lease = self._leases.get(run_id, uid)
         return (0.0, None) if lease is None else (self._clock.now() - lease.reported_at, lease.progress)
 
+    def last_startup(self, run_id: str, uid: NodeUid) -> bytes:
+        """Return the node's last Startup, serialised; empty: none."""
+        return b"" if (lease := self._leases.get(run_id, uid)) is None else lease.startup
+
     def has_applied(self, run_id: str, uid: NodeUid, revision: int) -> bool:
         """Return whether the node has confirmed this revision or a later one."""
         lease = self._leases.get(run_id, uid)

@@ -99,6 +99,7 @@ class NodeLease:
         "sent_at",
         "sent_lease_s",
         "slot",
+        "startup",
         "stream",
         "uid",
         "unanswered_since",
@@ -116,6 +117,7 @@ class NodeLease:
         self.unanswered_since: float | None = None  # when its first message after the last answer was read
         self.late_at = -ROUND_TRIP_MAX_S  # when it was last answered late
         self.may_pause = False  # no other node needs its seat, so it is not lost while it is stopped
+        self.startup = b""  # the last Startup in a heartbeat
         self.progress: Progress | None = None  # in its last heartbeat
         self.round_trip_s = 0.0
         self.sent = 0  # the newest revision that it was sent and must apply

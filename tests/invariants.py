@@ -254,7 +254,9 @@ class InvariantChecker(ReportRecords):
                 f"blamed {blamed.kind} of {blamed.uid}: {record}"
             )
         fault = first.kind.is_failure
-        if first.uid in self._suspended(before, after, record, first, now):
+        if blamed.failure is not None and blamed.failure.kind == "preload":
+            fault = False
+        elif first.uid in self._suspended(before, after, record, first, now):
             why = after.ending.cause if after.ending is not None else None
             assert after.ending is None or (why is not None and not why.kind.is_failure)
             assert first.uid not in after.nodes or after.nodes[first.uid].cooling_until_at is not None

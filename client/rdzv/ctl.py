@@ -36,6 +36,7 @@ HOMES = {
     "uncordon": "steer",
     "store": "job_store",
     "diagnose": "archive",
+    "startup": "startup",
     "stacks": "stacks",
 }
 

@@ -68,6 +68,8 @@ class _Reporter:
             count = words[_TIMED]
             words[_TIMES + count % STEPS] = took
             words[_TIMED] = count + 1
+        if not self.step_at and not words[Word.FIRST_STEP_AT]:
+            words[Word.FIRST_STEP_AT] = now
         self.step_at = now
 
     def enter(self, page: Page, phase: tuple[str, int] | None) -> None:

@@ -33,6 +33,8 @@ NO_PROGRESS = "no-progress"
 OPTIONS = {NO_RETRY: " (--no-retry-exit-codes)", NO_PROGRESS: ", again without progress (--no-progress-restarts)"}
 # Kind of a failure whose worker lost its peers because they had finished. Nothing is wrong with them or the network.
 ALONE = "alone"
+# Kind of a failure for which learned imports may be the reason. The nodes do without them, and no restart is used.
+PRELOAD = "preload"
 # Kind of a failure whose worker made no progress, and was killed.
 HUNG = "hung"
 # Characters that are shown of the reason why a worker could not be started.

@@ -272,13 +272,13 @@ class JoinStream:
         if not data.startswith(last) or not data.endswith(SEQ_TAG, 0, -SEQ_BYTES):
             return False
         try:
-            progress = read_end(data[len(last) : -SEQ_BYTES - len(SEQ_TAG)])
+            progress, startup = read_end(data[len(last) : -SEQ_BYTES - len(SEQ_TAG)])
         except ValueError:
             return False
         self._seq = data[-SEQ_BYTES:]
         if not self._engine.heartbeat(row, self):
             return False
-        row.progress = progress
+        row.progress, row.startup = progress, startup or row.startup
         if progress is not None and progress.step is not None:
             self._engine.history.progress(self.run_id, progress.step)
         self.notify()
@@ -303,7 +303,7 @@ class JoinStream:
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")
         # The last bytes of heartbeats differ, so `seq` must be there. `progress` comes with the next heartbeat.
-        ends_with_seq = data.endswith(SEQ_TAG + self._seq) and not state.HasField("progress")
+        ends_with_seq = data.endswith(SEQ_TAG + self._seq) and not any(map(state.HasField, ("startup", "progress")))
         self._last = data[: -SEQ_BYTES - len(SEQ_TAG)] if ends_with_seq else None
         if not self.was_served and (why := engine.cordons.refuse(self.run_id, self._specs.host, engine.now())):
             log.info("node %s is refused: %s", report.name, why, extra={"run_id": self.run_id})

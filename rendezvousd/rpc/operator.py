@@ -19,6 +19,7 @@ from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.stacks import get_stacks
+from rendezvousd.rpc.startups import get_startups
 from rendezvousd.rpc.status import refusals
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -142,6 +143,10 @@ class OperatorService:
             engine = self._leader_gate.engine
             engine.job_entry(request.run_id)
             return await get_stacks(engine, request.run_id)
+
+    async def get_startups(self, request: pb.GetJobRequest, context: Context) -> pb.GetStartupsReply:
+        async with refusals(context):
+            return get_startups(self._leader_gate.engine, request.run_id)
 
     async def get_job(self, request: pb.GetJobRequest, context: Context) -> bytes:
         """Return a JobView, serialised."""

@@ -21,7 +21,7 @@ Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Refusal: TypeAlias = tuple[grpc.StatusCode, str]
 
 OPEN = ("grpc.health.v1.Health",)  # probes, and gRPC's own health checks, have no token
-READING = ("GetJob", "ListJobs", "WatchJob", "WatchEvents")
+READING = ("GetJob", "GetStartups", "ListJobs", "WatchJob", "WatchEvents")
 NO_TOKEN = "this daemon requires a token: set RENDEZVOUSD_TOKEN_FILE or RENDEZVOUSD_TOKEN"
 NOT_LOCAL = "a launcher hosts this daemon without a token: only its own host may see and control the job"
 BAD_TOKEN = "the token is not valid on this daemon"

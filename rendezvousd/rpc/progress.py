@@ -1,4 +1,4 @@
-"""The end of a heartbeat: the progress of a node's workers, and `seq`. See NodeReport in rendezvous.proto."""
+"""The end of a heartbeat: the start and progress of a node's workers, and `seq`. See NodeReport in rendezvous.proto."""
 
 from __future__ import annotations
 
@@ -10,25 +10,27 @@ from rendezvousd.core.progress import Progress
 from rendezvousd.rpc.convert import NUMBER_MAX, SLOTS_MAX, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-# A node with more is parsed in full each time. A launcher sends about 1 KB at most.
-PROGRESS_BYTES = 4096
-_ONLY_PROGRESS = ["progress"]
+# A node with more is parsed in full each time. A launcher sends about 5 KB at most.
+PROGRESS_BYTES = 8192
+_FOR_PEOPLE = frozenset(("startup", "progress"))
 # A launcher sends less: the page that it shares with a worker has 1016 bytes for all facts.
 FACTS_MAX = 64
 FACT_BYTES = 256  # of a name, and of a value
 
 
-def read_end(data: bytes) -> Progress | None:
-    """Return the progress in the last part of a report. Raises ValueError if it has any other field."""
+def read_end(data: bytes) -> tuple[Progress | None, bytes]:
+    """Return the progress and the serialised Startup at the end of a report. Raises ValueError for other fields."""
     if not data:
-        return None
+        return None, b""
     try:
         report = pb.NodeReport.FromString(data) if len(data) <= PROGRESS_BYTES else pb.NodeReport()
     except DecodeError as error:
         raise ValueError(error) from None
-    if [field.name for field, _ in report.ListFields()] != _ONLY_PROGRESS:
+    fields = {field.name for field, _ in report.ListFields()}
+    if not fields or not fields <= _FOR_PEOPLE:
         raise ValueError("other fields than progress have changed")
-    return read_progress(report.progress)
+    progress = read_progress(report.progress) if "progress" in fields else None
+    return progress, report.startup.SerializeToString() if "startup" in fields else b""
 
 
 def read_progress(it: pb.Progress) -> Progress:

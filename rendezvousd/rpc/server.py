@@ -75,6 +75,7 @@ def handlers(
         "Close": unary(operator.close, pb.CloseRequest, pb.CloseReply),
         "SetOptions": unary(operator.set_options, pb.SetOptionsRequest, pb.SetOptionsReply),
         "Cordon": unary(operator.cordon, pb.CordonRequest, pb.CordonReply),
+        "GetStartups": unary(operator.get_startups, pb.GetJobRequest, pb.GetStartupsReply),
         "GetStacks": unary(operator.get_stacks, pb.GetStacksRequest, pb.GetStacksReply),
         "GetJob": unary(operator.get_job, pb.GetJobRequest),
         "ListJobs": unary(operator.list_jobs, pb.ListJobsRequest),

@@ -432,6 +432,7 @@ class NodeReport(google.protobuf.message.Message):
     DRAIN_FIELD_NUMBER: builtins.int
     STOP_PROMISE_FIELD_NUMBER: builtins.int
     PEERS_FIELD_NUMBER: builtins.int
+    STARTUP_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     SEQ_FIELD_NUMBER: builtins.int
     run_id: builtins.str
@@ -500,6 +501,10 @@ class NodeReport(google.protobuf.message.Message):
         """absent: this node does not answer a PeerCheck, and no daemon waits for it"""
 
     @property
+    def startup(self) -> global___Startup:
+        """Only for people. A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes."""
+
+    @property
     def progress(self) -> global___Progress:
         """Only for people. It changes with each message, so it comes after the fields that matter."""
 
@@ -525,11 +530,12 @@ class NodeReport(google.protobuf.message.Message):
         drain: global___Drain | None = ...,
         stop_promise: global___StopPromise | None = ...,
         peers: global___PeerReplies | None = ...,
+        startup: global___Startup | None = ...,
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "stop_promise", b"stop_promise", "watermark", b"watermark", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
 
@@ -598,6 +604,89 @@ class Progress(google.protobuf.message.Message):
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
+
+@typing.final
+class Startup(google.protobuf.message.Message):
+    """Where the last start of a node's workers has spent its time. A phase that is absent is not known."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROUND_FIELD_NUMBER: builtins.int
+    STOP_MS_FIELD_NUMBER: builtins.int
+    RENDEZVOUS_MS_FIELD_NUMBER: builtins.int
+    START_MS_FIELD_NUMBER: builtins.int
+    IMPORTS_MS_FIELD_NUMBER: builtins.int
+    FIRST_STEP_MS_FIELD_NUMBER: builtins.int
+    LEARNING_FIELD_NUMBER: builtins.int
+    NOT_PRELOADED_FIELD_NUMBER: builtins.int
+    round: builtins.int
+    """0: the node has had no workers"""
+    stop_ms: builtins.int
+    """from a failure, or the order to stop, until the old workers were gone"""
+    rendezvous_ms: builtins.int
+    """then until the node had its ranks"""
+    start_ms: builtins.int
+    """then until the first line of the script"""
+    imports_ms: builtins.int
+    """the script's imports"""
+    first_step_ms: builtins.int
+    """the rest of the script, to the end of its first step"""
+    learning: builtins.str
+    """of the script's imports: "waiting", "learning", "learned", "off" or "ended, because ..." """
+    @property
+    def not_preloaded(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NotPreloaded]:
+        """the slowest first"""
+
+    def __init__(
+        self,
+        *,
+        round: builtins.int = ...,
+        stop_ms: builtins.int | None = ...,
+        rendezvous_ms: builtins.int | None = ...,
+        start_ms: builtins.int | None = ...,
+        imports_ms: builtins.int | None = ...,
+        first_step_ms: builtins.int | None = ...,
+        learning: builtins.str = ...,
+        not_preloaded: collections.abc.Iterable[global___NotPreloaded] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "rendezvous_ms", b"rendezvous_ms", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_first_step_ms", b"_first_step_ms", "_imports_ms", b"_imports_ms", "_rendezvous_ms", b"_rendezvous_ms", "_start_ms", b"_start_ms", "_stop_ms", b"_stop_ms", "first_step_ms", b"first_step_ms", "imports_ms", b"imports_ms", "learning", b"learning", "not_preloaded", b"not_preloaded", "rendezvous_ms", b"rendezvous_ms", "round", b"round", "start_ms", b"start_ms", "stop_ms", b"stop_ms"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_first_step_ms", b"_first_step_ms"]) -> typing.Literal["first_step_ms"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_imports_ms", b"_imports_ms"]) -> typing.Literal["imports_ms"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_rendezvous_ms", b"_rendezvous_ms"]) -> typing.Literal["rendezvous_ms"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_start_ms", b"_start_ms"]) -> typing.Literal["start_ms"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_stop_ms", b"_stop_ms"]) -> typing.Literal["stop_ms"] | None: ...
+
+global___Startup = Startup
+
+@typing.final
+class NotPreloaded(google.protobuf.message.Message):
+    """A package that each worker imports itself."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PACKAGE_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    COST_MS_FIELD_NUMBER: builtins.int
+    package: builtins.str
+    reason: builtins.str
+    cost_ms: builtins.int
+    """0: unknown"""
+    def __init__(
+        self,
+        *,
+        package: builtins.str = ...,
+        reason: builtins.str = ...,
+        cost_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cost_ms", b"cost_ms", "package", b"package", "reason", b"reason"]) -> None: ...
+
+global___NotPreloaded = NotPreloaded
 
 @typing.final
 class Drain(google.protobuf.message.Message):
@@ -1135,6 +1224,7 @@ class Failure(google.protobuf.message.Message):
     started; "hung": it made no progress, and `text` is its stack; "alone": it lost its peers, because they had finished;
     "no-retry": another start would fail too, so the job ends even if it has restarts left; "no-progress": the same,
     because several rounds in a row have ended without a greater step.
+    "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     """
     pid: builtins.int
     """of the worker, on its node; for people"""
@@ -1972,6 +2062,48 @@ class WorkerStack(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["evidence", b"evidence", "node_name", b"node_name"]) -> None: ...
 
 global___WorkerStack = WorkerStack
+
+@typing.final
+class GetStartupsReply(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: builtins.int
+    NODE_COUNT_FIELD_NUMBER: builtins.int
+    node_count: builtins.int
+    """all nodes that have reported"""
+    @property
+    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeStartup]:
+        """the slowest first"""
+
+    def __init__(
+        self,
+        *,
+        nodes: collections.abc.Iterable[global___NodeStartup] | None = ...,
+        node_count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["node_count", b"node_count", "nodes", b"nodes"]) -> None: ...
+
+global___GetStartupsReply = GetStartupsReply
+
+@typing.final
+class NodeStartup(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    STARTUP_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    @property
+    def startup(self) -> global___Startup: ...
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        startup: global___Startup | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["startup", b"startup"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["node_name", b"node_name", "startup", b"startup"]) -> None: ...
+
+global___NodeStartup = NodeStartup
 
 @typing.final
 class GetJobRequest(google.protobuf.message.Message):

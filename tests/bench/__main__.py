@@ -10,13 +10,17 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, scale, scenarios, siege, watchers
+from tests.bench import ask, durable, real_scripts, scale, scenarios, siege, watchers
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
-OTHERS = {**durable.BENCHES, **siege.BENCHES, **ask.BENCHES}
+OTHERS = {**real_scripts.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES}
 HELP = """\
 benchmarks:
+  real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
+  cold        the first start of Trainer, and a kill before anything is learned, with and without learning
+  steps       the steps of Trainer while the zygote learns
+  spare       a node dies -> first step of Trainer with a spare in its place
   launch      launch -> first all-reduce: 1 node x 2 workers (standalone), 2 nodes x 1
   restart     worker SIGKILL -> first all-reduce of the next round: 1 x 2, 2 x 1, 1 x 8
   node_loss   launcher SIGKILL -> survivors' first all-reduce: 2:3, three nodes x 1

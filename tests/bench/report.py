@@ -13,8 +13,6 @@ from dataclasses import asdict, dataclass, field
 from importlib import metadata
 from pathlib import Path
 
-PEER = "torchrun"
-
 Value = float | None  # None: it did not happen within the limit
 
 
@@ -26,6 +24,7 @@ class Case:
     unit: str
     bound: float  # in the same unit: no measurement waits longer
     values: dict[str, list[Value]] = field(default_factory=dict)  # by side
+    peer: str = "torchrun"
 
     def add(self, side: str, value: Value) -> None:
         """Record one value and print it at once, so that a long run shows its progress."""
@@ -37,22 +36,22 @@ class Case:
         return median(self.values[side])
 
     def lines(self) -> list[str]:
-        """Return the medians, all values, and each side's ratio to the peer."""
+        """Return the medians, all values from least to greatest, and each side's ratio to the peer."""
         lines = [self.title]
         for side, values in self.values.items():
-            middle = self.median(side)
+            middle, ordered = self.median(side), sorted(values, key=lambda it: math.inf if it is None else it)
             shown = self._format(middle if math.isfinite(middle) else None)
-            ratio = "" if side == PEER or PEER not in self.values else f"  {self._ratio(side)}"
-            lines.append(f"  {side:<16} median {shown:<20}{ratio}  [{', '.join(map(self._format, values))}]")
+            ratio = "" if side == self.peer or self.peer not in self.values else f"  {self._ratio(side)}"
+            lines.append(f"  {side:<16} median {shown:<20}{ratio}  [{', '.join(map(self._format, ordered))}]")
         return lines
 
     def _ratio(self, side: str) -> str:
-        ours, peers = self.median(side), self.median(PEER)
+        ours, peers = self.median(side), self.median(self.peer)
         if math.isinf(ours):
             return "no ratio"
         if math.isinf(peers):
-            return f"< {ours / self.bound:.3f} x {PEER}"
-        return f"{ours / peers:.3f} x {PEER}"
+            return f"< {ours / self.bound:.3f} x {self.peer}"
+        return f"{ours / peers:.3f} x {self.peer}"
 
     def _format(self, value: Value) -> str:
         if value is None:

@@ -20,6 +20,8 @@ ALLOWED = {
     ("client/rdzv/checkpoints/files.py", "pickle"),
     # A forked worker runs the user's training script, as `python script.py` does.
     ("client/rdzv/processes/bare/script.py", "exec"),
+    # It also repeats a statement of an installed module that the script imports.
+    ("client/rdzv/processes/bare/preload/known.py", "exec"),
 }
 
 

@@ -190,14 +190,14 @@ def heartbeat(**values: Any) -> bytes:
 
 
 def test_only_progress_may_follow_the_known_part_of_a_report() -> None:
-    assert read_end(b"") is None
-    found = read_end(heartbeat(workers=1, step=7, facts={"loss": "1"}))
+    assert read_end(b"") == (None, b"")
+    found, _ = read_end(heartbeat(workers=1, step=7, facts={"loss": "1"}))
     assert found is not None
     assert (found.step, found.facts) == (7, {"loss": "1"})
     with pytest.raises(ValueError, match="other fields"):
         read_end(heartbeat(workers=1) + pb.NodeReport(outcome_seen="x").SerializeToString())
     with pytest.raises(ValueError, match="other fields"):
-        read_end(heartbeat(phase="x" * 5000))
+        read_end(heartbeat(phase="x" * 9000))
 
 
 @given(st.binary(max_size=60))

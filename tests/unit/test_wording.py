@@ -43,6 +43,8 @@ LINES: dict[str, list[str]] = {
         WARNINGS + messages.preload(SlowImport(name="torch", after_s=10, left_s=None)),
         WARNINGS + messages.preload(SlowImport(name="accelerate", after_s=10, left_s=110)),
     ],
+    "fell_back": [WARNINGS + messages.fell_back()],
+    "warming_up": [messages.warming_up(57)],
     "no_zygote": [WARNINGS + messages.no_zygote("train.py sets TORCH_SHOW_CPP_STACKTRACES")],
     "draining": [messages.draining(DrainRequested(reason="got SIGTERM", grace_s=300))],
     "stop_wanted": [messages.stop_wanted("node node-abc is drained: new disk (user root)")],

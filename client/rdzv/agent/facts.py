@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from rdzv.agent.model import DesiredState, LoopPhase, WorkerEvidence
+from rdzv.processes.facts import ForkedLife
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,6 +108,7 @@ class WorkerEnded:
     unix_s: float = 0.0  # wall clock time of its end, to print
     stopped: bool = False  # it ended because should_stop() returned True
     step: int | None = None  # the last one that all workers of the node have finished; None: none was reported
+    life: ForkedLife | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -203,6 +205,13 @@ class LeaseEnds:
 
 
 @dataclass(frozen=True, slots=True)
+class ZygoteLearns:
+    """The zygote has begun or finished learning the script's imports."""
+
+    is_learning: bool
+
+
+@dataclass(frozen=True, slots=True)
 class TimePassed:
     pass
 
@@ -237,5 +246,6 @@ Fact: TypeAlias = (
     | LoopChanged
     | LinkClosed
     | LeaseEnds
+    | ZygoteLearns
     | TimePassed
 )

@@ -62,6 +62,14 @@ def left_behind(names: tuple[str, ...], kill_s: float) -> str:
     return f"waiting for processes that the workers started, SIGKILL in {kill_s:.0f} s: {', '.join(names)}"
 
 
+def fell_back() -> str:
+    return "workers failed early with learned imports; they now start without them; this uses no restart"
+
+
+def warming_up(left_s: float) -> str:
+    return f"preloading the script's imports before joining; {left_s:.0f} s at most"
+
+
 def preload(fact: NotPreloaded | SlowImport) -> str:
     if isinstance(fact, NotPreloaded):
         return f"not preloaded: {fact.text}"

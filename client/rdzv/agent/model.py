@@ -25,6 +25,7 @@ UNSERVED = "-unserved"
 SPAWN = "spawn"  # the worker could not be started
 OOM = "oom"  # the kernel killed the worker for lack of memory
 ALONE = "alone"  # it lost its peers, because they had finished
+PRELOAD = "preload"  # see rdzv.agent.learned_imports
 # A restart would not help, so the job fails even if restarts are left.
 NO_RETRY = "no-retry"
 NO_PROGRESS = "no-progress"  # see rdzv.agent.no_progress
@@ -114,6 +115,16 @@ class Cause:
     failure: Failure | None = None
     text: str = ""
     final: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Startup:
+    """Where the last start of this node's workers has spent its time. Only for people."""
+
+    round: int  # 0: it has had none
+    phases: Mapping[str, float]  # seconds of those that are known, by their names in the protocol
+    learning: str
+    not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

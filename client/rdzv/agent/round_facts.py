@@ -23,6 +23,7 @@ from rdzv.agent.model import (
     ALONE,
     HOPELESS,
     NO_PROGRESS,
+    PRELOAD,
     SPAWN,
     Failure,
     WorkerGroup,
@@ -81,6 +82,7 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
             return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
         case WorkerEnded():
             orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
+            agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
             return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
         case HangSuspected() | EvidenceCollected() | StopPromised():
             return replace(agent, worker_group=_replied(agent, worker_group, fact)), []
@@ -172,6 +174,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return worker_group  # it ended after the order to stop, so its exit code does not matter
     # The failure of a victim shows nothing about progress, and must not become the root cause.
     stuck = not fact.victim and agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
+    kind = PRELOAD if agent.learned_imports.may_have_caused(fact) else fact.kind
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,
         local_rank=fact.local_rank,
@@ -180,7 +183,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         text=cut(fact.text, TEXT_MAX),
         ended_at=fact.at,
         victim=fact.victim,
-        kind=fact.kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
+        kind=kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
         pid=fact.pid,
         ended_unix_s=fact.unix_s,
     )

@@ -22,6 +22,8 @@ from rdzv.agent.model import (
     Offer,
     Outcome,
     Removed,
+    Waiting,
+    WaitReason,
     WorkerGroup,
     WorkerGroupPhase,
 )
@@ -37,6 +39,7 @@ from rdzv.agent.orders import (
 )
 from rdzv.agent.state import Agent
 
+WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a running job
 STORE_GIVE_UP_S = 30.0  # after failing this long to open a bootstrap store, something is wrong with the host
 # A node whose workers have all succeeded waits this long for a daemon. This covers a failover, and a restart with its
 # recovery window. The success does not depend on whether a daemon receives it.
@@ -59,9 +62,11 @@ def settle(agent: Agent, now: float) -> Step:
         _stop_workers,
         survivors.release_stop,
         _drop_hosted,
+        _fall_back,
         _take_seat,
         collect_evidence,
         agreed_stop.take_part,
+        _warm_up,
         _keep_offer,
         peers.check,
         _end,
@@ -199,6 +204,26 @@ def _take_seat(agent: Agent, now: float) -> Step:
     return replace(agent, worker_group=worker_group), [*drops, *noticed, logged, reach]
 
 
+def _fall_back(agent: Agent, _: float) -> Step:
+    learned = agent.learned_imports.after_cause(agent.desired_state.cause if agent.desired_state is not None else None)
+    if learned == agent.learned_imports:
+        return agent, []
+    return replace(agent, learned_imports=learned), [LogLine(Topic.WARN, messages.fell_back())]
+
+
+def _warm_up(agent: Agent, now: float) -> Step:
+    """Take back the offer of a new node that is about to be let in while its zygote learns. All other nodes would wait
+    for its imports, and they can train instead. The daemon's replies to heartbeats bring this rule up again."""
+    desired, since = agent.desired_state, agent.learns_since
+    status = desired.status if desired is not None and desired.active_round_uid else None
+    if not isinstance(status, Waiting) or since is None or now >= since + WARM_UP_S:
+        return (replace(agent, warms_up=False) if agent.warms_up else agent), []
+    assert desired is not None
+    if agent.warms_up or status.reason is not WaitReason.GROWING or not 0 < status.left_s <= desired.lease_s / 3:
+        return agent, []
+    return replace(agent, warms_up=True), [LogLine(Topic.NEWS, messages.warming_up(since + WARM_UP_S - now))]
+
+
 def _keep_offer(agent: Agent, now: float) -> Step:
     """Keep exactly one offer while the node is free, and none otherwise. The offer names the last round known to be
     over."""
@@ -221,7 +246,7 @@ def _keep_offer(agent: Agent, now: float) -> Step:
 def _offerable(agent: Agent) -> str | None:
     """Return the round that an offer has to name, or None if this node may not offer now."""
     worker_group, desired_state = agent.worker_group, agent.desired_state
-    if agent.leaving_for_good or not agent.no_processes or agent.pause_until:
+    if agent.leaving_for_good or not agent.no_processes or agent.pause_until or agent.warms_up:
         return None
     if desired_state is None:
         return ""

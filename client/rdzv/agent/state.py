@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from rdzv.agent.facts import DrainRequested, LeaveRequested
+from rdzv.agent.learned_imports import LearnedImports
 from rdzv.agent.lease import WorkerLease
 from rdzv.agent.model import (
     DesiredState,
@@ -101,6 +102,9 @@ class Agent:
     offers_made: int = 0  # a counter for offer ids
     trouble: StoreTrouble | None = None
     instant_failures: int = 0  # rounds in a row whose workers failed within AT_ONCE_S on this node
+    learned_imports: LearnedImports = field(default_factory=LearnedImports)
+    learns_since: float | None = None  # None: the zygote is not learning
+    warms_up: bool = False  # a running round must not be broken for this node yet
     pause_until: float = 0.0  # no offer is made before
     leaving: LeaveRequested | None = None
     drain: DrainRequested | None = None

@@ -49,6 +49,7 @@ from rdzv.agent.facts import (
     WorkersGone,
     WorkersStarted,
     WorkersStopped,
+    ZygoteLearns,
 )
 from rdzv.agent.model import (
     HOPELESS,
@@ -135,7 +136,7 @@ def step(agent: Agent, fact: Fact, now: float) -> Step:
 # ------------------------------------------------------------------------------------------------ facts
 
 
-def _apply(agent: Agent, fact: Fact, now: float) -> Step:
+def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one case for each fact
     match fact:
         case DesiredStateReceived():
             return _desired_state_received(agent, fact.desired_state, now)
@@ -166,8 +167,12 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:
             return _asked_to_leave(agent, fact, now)
         case LeaseEnds():
             return _lease_ends(agent, fact, now)
-        case PeerTried() | TimePassed():
-            return (peers.tried(agent, fact) if isinstance(fact, PeerTried) else agent), []
+        case PeerTried():
+            return peers.tried(agent, fact), []
+        case ZygoteLearns():
+            return replace(agent, learns_since=now if fact.is_learning else None), []
+        case TimePassed():
+            return agent, []
         case _:
             assert_never(fact)
 

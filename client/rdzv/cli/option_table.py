@@ -147,6 +147,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "zygote|exec",
             "zygote: fork workers from a process that has imported torch; exec: start a new Python for each (zygote)",
         ),
+        Argument("no-learn-imports", None, "do not preload the packages that the script imports", ours=True),
         Argument("preload", "MODULE,...", "modules that the zygote imports besides torch", ours=True),
         Argument(
             "preload-later",

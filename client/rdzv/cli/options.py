@@ -116,6 +116,7 @@ class Options:
     duplicate_stderr_filters: tuple[str, ...]
     start_method: Literal["zygote", "exec"]
     reports_steps: bool  # of torch's optimizers, as progress
+    learns_imports: bool  # the zygote preloads the installed packages that the script imports
     preload: tuple[str, ...]  # imported by the zygote besides torch ...
     preload_later: tuple[str, ...]  # ... and those that are imported from the second round on
     isolate: Literal["", "pid"]
@@ -192,6 +193,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         signals_to_handle=values.take("signals_to_handle", tuple(_SIGNALS.split(",")), as_signals),
         start_method=how.start_method,
         reports_steps=how.reports_steps,
+        learns_imports=not values.flag("no_learn_imports"),
         preload=values.take("preload", (), as_modules),
         preload_later=values.take("preload_later", _PRELOAD_LATER, as_modules),
         isolate=_isolate(values, environ),

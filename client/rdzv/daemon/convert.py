@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, fields, replace
@@ -25,6 +26,7 @@ from rdzv.agent.model import (
     Outcome,
     Progress,
     Removed,
+    Startup,
     Status,
     Waiting,
     WaitReason,
@@ -34,6 +36,7 @@ from rdzv.agent.model import (
 from rdzv.cli.options import Options, entry_digest
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
+STARTUP_BYTES = 4096
 _PHASES = {
     WorkerGroupPhase.STARTING: pb.STARTING,
     WorkerGroupPhase.RUNNING: pb.RUNNING,
@@ -264,6 +267,20 @@ def _failure_pb(failure: Failure, age_ms: int) -> pb.Failure:
         likely_secondary=failure.victim,
         ended_unix_ms=round(failure.ended_unix_s * 1000),
     )
+
+
+def startup_pb(startup: Startup) -> pb.Startup:
+    """Return the message, with the slowest packages that fit into the protocol's limit."""
+    message = pb.Startup(round=startup.round, learning=startup.learning)
+    for name, seconds in startup.phases.items():
+        setattr(message, f"{name}_ms", round(seconds * 1000))
+    for package, reason, seconds in startup.not_preloaded:
+        package, reason = (text[:200].encode(errors="replace").decode() for text in (package, reason))
+        message.not_preloaded.add(package=package, reason=reason, cost_ms=math.ceil(seconds * 1000))
+        if message.ByteSize() > STARTUP_BYTES:
+            del message.not_preloaded[-1]
+            break
+    return message
 
 
 def progress_pb(progress: Progress) -> pb.Progress:

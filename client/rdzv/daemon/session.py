@@ -22,7 +22,7 @@ import grpc
 
 from rdzv.agent import messages
 from rdzv.agent.lease import SentHeartbeats
-from rdzv.agent.model import DesiredState, Failure, NodeReport, Progress
+from rdzv.agent.model import DesiredState, Failure, NodeReport, Progress, Startup
 from rdzv.daemon import convert
 from rdzv.daemon.convert import Identity
 from rdzv.daemon.split_brain import LeaderIdentity, foreign_daemon
@@ -108,11 +108,12 @@ class Session:
         on_away: Callable[[str], None],
         on_refused: Callable[[str], None],
         progress: Callable[[], Progress | None] = lambda: None,
+        startup: Callable[[], Startup | None] = lambda: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
     ) -> None:
-        """`progress`: returns what is sent with heartbeats for people. `streams_before`: how many streams this
+        """`progress`, `startup`: return what heartbeats carry for people. `streams_before`: how many streams this
         node may have opened in an earlier process."""
         self._endpoints = tuple(endpoints)
         self._identity = identity
@@ -120,7 +121,8 @@ class Session:
         self._report = report
         self._began_at = began_at
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
-        self._read_progress = progress
+        self._read_progress, self._read_startup = progress, startup
+        self._sent_startup: Startup | None = None  # on this stream
         self._leader = LeaderIdentity()
         self._probing: asyncio.Task[None] | None = None  # runs once, after the first daemon was found
         self._has_worker_lease = identity.spec.on_daemon_loss == pb.ON_DAEMON_LOSS_STOP
@@ -365,6 +367,7 @@ class Session:
         if self._sent[0] != self._version:
             self._sent = (self._version, self._seq)
         if self._seq == 1:
+            self._sent_startup = None
             return self._serialize(first=True) + _SEQ_KEY + _SEQ.pack(self._seq)
         if self._body is None or self._body[0] != self._version:
             self._body = (self._version, self._serialize(first=False))
@@ -373,10 +376,13 @@ class Session:
 
     def _progress_bytes(self) -> bytes:
         """Return the end of a heartbeat. See NodeReport in rendezvous.proto."""
-        progress = self._read_progress()
-        if progress is None:
-            return b""
-        return pb.NodeReport(progress=convert.progress_pb(progress)).SerializeToString()
+        progress, startup, end = self._read_progress(), self._read_startup(), pb.NodeReport()
+        if progress is not None:
+            end.progress.CopyFrom(convert.progress_pb(progress))
+        if startup is not None and startup != self._sent_startup:
+            self._sent_startup = startup
+            end.startup.CopyFrom(convert.startup_pb(startup))
+        return end.SerializeToString()
 
     def _serialize(self, *, first: bool) -> bytes:
         now = time.monotonic()

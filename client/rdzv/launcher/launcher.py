@@ -33,6 +33,7 @@ from rdzv.launcher.hang_guard import HangGuard
 from rdzv.launcher.health_check import serve_health_check
 from rdzv.launcher.own_address import given_address, take_master_port
 from rdzv.launcher.pages import BASE
+from rdzv.launcher.startup import StartupWatch
 from rdzv.launcher.train_job import report_progress
 from rdzv.launcher.worker_env import zygote_plan
 from rdzv.net.address import store_address
@@ -51,7 +52,6 @@ from rdzv.processes.scratch import remove_stale
 from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
 from rendezvousd import aio
-from rendezvousd.backports import assert_never
 
 if TYPE_CHECKING:
     from rdzv.daemon.session import Session
@@ -88,6 +88,7 @@ class Launcher(NodeDriver):
             else FreePorts()
         )
         self._processing = asyncio.Lock()
+        self._startup = StartupWatch(self._apply_soon, self._warn)
         self._cpu_wait = CpuWait()
         self._daemon_log = DaemonLog(options.log_dir, self._warn)
         self._host = self._daemon_host()
@@ -184,6 +185,7 @@ class Launcher(NodeDriver):
             identity(options, self._node_uid),
             began_at=self._began_at,
             progress=self._workers.pages.progress,
+            startup=partial(self._startup.report, self._workers.pages),
             local_addr=local_addr,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
@@ -224,6 +226,7 @@ class Launcher(NodeDriver):
     # -------------------------------------------------------------------------------------------- facts
 
     def _after_step(self) -> None:
+        self._startup.follow(self._agent, self._supervisor)
         if self._agent.config.has_worker_lease:
             self._lease_end = agents.watchdog_ends_at(self._agent)
             self._supervisor.set_lease_end(self._lease_end)
@@ -300,11 +303,6 @@ class Launcher(NodeDriver):
             case process_facts.HelperEnded():
                 if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
                     self._helper_ended(fact.name)
-            case process_facts.ZygoteEnded():
-                if not fact.missing:
-                    self._warn(messages.no_zygote(fact.text))
-            case process_facts.NotPreloaded() | process_facts.SlowImport():
-                self._warn(messages.preload(fact))
             case process_facts.LeftBehind():
                 self._inform(messages.left_behind(fact.names, fact.kill_s))
             case process_facts.SpawnerEnded():
@@ -312,7 +310,7 @@ class Launcher(NodeDriver):
                 text = f"{fact.text}; all processes of this node ended with it"
                 self._warn(messages.lease_ended() if expired else text)
             case _:
-                assert_never(fact)
+                self._startup.add(fact)
 
     def _helper_ended(self, name: str) -> None:
         if name == StoreServer.NAME:

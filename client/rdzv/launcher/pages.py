@@ -31,6 +31,7 @@ SETTLE_S = 0.02  # until a processor has read what another one wrote, with much 
 # Words that count from the start of a round, so they must be equal in a new worker and in one that goes on.
 _OF_ROUND = (
     Word.CHANGED_AT,
+    Word.FIRST_STEP_AT,
     Word.TIMED,
     Word.DONE,
     Word.CALL,
@@ -194,6 +195,10 @@ class Pages:
         """Return the last step that all workers of this round have finished. None: none was reported."""
         progress = self.progress()
         return None if progress is None else progress.step
+
+    def first_step_at(self) -> float | None:
+        """Return when the last worker finished its first step of this round, by time.monotonic. None: unknown."""
+        return max((page.words[Word.FIRST_STEP_AT] for page in self._pages), default=0) / 1e9 or None
 
     def progress(self) -> Progress | None:
         """Return what the workers have reported in this round. None: nothing."""

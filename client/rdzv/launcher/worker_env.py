@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
@@ -86,6 +87,14 @@ IN_PROCESS = (
     "rdzv.inprocess.repeat",
     "rdzv.reporting",
 )
+# The variables that differ between the workers of a node, or between rounds.
+VARIES = (
+    *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+    *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
+    *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH),
+)
+# The nodes of a job begin to learn within this time for each node, because they may read from one file server.
+STAGGER_S, STAGGER_MAX_S = 0.05, 20.0
 
 
 def script_missing(options: Options) -> bool:
@@ -103,8 +112,13 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         env={**credentials.without_token(environ), **standing_defaults(environ, options.nproc_per_node)},
         modules=("torch", *(IN_PROCESS if in_process and has_rdzv(environ) else ()), *options.preload),
         later=tuple(name for name in options.preload_later if name not in options.preload),
+        reports=True,
+        learns=options.learns_imports,
+        stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
+        varies=(*VARIES, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
         # Most failures take one worker, and the others of the node stay.
         reserves=int(in_process),
+        learned_reserves=1 if in_process else options.nproc_per_node,
     )
 
 

@@ -272,6 +272,7 @@ class Workers:
             victim=victim,
             kind=kind,
             pid=fact.pid,
+            life=fact.life,
             unix_s=time.time() - (time.monotonic() - fact.at),
             stopped=self.pages.stopped(fact.local_rank),
             step=self.pages.step(),

@@ -163,6 +163,8 @@ def _add_views(commands: Any) -> None:
     text = "id of a job, or name of a node; not needed if only one job is in trouble"
     _complete(why.add_argument("job", metavar="JOB|NODE", nargs="?", help=text), JOBS)
     _job(_add(commands, "goodput", "show where the time of a job has gone", formats=NO_NAMES))
+    text = "show where the last restart has spent its time, and what is not preloaded"
+    _job(_add(commands, "startup", text, formats=NO_NAMES))
     stacks = _add(commands, "stacks", "show what the workers of a job do at this moment", formats=())
     _job(stacks, needed=True)
     stacks.add_argument("rank", metavar="RANK", nargs="?", type=int, help="only this rank")

@@ -58,6 +58,28 @@ class Node(Struct, kw_only=True):
     progress: Progress | None = None  # null: its workers report nothing
 
 
+class NotPreloaded(Struct, kw_only=True):
+    """A package that each worker imports itself."""
+
+    package: str
+    reason: str
+    cost_s: float | None
+
+
+class Startup(Struct, kw_only=True):
+    """Where the last start of a node's workers has spent its time. A phase is null if it is not known."""
+
+    node: str
+    round: int  # 0: the node has had no workers
+    stop_s: float | None
+    rendezvous_s: float | None
+    start_s: float | None
+    imports_s: float | None
+    first_step_s: float | None
+    learning: str  # waiting, learning, learned, off, or "ended, because ..."
+    not_preloaded: list[NotPreloaded]
+
+
 class Straggler(Struct, kw_only=True):
     """A worker whose steps take longer than those of the others."""
 
@@ -168,6 +190,7 @@ DOCUMENTS: dict[str, Any] = {
     "why": Diagnosis,
     "events": Event,  # one on each line
     "daemon": list[Daemon],
+    "startup": list[Startup],
     "goodput": Job,
     "store": list[StoreKey],
 }

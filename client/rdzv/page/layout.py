@@ -27,6 +27,7 @@ class Word(enum.IntEnum):
     PHASE = 4  # counts the changes of the phase; odd: the worker is in a phase
     PHASE_LIMIT = 5  # time limit of the phase (ms); 0: none
     DONE = 6  # 1: the worker will report no more steps
+    FIRST_STEP_AT = 12  # CLOCK_MONOTONIC at the first step of this round (ns); 0: none yet
     EVIDENCE = 32  # 1: the launcher wants to know what the worker does if it hangs; see rdzv.page.evidence
     LAUNCHER = 33  # pid of the launcher
     PID = 34  # pid of the process that can say what it does; 0: none can

@@ -32,10 +32,26 @@ class ZygotePlan:
     modules: tuple[str, ...]  # to import, "torch" first
     later: tuple[str, ...] = ()  # also import these, during the first round that lasts ...
     later_s: float = 20.0  # ... this many seconds, because its start must not be slowed down
+    learns: bool = False  # also import what the workers import, ...
+    calm_s: float = 2.0  # ... when they have imported nothing new for this long, ...
+    stagger_s: float = 0.0  # ... and this much later, because all nodes may read from one file server
+    learn_limit_s: float = 300.0  # leave out a learned module whose import takes longer
+    varies: tuple[str, ...] = ()  # variables that differ between workers or rounds
+    reports: bool = False  # WorkerImports and Learning
     reserves: int = 0  # processes to fork in advance, for new workers of later rounds, ...
     reserves_s: float = 1.0  # ... this long after a worker has started, because its round needs the processors first
+    learned_reserves: int = 0  # their number for a zygote with learned modules, whose forks take longer
     slow_s: float = 10.0  # report a module whose import delays workers for this many seconds
     too_slow_s: float = 120.0  # skip it after this many seconds, except for torch, which workers need in any case
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForkedLife:
+    """The life of a worker that a zygote has forked."""
+
+    generation: int  # numbers the zygotes with learned modules; 0: it had none
+    ran_s: float  # without the time of its imports
+    is_misfit: bool  # it ended itself, because a learned module did not fit its script
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,6 +64,7 @@ class WorkerExited:
     signal: int  # the signal that ended it, or 0
     at: float  # when this was noticed, by the loop's clock
     pid: int = 0
+    life: ForkedLife | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -99,8 +116,33 @@ class SlowImport:
     left_s: float | None  # seconds until the module is skipped; None: never
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerImports:
+    """A forked worker that is starting has imported more."""
+
+    round_uid: str
+    began_at: float  # of its script, by the loop's clock
+    seconds: float  # of all its imports so far
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Learning:
+    """How far the zygote has learned the script's imports."""
+
+    state: str  # "waiting", "learning", "learned", "off", or "ended, because ..."
+    not_preloaded: tuple[tuple[str, str, float], ...] = ()  # package, reason, seconds in each worker
+
+
 ProcessFact: TypeAlias = (
-    WorkerExited | HelperEnded | SpawnerEnded | ZygoteEnded | NotPreloaded | SlowImport | LeftBehind
+    WorkerImports
+    | Learning
+    | WorkerExited
+    | HelperEnded
+    | SpawnerEnded
+    | ZygoteEnded
+    | NotPreloaded
+    | SlowImport
+    | LeftBehind
 )
 
 

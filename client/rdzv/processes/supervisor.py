@@ -12,7 +12,7 @@ import os
 import signal as signals
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -20,6 +20,7 @@ from rdzv.processes.bare.wire import to_text
 from rdzv.processes.children import Batch, HelperProcess, NotStarted, WorkerProcess
 from rdzv.processes.exits import about_import, what_ended_it
 from rdzv.processes.facts import (
+    ForkedLife,
     Helper,
     HelperEnded,
     LeftBehind,
@@ -28,6 +29,7 @@ from rdzv.processes.facts import (
     SpawnFailed,
     WorkerCommand,
     WorkerExited,
+    WorkerImports,
     ZygoteEnded,
     ZygotePlan,
 )
@@ -212,6 +214,18 @@ class Supervisor:
         if self._spawner is not None:
             self._spawner.link.post({"do": "withdraw"})
 
+    def learn_from_source(self) -> None:
+        """Let the zygote learn the imports from the script's source, if no worker has run here."""
+        if self._spawner is not None:
+            self._spawner.link.post({"do": "read_source"})
+
+    def fall_back(self) -> None:
+        """Start all further workers without learned imports."""
+        if self._zygote_plan is not None:
+            self._zygote_plan = replace(self._zygote_plan, learns=False)
+        if self._spawner is not None:
+            self._spawner.link.post({"do": "fall_back"})
+
     def alive(self) -> int:
         """Return how many workers were ordered and have not ended."""
         return sum(isinstance(child, WorkerProcess) for child in self._children.values())
@@ -386,14 +400,9 @@ class Supervisor:
         script = str(Path(__file__).with_name("bare") / "zygote.py")
         body = {
             "do": "zygote",
+            **{field.name: getattr(plan, field.name) for field in fields(plan)},
             **_command((plan.worker_argv[0], "-u", script), plan.env),
             "prepare": {"argv": list(plan.worker_argv), "modules": list(plan.modules)},
-            "later": list(plan.later),
-            "later_s": plan.later_s,
-            "reserves": plan.reserves,
-            "reserves_s": plan.reserves_s,
-            "slow_s": plan.slow_s,
-            "too_slow_s": plan.too_slow_s,
         }
         null = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
         try:
@@ -403,7 +412,7 @@ class Supervisor:
         finally:
             os.close(null)
 
-    def _receive(self, body: Body) -> None:
+    def _receive(self, body: Body) -> None:  # noqa: C901  one case for each message
         match body["is"]:
             case "started":
                 child = self._children[body["id"]]
@@ -413,9 +422,12 @@ class Supervisor:
             case "failed":
                 self._not_started(body["id"], body["text"])
             case "ended":
-                # The loop's clock and the spawner's may have different origins.
-                at = self._loop.time() - (time.monotonic() - body["at"])
-                self._ended(body["id"], exit_code=body["exit_code"], signal=body["signal"], at=at)
+                at, life = self._by_loop(body["at"]), ForkedLife(**body["start"]) if body["start"] else None
+                self._ended(body["id"], exit_code=body["exit_code"], signal=body["signal"], at=at, life=life)
+            case "imports":
+                if isinstance(worker := self._children.get(body["id"]), WorkerProcess):
+                    at = self._by_loop(body["at"])
+                    self._report(WorkerImports(round_uid=worker.round_uid, began_at=at, seconds=body["seconds"]))
             case "stopped":
                 if body["left"]:
                     log.warning("%d processes could not be killed (uninterruptible sleep?)", body["left"])
@@ -424,10 +436,14 @@ class Supervisor:
                 self._report(LeftBehind(names=tuple(body["names"]), kill_s=body["kill_s"]))
             case "zygote_ended":
                 self._report(ZygoteEnded(text=what_ended_it(body), missing=body["missing"]))
-            case "refused" | "slow":
+            case "refused" | "slow" | "learning":
                 self._report(about_import(body))
             case unknown:
                 raise ValueError(f"unknown message from the spawner: {unknown!r}")
+
+    def _by_loop(self, at: float) -> float:
+        """Return an instant of the spawner by the loop's clock, which may have another origin."""
+        return self._loop.time() - (time.monotonic() - at)
 
     def _not_started(self, number: int, text: str) -> None:
         child = self._children.pop(number)
@@ -439,7 +455,7 @@ class Supervisor:
             child.started.set_exception(NotStarted(text))
             child.started.exception()  # the caller may have been cancelled
 
-    def _ended(self, number: int, *, exit_code: int, signal: int, at: float) -> None:
+    def _ended(self, number: int, *, exit_code: int, signal: int, at: float, life: ForkedLife | None = None) -> None:
         child = self._children.pop(number)
         child.gone.set()
         if child.ordered:
@@ -454,6 +470,7 @@ class Supervisor:
             signal=signal,
             at=at,
             pid=child.pid,
+            life=life,
         )
         self._ends[child.local_rank] = fact
         if child.batch.held is None:

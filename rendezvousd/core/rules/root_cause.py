@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core import exit_codes
 from rendezvousd.core.counts import drop_node, offer_state, recompute, sooner, update_node
+from rendezvousd.core.exit_text import PRELOAD
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
     Cause,
@@ -112,6 +113,8 @@ def fix_root_cause(job: Job, now: float) -> Job:
     assert round_.cause is not None
     apart_at = _apart_at(job, round_)
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
+    if round_.cause.failure is not None and round_.cause.failure.kind == PRELOAD:
+        return job
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)

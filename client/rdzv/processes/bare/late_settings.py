@@ -1,6 +1,6 @@
 """Apply settings that a script makes before it imports a preloaded module.
 
-Modules read variables during their import (import_environment.py), and libraries when they are loaded. If the script
+Modules read variables during their import (preload/environment.py), and libraries when they are loaded. If the script
 has changed such a variable since, its effect is applied here. If this is not possible, workers must start as new
 processes. The zygote knows this from the script's source (`too_late`). If it does not, a line is printed, and it holds
 from the next round on.
@@ -15,13 +15,16 @@ import types
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping, Sequence
     from types import ModuleType
 
-    from rdzv.processes.bare.import_environment import ImportEnvironment
+    from rdzv.processes.bare.preload.environment import ImportEnvironment, raw_environment
+    from rdzv.processes.bare.preload.import_log import LogWriter
+    from rdzv.processes.bare.preload.journal import ONLY_ONCE
+else:  # run by path: sys.path[0] is this directory
+    from preload.environment import raw_environment
+    from preload.journal import ONLY_ONCE
 
-# Packages that a process can have only once, and packages whose objects torch uses.
-ONLY_ONCE = frozenset(("torch", "functorch", "torchgen", "numpy", "sympy", "mpmath"))
 _TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
 _OPENBLAS_THREADS = ("OPENBLAS_NUM_THREADS", "GOTO_NUM_THREADS", "OMP_NUM_THREADS")
 _THREADS = frozenset((*_TORCH_THREADS, *_OPENBLAS_THREADS))
@@ -72,6 +75,12 @@ class Notes:
     def __contains__(self, name: str) -> bool:
         return self._memory[self._place(name)] != 0
 
+    def is_too_late(self, module: str, variable: str) -> bool | None:
+        """Return whether the script sets a variable that a module has read for good. None: it can read it again."""
+        if module.partition(".")[0] not in ONLY_ONCE or module not in sys.modules:
+            return False
+        return variable in self if is_final(module, sys.modules[module]) else None
+
     def _place(self, name: str) -> int:
         return 1 + hash(name) % (self._SIZE - 1)  # all these processes have the same hash seed
 
@@ -79,19 +88,20 @@ class Notes:
 class Late:
     """Applies late settings in a worker, when its script gets preloaded modules."""
 
-    def __init__(self, environment: ImportEnvironment, notes: Notes) -> None:
+    def __init__(self, environment: ImportEnvironment, notes: Notes, log: LogWriter | None) -> None:
         """Create this before the script starts, because it copies the environment."""
         self._environment = environment
         self._notes = notes
-        self._given = dict(os.environ)
+        self._log = log
+        self._given = dict(raw_environment())
         self._cpus = os.sched_getaffinity(0)
 
-    def apply(self, modules: Mapping[str, ModuleType]) -> None:
+    def returned(self, modules: Mapping[str, ModuleType], with_variables: Sequence[str]) -> None:
         """Apply the script's settings to these modules, which it gets now."""
-        set_by_script = {name for name in {*self._given, *os.environ} if os.environ.get(name) != self._given.get(name)}
+        set_by_script = {os.fsdecode(name) for name, _ in raw_environment().items() ^ self._given.items()}
         self._notes.add(set_by_script)
         effects: set[str] = set()
-        for name in self._environment.touched_by(modules):
+        for name in with_variables:
             outdated = self._environment.outdated(name)
             if outdated and name in _REFRESH:
                 _REFRESH[name](modules[name])
@@ -115,7 +125,16 @@ class Late:
             names = ", ".join(sorted(effects))
             self._warn(f"the script sets {names} too late", f"set {names} in the environment of rdzvrun")
 
-    def warn_of_copy(self, package: str) -> None:
+    def outdated(self, reasons: Mapping[str, str], *, is_fatal: bool) -> None:
+        """Report learned modules that do not fit. If they cannot be imported again, another worker must do it."""
+        if self._log is not None:
+            self._log.outdated({**reasons, "": ""} if is_fatal else reasons)
+        if is_fatal:
+            name, reason = min(reasons.items())
+            os.write(2, f"rdzvrun: this worker cannot use the preloaded {name}: it {reason}\n".encode(errors="replace"))
+            os._exit(1)
+
+    def other_copy(self, package: str) -> None:
         self._warn(f"the script has its own {package}", "start rdzvrun with its folder in PYTHONPATH")
 
     def _warn(self, text: str, remedy: str) -> None:

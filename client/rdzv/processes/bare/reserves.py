@@ -26,7 +26,7 @@ class Reserves:
     """`count`: how many to have ready. `after_s`: how long to wait with a fork after the start of a worker."""
 
     def __init__(self, count: int = 0, after_s: float = 0.0) -> None:
-        self._count = count
+        self._count = self._least = count
         self._after_s = after_s
         self._ready: list[Zygote] = []
         self._taken: dict[int, Zygote] = {}  # by the descriptor for the worker's pid
@@ -43,15 +43,17 @@ class Reserves:
         try:
             while zygote is not None and len(self._ready) < self._count:
                 self._ready.append(zygote.fork_reserve())
+                if len(self._ready) <= self._least:  # the others save their memory until a restart begins
+                    self._ready[-1].rehearse()
         except OSError:  # the zygote's end is noticed elsewhere
             return
 
-    def take(self, order: Order) -> int | None:
+    def take(self, order: Order, log: list[int]) -> int | None:
         """Make a reserve become this worker. Return a descriptor as `Zygote.fork` does; None: there is no reserve."""
         while self._ready:
             reserve = self._ready.pop(0)
             try:
-                start_fd = reserve.fork(order)
+                start_fd = reserve.fork(order, log)
             except OSError:  # it has just died
                 reserve.close()
                 continue
@@ -67,15 +69,20 @@ class Reserves:
             self.plan()
         return reserve is not None
 
-    def renew(self) -> None:
-        """End those that wait, because a better zygote can fork others."""
+    def rehearse(self) -> None:
+        for reserve in self._ready[self._least :]:
+            reserve.rehearse()
+
+    def renew(self, count: int = 0) -> None:
+        """End those that wait, because another zygote is in use. `count`: how many it forks, if that is more."""
+        self._count = max(count, self._least)
         self._end()
         self.plan()
 
     def stop(self) -> None:
         """End those that wait, because there is no zygote."""
         self._end()
-        self._count = 0
+        self._count = self._least = 0
 
     def _end(self) -> None:
         for reserve in self._ready:

@@ -18,11 +18,10 @@ directory and umask are inherited.
 
 Messages from the launcher have a field `do`:
 
-    zygote {argv, env, prepare, later, later_s, reserves, reserves_s, slow_s, too_slow_s} + descriptors 0, 1, 2
-                               `prepare` is sent to the zygote. `later_s` after the start of workers it forks a warm
-                               zygote, which imports `later` and then replaces it. `reserves_s` after the start of a
-                               worker it forks this many `reserves`. A module that delays workers is reported after
-                               `slow_s` and skipped after `too_slow_s`
+    zygote {argv, env, prepare, ...} + descriptors 0, 1, 2
+                               `prepare` is sent to the zygote. The other fields are those of ZygotePlan
+    read_source {}             learn the imports from the script's source, if no worker has run
+    fall_back {}               do without learned imports from now on
     start {id, kind: worker|helper, fork, argv, env, cpus, reports_steps} + descriptors, which become 0, 1, 2, ... of
                                the new process. For `reports_steps` see optimizer_steps.py
     withdraw {}                cancel workers that still wait for the zygote
@@ -35,7 +34,8 @@ Messages from the launcher have a field `do`:
 Messages to the launcher have a field `is`: ready; started {id, pid}; failed {id, text}: it was never started; ended
 {id, exit_code, signal, at}, `at` by CLOCK_MONOTONIC; leftovers {names, kill_s}; stopped {left}; zygote_ended {text,
 missing, exit_code, signal}; slow {name, after_s, left_s}: workers wait for the import of a module; refused {name, text,
-exit_code, signal}: the zygote skips this module. forbidden {text} replaces ready, and is the last message.
+exit_code, signal}: the zygote skips this module. imports {id, at, seconds} and learning {state, not_preloaded}: see
+WorkerImports and Learning in facts.py. forbidden {text} replaces ready, and is the last message.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class Spawner:
 
     # ------------------------------------------------------------------------------------------------ orders
 
-    def _handle(self, body: Body, fds: list[int]) -> None:
+    def _handle(self, body: Body, fds: list[int]) -> None:  # noqa: C901  one case for each message
         match body["do"]:
             case "start":
                 self._start(Order(body, fds))
@@ -188,6 +188,10 @@ class Spawner:
                 self._zygotes.withdraw(lambda order: order.is_worker)
             case "stop":
                 self._begin_stop(body["signal"], body["grace_s"], body["next_round"], set(body["keep"]))
+            case "read_source":
+                self._zygotes.read_source()
+            case "fall_back":
+                self._zygotes.fall_back()
             case "skip_grace":
                 if self._stop is not None:
                     self._stop.kill_at = 0.0
@@ -217,6 +221,7 @@ class Spawner:
 
     def fail(self, order: Order, text: str) -> None:
         order.close()
+        self._zygotes.worker_ended(order.ident)
         self._channel.post({"is": "failed", "id": order.ident, "text": text})
 
     def _report_exec(self, process: Process) -> None:
@@ -240,6 +245,7 @@ class Spawner:
             self._stop.kill_at = min(self._stop.kill_at, now + grace_s)
             self._stop.keep &= keep
         self._zygotes.withdraw(lambda order: order.is_worker)
+        self._zygotes.begin_stop(self._stop.keep, next_round=next_round)
         for process in self._stopped_workers():
             self._stop.had_workers = True
             # Before its exec a process would lose the signal, and it has nothing to save.
@@ -293,7 +299,8 @@ class Spawner:
         os.waitpid(process.pid, 0)
         del self._processes[process.pid]
         self._groups[process.pid] = self._stop is None
-        self._channel.post({"is": "ended", "id": process.ident, **_how(dead), "at": time.monotonic()})
+        how = {**_how(dead), "at": time.monotonic(), "start": self._zygotes.worker_ended(process.ident)}
+        self._channel.post({"is": "ended", "id": process.ident, **how})
 
     # ------------------------------------------------------------------------------------------------ time
 

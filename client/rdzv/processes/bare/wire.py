@@ -12,6 +12,7 @@ from __future__ import annotations
 import array
 import json
 import os
+import select
 import socket
 import struct
 from collections import deque
@@ -32,6 +33,9 @@ BODY_MAX = 40 << 20
 FDS_MAX = 32
 # Bytes of one read. The default size of a socket buffer is about three of these.
 READ_BYTES = 64 << 10
+# A zygote's reply in the place of a pid: one of its modules has changed on disk.
+CHANGED = b"changed"
+_encode = json.JSONEncoder(separators=(",", ":")).encode  # a preloaded module may replace json.dumps
 
 
 class Gone(ConnectionError):
@@ -61,7 +65,7 @@ class Channel:
         """Send a frame, or queue the part that the socket does not accept now. The descriptors are copied, so the
         caller may close its own. Raises Gone, OSError for a descriptor that is not open, and ValueError for a frame
         that is too large."""
-        data = json.dumps(body, separators=(",", ":")).encode()
+        data = _encode(body).encode()
         if len(data) > BODY_MAX or len(fds) > FDS_MAX:
             raise ValueError(f"a frame of {len(data)} bytes and {len(fds)} descriptors is too big")
         copies: list[int] = []
@@ -73,6 +77,13 @@ class Channel:
             raise
         self._out.append((memoryview(HEADER.pack(len(data), len(fds)) + data), tuple(copies)))
         self.flush()
+
+    def send(self, body: Body) -> None:
+        """Send a frame, and wait until the socket has accepted it. Raises Gone."""
+        self.post(body)
+        while self._out:
+            select.select([], [self], [])
+            self.flush()
 
     def flush(self) -> None:
         """Write what the socket accepts without blocking. Raises Gone."""

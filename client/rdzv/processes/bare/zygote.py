@@ -6,91 +6,74 @@ socket to the spawner is descriptor 3. It is single-threaded and has no gRPC, no
 because a fork of such a process hangs or fails.
 
 The first message from the spawner is {argv, modules, ignored, blocked}: a worker's command line, the modules to import
-("torch" first), and the workers' signal settings. Each later message requests a process: {argv, env, cpus, worker,
-reports_steps} with the descriptors for its 0, 1, 2, ..., and one more to which the process writes its pid, or an error
-text. {warm: modules} requests a warm zygote, which also imports these modules, and {reserve: true} a process that waits
-for one request of a worker and becomes it. Their only other descriptor is their socket.
+("torch" first), and the workers' signal settings. {rehearse: true} announces a restart. Each other message requests a
+process: {argv, env, cpus, worker, reports_steps} with the descriptors for its 0, 1, 2, ..., that of a worker's import
+log, and one to which the process writes its pid, an error text, or CHANGED. {warm: task} requests a warm zygote, which
+imports more (preload/lesson.py), and {reserve: true} a process that waits for one request of a worker and becomes it.
+Their only other descriptor is their socket.
 
 Messages to the spawner have a field `is`: ready; failed {text, missing}, before the zygote exits, where `missing` means
-that torch is not installed; importing {name}, before each module; refused {text}, for a skipped module.
+that torch is not installed; importing {name}, before each module; refused {text}, for a skipped module that the user
+has named; left_out {modules}, as in a task.
 
 An intermediate process forks the new ones and exits at once, so the spawner adopts them.
 """
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import gc
-import importlib
 import io
 import os
 import select
 import signal
 import socket
 import sys
-import time
-import warnings
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from rdzv.processes.bare import proc_title
-    from rdzv.processes.bare.import_environment import ImportEnvironment
-    from rdzv.processes.bare.late_settings import Late, Notes, is_final, too_late
+    from rdzv.processes.bare import huge_pages, proc_title
+    from rdzv.processes.bare.late_settings import Late, Notes, too_late
     from rdzv.processes.bare.optimizer_steps import OPTIMIZER, report_steps
-    from rdzv.processes.bare.preloaded import HiddenModules, ImportRecorder
+    from rdzv.processes.bare.preload import known, lesson, process_state, source, surroundings
+    from rdzv.processes.bare.preload.environment import raw_environment
+    from rdzv.processes.bare.preload.import_log import LogWriter
+    from rdzv.processes.bare.preload.importer import Importer, Unfit
+    from rdzv.processes.bare.quick_exit import Exit
     from rdzv.processes.bare.script import Command
     from rdzv.processes.bare.script_variables import variables_set_by
     from rdzv.processes.bare.signal_state import Given, set_for_worker
-    from rdzv.processes.bare.wire import Body, Channel, Gone, to_bytes
+    from rdzv.processes.bare.wire import CHANGED, Body, Channel, Gone, to_bytes
 else:  # run by path. The script must find neither this directory nor these modules.
     if getattr(sys.flags, "safe_path", False):
         sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
+    import huge_pages
     import proc_title
-    from import_environment import ImportEnvironment
-    from late_settings import Late, Notes, is_final, too_late
+    from late_settings import Late, Notes, too_late
     from optimizer_steps import OPTIMIZER, report_steps
-    from preloaded import HiddenModules, ImportRecorder
+    from preload import known, lesson, process_state, source, surroundings
+    from preload.environment import raw_environment
+    from preload.import_log import LogWriter
+    from preload.importer import Importer, Unfit
+    from quick_exit import Exit
     from script import Command
     from script_variables import variables_set_by
     from signal_state import Given, set_for_worker
-    from wire import Channel, Gone, to_bytes
+    from wire import CHANGED, Channel, Gone, to_bytes
 
+    for _name, _module in list(sys.modules.items()):
+        if _name != __name__ and str(vars(_module).get("__file__")).startswith(sys.path[0] + os.sep):
+            del sys.modules[_name]
     del sys.path[0]
-    for _name in (
-        "import_environment",
-        "late_settings",
-        "optimizer_steps",
-        "preloaded",
-        "proc_title",
-        "script",
-        "script_variables",
-        "signal_state",
-        "wire",
-    ):
-        del sys.modules[_name]
 
 # The initial content of a main module, for this version of Python.
 PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}
 WIRE_FD = 3
 PR_SET_PDEATHSIG = 1
-# With this variable torch.cuda.is_available() asks NVML, so modules that call it during their import can be preloaded.
-HARMLESS_CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
-# A warm zygote imports with a quarter of one processor. (Forked workers would inherit a lower priority, and imports in
-# a thread would leave thread-local state behind.)
-RESTS = 3
 _libc = ctypes.CDLL(None, use_errno=True)
-
-
-class Unfit(Exception):
-    """This process cannot be forked safely. The text is for users."""
-
-
-class Failed(Exception):
-    """A module cannot be imported. The text is for users."""
 
 
 class Request:
@@ -98,7 +81,7 @@ class Request:
 
     def __init__(self, body: Body, fds: list[int]) -> None:
         *self.fds, self.start_fd = fds
-        self.warm: list[str] | None = body.get("warm")
+        self.warm: lesson.Task | None = body.get("warm")
         self.reserve: bool = body.get("reserve", False)
         self.worker: bool = body.get("worker", False)
         self.cpus: list[int] = body.get("cpus", [])
@@ -122,122 +105,80 @@ class Imports:
 
     def __init__(self, command: Command, modules: list[str], report: Callable[[Body], None]) -> None:
         """Import like a worker would. Raises Unfit, and ModuleNotFoundError if torch is not installed."""
-        if more := _threads() - 1:
-            raise Unfit(f"sitecustomize or a .pth file starts {more} thread(s), which forked workers would lack")
-        self.report = report
-        os.environ.setdefault(HARMLESS_CUDA_CHECK, "1")
-        self.environment = ImportEnvironment(frozenset((HARMLESS_CUDA_CHECK,)))
+        self.exit = Exit()
         self.notes = Notes()
+        self.environ = dict(os.environb)
+        self.importer = Importer(report, self.notes.is_too_late)
         self._command, self._script_sets = command, variables_set_by(command, os.environ)
         self.notes.add(self._script_sets)
         self._check_script(())
-        self._recorder = ImportRecorder(self.environment)
-        gc.disable()  # this saves an eighth of the time of `import torch`, which creates almost no garbage
-        try:
-            self._import(modules[0], "import")
-        except ModuleNotFoundError as error:
-            if error.name == "torch" == modules[0]:
-                raise
-            raise Unfit(f"import {modules[0]}: {error}") from error
-        except Failed as problem:
-            raise Unfit(f"import {modules[0]}: {problem}") from problem
-        gc.enable()
-        for name in modules[1:]:
-            self._import_if_possible(name, "--preload")
-        self._check_script(self.environment.touched_by(sys.modules))
-        self.hidden = self._recorder.hide()
+        named = [name for name in modules[1:] if not name.startswith("rdzv.")]
+        for name in [modules[0], *(name for name in modules[1:] if name not in named)]:
+            self._import_base(name)
+        if named:
+            self.importer.run(lesson.named_task(named, is_slow=False), "--preload")
+        self._check_script(self.importer.environment.touched_by(sys.modules))
+        self.importer.hide()
 
-    def add(self, modules: list[str]) -> None:
-        """Import more modules, slowly. Raises Unfit."""
-        self._recorder.resume(self.hidden)
-        pace = Pace()
-        sys.meta_path.insert(0, pace)
-        known = set(sys.modules)
-        for name in modules:
-            self._import_if_possible(name, "--preload-later")
-        sys.meta_path.remove(pace)
-        for name in set(sys.modules) - known:
-            for variable in self.environment.reads(name) if is_final(name, sys.modules[name]) else ():
-                if variable in self.notes:
-                    raise Unfit(f"import {name}: it reads {variable}, which the script sets")
-        self.hidden = self._recorder.hide()
+    def _import_base(self, name: str) -> None:
+        try:
+            self.importer.import_base(name)
+        except ModuleNotFoundError as error:
+            if error.name == "torch" == name:
+                raise
+            raise Unfit(f"import {name}: {error}") from error
+        except Unfit:
+            raise
+        except BaseException as error:
+            raise Unfit(f"import {name}: {type(error).__name__}: {error}") from error
+
+    def add(self, task: lesson.Task, report: Callable[[Body], None]) -> None:
+        """Import more modules. Raises Unfit."""
+        self.importer.report = report
+        self.importer.stamps.close()
+        self.importer.hidden.show_all()
+        if task["reads_source"]:
+            source.add_imports(task, self._command.file, self._command.module)
+        self.importer.run(task, "--preload-later")
+        self.importer.hide()
+        self.importer.stamps.watch()
+        if task["surroundings"]:  # it has written to most pages, so it shares few with the first zygote
+            huge_pages.collapse()
 
     def _check_script(self, imported: Iterable[str]) -> None:
         """Raise Unfit if the script sets a variable that would have no effect on imported modules."""
-        if names := too_late(self._script_sets, self.environment, imported):
+        if names := too_late(self._script_sets, self.importer.environment, imported):
             raise Unfit(
                 f"{self._command.module or os.path.basename(self._command.script)} sets {' and '.join(names)}\n"
                 "To avoid this, set it in the environment of rdzvrun."
             )
 
-    def _import_if_possible(self, name: str, option: str) -> None:
-        """Import a module that workers do not need. Raises Unfit if this process cannot be forked safely after it."""
-        try:
-            self._import(name, option)
-        except (Failed, ModuleNotFoundError) as problem:
-            self.report({"is": "refused", "text": f"import {name}: {problem}"})
-
-    def _import(self, name: str, option: str) -> None:
-        self.report({"is": "importing", "name": name})
-        umask, cwd = os.umask(0o077), os.getcwd()
-        os.umask(umask)
-        self._recorder.watch(name)
-        try:
-            importlib.import_module(name)
-        except ModuleNotFoundError:
-            raise
-        except BaseException as error:
-            raise Failed(f"{type(error).__name__}: {error}") from error
-        finally:
-            _check_forks(option, name)
-            os.umask(umask)
-            os.chdir(cwd)
-
-
-class Pace:
-    """A finder that finds nothing, and sleeps for a multiple of the processor time since its last call, because workers
-    of this node are training."""
-
-    def __init__(self) -> None:
-        self._since = time.thread_time()
-
-    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        time.sleep((time.thread_time() - self._since) * RESTS)
-        self._since = time.thread_time()
-
-
-def _threads() -> int:
-    return len(os.listdir("/proc/self/task"))
-
-
-def _check_forks(option: str, name: str) -> None:
-    """Raise Unfit if a fork of this process would not work."""
-    pid = _fork()  # OpenBLAS ends its threads before a fork, and restarts them when needed
-    if pid == 0:
-        torch = sys.modules.get("torch")
-        devices = [getattr(torch, kind, None) for kind in ("cuda", "xpu")]
-        os._exit(any(getattr(device, "_is_in_bad_fork", bool)() for device in devices))
-    if os.waitpid(pid, 0)[1]:
-        raise Unfit(f"{option} {name}: it initialises CUDA, which forked workers could not use then")
-    if more := _threads() - 1:
-        raise Unfit(f"{option} {name}: it starts {more} thread(s), which forked workers would lack")
+    def accept(self, channel: Channel) -> list[Request]:
+        """Return the requests that have arrived, without those of workers that need another start. Raises Gone."""
+        requests = []
+        for body, fds in channel.receive():
+            if "rehearse" in body:
+                # The first write to a page after a fork copies it. Most of these are copied while the old workers end.
+                self.importer.hidden.rehearse()
+                continue
+            request = Request(body, fds)
+            if request.worker and (self.notes.is_late or self.importer.stamps.have_changed()):
+                os.write(request.start_fd, b"" if self.notes.is_late else CHANGED)
+                request.close()
+            else:
+                requests.append(request)
+        return requests
 
 
 # ---------------------------------------------------------------------------------------------------- what it forks
 
 
-def serve(channel: Channel, notes: Notes) -> Forked:
+def serve(channel: Channel, imports: Imports) -> Forked:
     """Fork requested processes. Return only in the forked processes. Raises Gone."""
     poll = select.poll()
     poll.register(channel, select.POLLIN)
     while True:
-        requests = []
-        for request in (Request(body, fds) for body, fds in channel.receive()):
-            if request.worker and notes.is_late:
-                request.close()  # the spawner then starts the worker by exec
-            else:
-                requests.append(request)
-        if requests:
+        if requests := imports.accept(channel):
             # Otherwise each process would write the buffered output again.
             sys.stdout.flush()
             sys.stderr.flush()
@@ -255,7 +196,7 @@ def _fork_all(requests: list[Request]) -> Forked | None:
     """Fork through an intermediate process that exits at once. Return a Forked in each new process, and None here."""
     reader, writer = os.pipe2(os.O_CLOEXEC)
     try:
-        pid = _fork()
+        pid = process_state.fork()
     except OSError as refused:
         pid = -1
         for request in requests:
@@ -264,7 +205,7 @@ def _fork_all(requests: list[Request]) -> Forked | None:
         parent = os.getpid()
         for request in requests:
             try:
-                if _fork() == 0:
+                if process_state.fork() == 0:
                     os.close(writer)
                     os.write(request.start_fd, b"%d" % os.getpid())
                     return Forked(request, parent, reader)
@@ -278,13 +219,6 @@ def _fork_all(requests: list[Request]) -> Forked | None:
     return None
 
 
-def _fork() -> int:
-    with warnings.catch_warnings():
-        # Python 3.12 and newer warn about threads; these are OpenBLAS's.
-        warnings.simplefilter("ignore", DeprecationWarning)
-        return os.fork()
-
-
 # ---------------------------------------------------------------------------------------------------- what it becomes
 
 
@@ -296,11 +230,14 @@ class Forked:
         self._parent = parent
         self._parent_fd = parent_fd  # ends when the parent does
         self._is_adopted = False
+        self.log: LogWriter | None = None
 
     def exec_like(self, imports: Imports, path: list[str], given: Given) -> Command:
         """Make this process equal to a new interpreter, and return its command. `path`: sys.path without its first
         entry."""
-        request = self.request
+        request, hidden = self.request, imports.importer.hidden
+        imports.importer.stamps.close()
+        self.log = LogWriter(request.fds.pop()) if request.worker else None
         if request.worker:
             set_for_worker(given)
         if request.cpus:
@@ -309,17 +246,13 @@ class Forked:
             os.dup2(fd, place)
             os.close(fd)
         proc_title.show(request.argv, request.env)
-        os.environb.clear()
-        os.environb.update(request.env)
-        if request.reports_steps and (optimizer := imports.hidden.get(OPTIMIZER)) is not None:
+        _set_environment(request.env)
+        if request.reports_steps and (optimizer := hidden.get(OPTIMIZER)) is not None:
             report_steps(optimizer)
         _reopen_streams()
-        # Otherwise objects that are frozen now are not destroyed at exit, and unclosed files would lose data.
-        atexit.register(gc.unfreeze)
         command = Command([os.fsdecode(word) for word in request.argv])
         command.set_up(path)
-        late = Late(imports.environment, imports.notes)
-        imports.hidden.open(late.apply, late.warn_of_copy)
+        hidden.open(Late(imports.importer.environment, imports.notes, self.log))
         return command
 
     def open_channel(self, spawner: int) -> Channel:
@@ -332,16 +265,10 @@ class Forked:
 
     def wait_for_request(self, channel: Channel, imports: Imports) -> None:
         """Return when this reserve has the request of a worker. Raises Gone."""
-        # The first write to a page after a fork copies it. Most of these are copied now, while nobody waits.
-        imports.hidden.rehearse()
-        requests: list[Request] = []
-        while not requests:
+        while not (requests := imports.accept(channel)):
             select.select([channel], [], [])
-            requests = [Request(body, fds) for body, fds in channel.receive()]
         [self.request] = requests
         channel.close()
-        if imports.notes.is_late:
-            os._exit(0)  # the spawner then starts the worker by exec
         os.write(self.request.start_fd, b"%d" % os.getpid())
 
     def wait_for_adoption(self, spawner: int) -> None:
@@ -362,6 +289,18 @@ class Forked:
             os._exit(127)
 
 
+def _set_environment(env: dict[bytes, bytes]) -> None:
+    """Change only the variables that differ, but keep the order of `env`."""
+    now = raw_environment()
+    for name in now.keys() - env.keys():
+        os.unsetenv(name)
+    for name, value in env.items():
+        if now.get(name) != value:
+            os.putenv(name, value)
+    now.clear()
+    now.update(env)
+
+
 def _reopen_streams() -> None:
     """Reopen the standard streams, because their files have changed. They stay the same objects, to which other modules
     may have references."""
@@ -377,21 +316,6 @@ def _reopen_streams() -> None:
         io.TextIOWrapper.__init__(stream, binary, newline="\n", **settings)
 
 
-def _renew(hidden: HiddenModules) -> None:
-    """Renew random state, and values that depend on the process or its environment. (`random` does this itself after a
-    fork.)"""
-    if (tempfile := sys.modules.get("tempfile")) is not None:
-        vars(tempfile)["tempdir"] = None
-    if (threading := sys.modules.get("threading")) is not None:
-        threading.main_thread()._set_native_id()
-    if (process := sys.modules.get("multiprocessing.process")) is not None:
-        process.current_process().authkey = os.urandom(32)
-    if (numpy_random := hidden.get("numpy.random")) is not None:
-        numpy_random.seed()
-    if (torch := hidden.get("torch")) is not None:
-        torch.default_generator.seed()
-
-
 def main() -> Command:
     """Return the command in each forked process, and never in the zygote."""
     spawner = os.getppid()
@@ -403,30 +327,32 @@ def main() -> Command:
         given = Given(frozenset(plan["ignored"]), frozenset(plan["blocked"]))
         prepared = Command(plan["argv"])
         prepared.set_up(list(sys.path))
-        imports = Imports(prepared, plan["modules"], channel.post)
+        imports = Imports(prepared, plan["modules"], channel.send)
         while True:
             gc.freeze()  # without a collection, which would delay the waiting workers
-            channel.post({"is": "ready"})
-            forked = serve(channel, imports.notes)
+            channel.send({"is": "ready"})
+            forked = serve(channel, imports)
             channel.close()
             if forked.request.warm is None:
                 break
             channel = forked.open_channel(spawner)
-            imports.report = channel.post
-            imports.add(forked.request.warm)
-        _renew(imports.hidden)
+            imports.add(forked.request.warm, channel.send)
+        known.renew(imports.importer.hidden)
         if forked.request.reserve:
             forked.wait_for_request(forked.open_channel(spawner), imports)
     except Gone:
         os._exit(0)
     except (Unfit, ModuleNotFoundError) as problem:
-        channel.post({"is": "failed", "text": str(problem), "missing": isinstance(problem, ModuleNotFoundError)})
+        channel.send({"is": "failed", "text": str(problem), "missing": isinstance(problem, ModuleNotFoundError)})
         os._exit(1)
     rest = sys.path[1:] if sys.path[:1] == [prepared.path0] else list(sys.path)
     command = forked.exec_like(imports, rest, given)
     forked.wait_for_adoption(spawner)
     # Its destruction would take longer than all of this.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(imports))
+    if (log := forked.log) is not None:
+        imports.exit.watch(lambda: log.is_being_stopped)
+        log.start(surroundings.SurroundingsReader(imports.environ).read_if_changed)
     return command
 
 

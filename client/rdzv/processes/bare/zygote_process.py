@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import socket
 import time
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from rdzv.processes.bare.preload.lesson import Task
     from rdzv.processes.bare.signal_state import Given, of_zygote
     from rdzv.processes.bare.starting import Order, read_now, start
     from rdzv.processes.bare.wire import Body, Channel, Gone
@@ -33,7 +37,9 @@ class Zygote:
         self.importing = ""  # the module that it is importing or has imported last
         self.import_began = NEVER
         self.refused: list[str] = []  # reasons for skipped modules that are not reported yet
+        self.left_out: dict[str, list[str]] = {}  # as in a task
         self.problem: Body = {}
+        self.generation = 0  # numbers the zygotes with learned modules; 0: it has none
 
     @classmethod
     def start(cls, order: Order, given: Given) -> Zygote:
@@ -52,10 +58,10 @@ class Zygote:
             zygote.channel.post({**prepare, **signals})
         return zygote
 
-    def fork_warm_zygote(self, modules: list[str]) -> Zygote:
+    def fork_warm_zygote(self, task: Task) -> Zygote:
         """Make it fork the next zygote, which imports these modules too. Its pid is 0 until `read_pid`. Raises Gone,
         OSError."""
-        return self._fork_with_socket({"warm": modules}, modules)
+        return self._fork_with_socket({"warm": task}, task["named"])
 
     def fork_reserve(self) -> Zygote:
         """Make it fork a process that becomes the first worker that it is asked to fork. Its pid is 0 until `read_pid`.
@@ -80,12 +86,12 @@ class Zygote:
             elif text:
                 self.problem = {"text": text.decode("utf-8", "replace")}
 
-    def fork(self, order: Order) -> int:
+    def fork(self, order: Order, log: Sequence[int]) -> int:
         """Make it fork a process for the order's script. Return a descriptor that yields the pid or an error text.
-        It ends without data if the process will never be forked. The order's descriptors are copied. Raises Gone,
-        OSError."""
+        It ends without data if the process will never be forked. The order's descriptors are copied. `log`: that of
+        a worker's import log. Raises Gone, OSError."""
         body = {name: order.body[name] for name in ("argv", "env", "cpus", "reports_steps")}
-        return self._request({**body, "worker": order.is_worker}, order.fds)
+        return self._request({**body, "worker": order.is_worker}, [*order.fds, *log])
 
     def _request(self, body: Body, fds: list[int]) -> int:
         """Request a process. Return the descriptor for its pid. Raises Gone, OSError."""
@@ -111,8 +117,20 @@ class Zygote:
                     self.importing, self.import_began = body["name"], time.monotonic()
                 case "refused":
                     self.refused.append(body["text"])
+                case "left_out":
+                    self.left_out.update(body["modules"])
                 case _:
                     self.problem = body
+
+    def rehearse(self) -> None:
+        """Let a reserve prepare its memory."""
+        with contextlib.suppress(Gone):
+            self.channel.post({"rehearse": True})
+
+    def report_refused(self, post: Callable[[Body], None]) -> None:
+        for text in self.refused:
+            post({"is": "refused", "name": "", "text": text, "exit_code": 0, "signal": 0})
+        self.refused.clear()
 
     def close(self) -> None:
         """Close its socket, which makes it exit."""
@@ -122,7 +140,7 @@ class Zygote:
     def reap(self) -> Body:
         """Return the reason for its death: `text`, and `missing` if torch is not installed."""
         try:
-            while not self.problem:
+            while not self.problem and select.select([self.channel], [], [], 0)[0]:
                 self.receive()
         except Gone:
             pass

@@ -1,0 +1,141 @@
+"""Record which environment variables modules read and change during their import.
+
+The zygote imports modules long before a script does. If the script changes one of these variables first, the preloaded
+module differs from the one that the script would have imported.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from .hooks import is_ours, is_standard, package_of
+from .journal import ONLY_ONCE
+
+TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from typing import Any
+
+    from .hooks import Hooks
+
+
+def raw_environment() -> dict[bytes, bytes]:
+    """Return the dict behind os.environ, which is 30 times as fast to search and to compare."""
+    data: dict[bytes, bytes] = vars(os.environb)["_data"]
+    return data
+
+
+class ImportEnvironment:
+    """Records the calls of Python code. late_settings.py has the variables that C code reads."""
+
+    def __init__(self, ignored: frozenset[str] = frozenset()) -> None:
+        """`ignored`: variables that do not count."""
+        self.before = dict(os.environ)
+        self._ignored = frozenset(map(os.fsencode, ignored))
+        self._values: dict[str, dict[bytes, bytes | None]] = {}  # module → variable → value; None: it was not set
+        self._changes: dict[str, dict[bytes, bytes | None]] = {}  # module → variable → new value; None: deleted
+        self._defaults: dict[str, dict[bytes, bytes]] = {}  # module → variable → value, if it is not set
+        self._changed: set[bytes] = set()
+        self._listed: dict[str, dict[bytes, bytes]] = {}  # module that reads all variables → those with its name
+        self._next: Iterator[bytes] = iter(())
+
+    def start(self, hooks: Hooks, importing: Callable[[], str]) -> None:
+        """Record until the hooks are removed. `importing` returns the module that is being imported."""
+
+        def change(_: object, key: Any, value: Any = None) -> None:
+            self._changed.add(name := os.fsencode(key))
+            self._changes.setdefault(importing(), {})[name] = None if value is None else os.fsencode(value)
+
+        def set_default(environ: Any, key: Any, value: Any) -> Any:
+            name, default = environ.encodekey(key), environ.encodevalue(value)
+            self._defaults.setdefault(importing(), {})[name] = default
+            if name not in raw_environment():
+                self._changed.add(name)
+            os.putenv(name, raw_environment().setdefault(name, default))
+            return environ.decodevalue(raw_environment()[name])
+
+        def go_through(_: object) -> None:
+            for name in _names_in_caller() if package_of(importing()) not in ONLY_ONCE else ():
+                self._read(importing(), name)
+            self._listed[importing()] = _named_after(importing())
+            self._next = iter(list(raw_environment()))
+
+        hooks.spy_method(os._Environ, "__getitem__", lambda _, key: self._read(importing(), os.fsencode(key)))
+        hooks.spy_method(os._Environ, "__setitem__", change)
+        hooks.spy_method(os._Environ, "__delitem__", change)
+        hooks.spy_method(os._Environ, "setdefault", set_default)
+        hooks.spy_method(os._Environ, "__iter__", go_through)
+
+    def _read(self, module: str, name: bytes) -> None:
+        # A copy of the whole environment does not count as a read of each variable.
+        if next(self._next, None) == name:
+            return
+        self._next = iter(())
+        if name not in self._changed and name not in self._ignored:
+            self._values.setdefault(module, {}).setdefault(name, raw_environment().get(name))
+
+    def next_import(self) -> None:
+        """Begin another import of the script, which may have changed the variables that earlier modules have set."""
+        self._changed.clear()
+
+    def forget(self, module: str, variables: Iterable[str] | None = None) -> None:
+        """Forget that a module has read these variables. None: forget the module."""
+        if variables is None:
+            for table in (self._values, self._changes, self._defaults, self._listed):
+                table.pop(module, None)
+        for name in variables or ():
+            self._values.get(module, {}).pop(os.fsencode(name), None)
+
+    def touched_by(self, modules: Iterable[str]) -> list[str]:
+        """Return those of these modules that have read or changed a variable."""
+        touching = {*self._values, *self._changes, *self._defaults, *self._listed}
+        return [name for name in modules if name in touching]
+
+    def reads(self, module: str) -> list[str]:
+        """Return the variables that this module has read."""
+        return [os.fsdecode(name) for name in self._values.get(module, ())]
+
+    def sets(self, module: str) -> list[str]:
+        """Return the variables that this module has set."""
+        return [os.fsdecode(name) for name in (*self._changes.get(module, ()), *self._defaults.get(module, ()))]
+
+    def outdated(self, module: str) -> list[str]:
+        """Return the variables whose value has changed since this module read them."""
+        now = raw_environment()
+        names = {name for name, value in self._values.get(module, {}).items() if now.get(name) != value}
+        if module in self._listed:
+            names.update(name for name, _ in self._listed[module].items() ^ _named_after(module).items())
+        return sorted(map(os.fsdecode, names))
+
+    def is_set_since(self, name: str) -> bool:
+        """Return whether a variable has changed since before the first import."""
+        return os.environ.get(name) != self.before.get(name)
+
+    def repeat_changes(self, module: str) -> None:
+        """Change the environment like the import of this module did. If the module read a variable before it set it,
+        and the variable has another value now, that value stays: the module sets only a default."""
+        for name, default in self._defaults.get(module, {}).items():
+            os.environb.setdefault(name, default)
+        reads = self._values.get(module, {})
+        for name, value in self._changes.get(module, {}).items():
+            if name in reads and os.environb.get(name) != reads[name]:
+                continue
+            if value is None:
+                os.environb.pop(name, None)
+            else:
+                os.environb[name] = value
+
+
+def _names_in_caller() -> list[bytes]:
+    """Return the variables that the calling code may look up in its copy of the environment."""
+    frame = sys._getframe()
+    while frame.f_back is not None and (is_ours(frame) or is_standard(str(frame.f_globals.get("__name__")))):
+        frame = frame.f_back
+    return [it.encode() for it in frame.f_code.co_consts if isinstance(it, str) and it.isidentifier() and it.isupper()]
+
+
+def _named_after(module: str) -> dict[bytes, bytes]:
+    """Return the variables that a module probably looks for if it goes through all."""
+    prefix = os.fsencode(package_of(module).upper() + "_")
+    return {name: value for name, value in raw_environment().items() if name.startswith(prefix)}

@@ -1,0 +1,137 @@
+"""Find the imports of a script in its source, for a node that has not run it. None of the user's code runs."""
+
+from __future__ import annotations
+
+import ast
+import importlib.util
+import os
+import warnings
+from importlib.machinery import PathFinder
+
+from .hooks import lineage, package_of
+from .installed import is_users
+
+TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from importlib.machinery import ModuleSpec
+
+    from .lesson import Task
+
+FILES_MAX = 2000
+
+
+def add_imports(task: Task, script: str, module: str | None) -> None:
+    """Add the imports of a script or of `-m module` to a task, with those of the user's modules that it imports."""
+    reader = _Reader(task, module)
+    if module is None:
+        reader.read(os.path.join(script, "__main__.py") if os.path.isdir(script) else script, "")
+    else:
+        reader.follow(f"{module}.__main__")
+    while reader.functions:  # they run after the top of all modules
+        function, reader.package, reader.aliases = reader.functions.pop(0)
+        reader.generic_visit(function)
+
+
+class _Reader(ast.NodeVisitor):
+    def __init__(self, task: Task, main: str | None) -> None:
+        self._task = task
+        self._main = package_of(main or "")
+        self._files: set[str] = set()
+        self._steps: set[tuple[str, ...]] = set()
+        self.package = ""  # of the file that is being read
+        self.aliases: dict[str, str] = {}  # a name in this file → its module
+        self.functions: list[tuple[ast.AST, str, dict[str, str]]] = []
+        task["surroundings"].append({"env": {}})
+
+    def read(self, path: str, package: str) -> None:
+        if path in self._files or len(self._files) >= FILES_MAX:
+            return
+        self._files.add(path)
+        outer, self.package, self.aliases = (self.package, self.aliases), package, {}
+        try:
+            with open(path, "rb") as file, warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                self.visit(ast.parse(file.read()))
+        except (OSError, SyntaxError, ValueError, RecursionError):
+            return  # a worker reports it
+        finally:
+            self.package, self.aliases = outer
+
+    def follow(self, module: str) -> None:
+        """Read a module of the user and its packages, as far as they exist."""
+        folders: Sequence[str] | None = None
+        for name in lineage(module):
+            if (spec := PathFinder.find_spec(name.rpartition(".")[2], folders) or _editable(name)) is None:
+                return
+            folders = list(spec.submodule_search_locations or ())
+            if spec.origin is not None and spec.origin.endswith(".py"):
+                self.read(spec.origin, name if folders else name.rpartition(".")[0])
+
+    def _add(self, module: str, names: Sequence[str] = ()) -> None:
+        if not module or "__main__" in (*module.split("."), *names) or (module, *names) in self._steps:
+            return
+        self._steps.add((module, *names))
+        if package_of(module) == self._main or is_users(package_of(module)):
+            for name in (module, *(f"{module}.{name}" for name in names)):
+                self.follow(name)
+        else:
+            self._task["steps"].append((module, len(self._task["surroundings"]) - 1, list(names)))
+
+    def _set(self, name: ast.expr | None, value: ast.expr, *, is_default: bool = False) -> None:
+        if not isinstance(name, ast.Constant) or not isinstance(name.value, str):
+            return
+        last = self._task["surroundings"][-1]
+        if is_default and (name.value in os.environ or name.value in last["env"]):
+            return
+        if isinstance(value, ast.Constant) and isinstance(value.value, str):
+            self._task["surroundings"].append({**last, "env": {**last["env"], name.value: value.value}})
+        else:
+            self._task["varies"].setdefault("", []).append(name.value)
+
+    def visit(self, node: ast.AST) -> None:
+        match node:
+            case ast.Import(names=names):
+                for alias in names:
+                    self._add(alias.name)
+                    self.aliases[alias.asname or package_of(alias.name)] = (
+                        alias.name if alias.asname else package_of(alias.name)
+                    )
+            case ast.ImportFrom(module=module, names=names, level=level):
+                base = self.package.rsplit(".", level - 1)[0] if level else ""
+                self._add(f"{base}.{module or ''}".strip("."), [it.name for it in names if it.name != "*"])
+            case ast.Attribute(value=ast.Name(id=name), attr=attribute) if name in self.aliases:
+                self._add(self.aliases[name], [attribute])  # such as transformers.Trainer, which is imported lazily
+            case ast.FunctionDef() | ast.AsyncFunctionDef():
+                self.functions.append((node, self.package, self.aliases))
+            case ast.If(test=ast.Name(id="TYPE_CHECKING") | ast.Attribute(attr="TYPE_CHECKING")):
+                self.generic_visit(ast.Module(node.orelse, []))
+            case _:
+                self._read_setting(node)
+                self.generic_visit(node)
+
+    def _read_setting(self, node: ast.AST) -> None:
+        match node:
+            case ast.Assign(targets=[ast.Subscript(value=holder, slice=name)]) if _is_environ(holder):
+                self._set(name, node.value)
+            case ast.Call(func=ast.Attribute(value=holder, attr="setdefault"), args=[name, it]) if _is_environ(holder):
+                self._set(name, it, is_default=True)
+            case ast.Call(func=ast.Attribute(value=holder, attr="update")) if _is_environ(holder):
+                for given in (it for it in node.args if isinstance(it, ast.Dict)):
+                    for key, value in zip(given.keys, given.values, strict=True):
+                        self._set(key, value)
+                for keyword in node.keywords:
+                    self._set(ast.Constant(keyword.arg), keyword.value)
+            case ast.Call(func=ast.Attribute(attr="basicConfig")):
+                self._task["surroundings"].append({**self._task["surroundings"][-1], "has_log_handlers": True})
+            case _:
+                pass
+
+
+def _is_environ(node: ast.expr) -> bool:
+    return getattr(node, "attr", getattr(node, "id", "")) == "environ"
+
+
+def _editable(name: str) -> ModuleSpec | None:
+    """Return where the finder of an editable install has this package."""
+    return importlib.util.find_spec(name) if "." not in name else None

@@ -1,0 +1,30 @@
+"""GetStartups: where the last start of a job's workers has spent its time."""
+
+from __future__ import annotations
+
+import heapq
+
+from rendezvousd.engine import Engine
+from rendezvousd.rpc.convert import cut
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+NODES_MAX = 100
+TEXT_BYTES = 256
+
+
+def get_startups(engine: Engine, run_id: str) -> pb.GetStartupsReply:
+    """Return the reports of the slowest nodes of the newest round, and then those of spares."""
+    nodes = engine.job_entry(run_id).job.nodes.values()
+    found = [(pb.Startup.FromString(data), it.name) for it in nodes if (data := engine.last_startup(run_id, it.uid))]
+    reply = pb.GetStartupsReply(node_count=len(found))
+    for startup, name in heapq.nlargest(NODES_MAX, found, key=lambda it: (it[0].round, _own_ms(it[0]))):
+        startup.learning = cut(startup.learning, TEXT_BYTES, one_line=True)
+        for it in startup.not_preloaded:
+            it.package, it.reason = (cut(text, TEXT_BYTES, one_line=True) for text in (it.package, it.reason))
+        reply.nodes.add(node_name=name, startup=startup)
+    return reply
+
+
+def _own_ms(it: pb.Startup) -> int:
+    """Return the time of the phases in which a node does not wait for others."""
+    return it.stop_ms + it.start_ms + it.imports_ms

@@ -1,0 +1,293 @@
+"""The zygote learns a script's imports, and the script does the same as in a new Python. These packages are small
+stand-ins. test_learned_packages.py uses real ones."""
+
+import gzip
+import json
+import signal
+import zipfile
+
+import pytest
+
+from rdzv.processes.facts import WorkerExited
+from tests.e2e.learning_node import install, play
+from tests.e2e.processes_harness import marked, script, until
+from tests.wire.ctl import Rdzvctl
+
+HAZARDS = {
+    "thread": ("import threading, time; threading.Thread(target=time.sleep, args=[99], daemon=True).start()", "thread"),
+    "raw_thread": ("import _thread, time; _thread.start_new_thread(time.sleep, (99,))", "starts 1 thread"),
+    "file": ("FILE = open(__file__)", "file.py open"),
+    "socket": ("import socket; SOCKET = socket.socket()", "keeps a socket open"),
+    "child": ("import subprocess; CHILD = subprocess.Popen(['true'])", "starts a child process"),
+    "folder": ("import tempfile; FOLDER = tempfile.TemporaryDirectory()", "creates a temporary file or folder"),
+    "pid": ("from os import getpid; NAME = f'run-{getpid()}'", "remembers its pid"),
+    "lock": ("import multiprocessing; LOCK = multiprocessing.get_context('fork').Lock()", "remembers its pid"),
+    "memory": ("import mmap; MEMORY = mmap.mmap(-1, 8)", "creates shared memory"),
+    "uuid": ("import uuid; RUN = uuid.uuid4().hex", "makes a random id or seed"),
+    "secret": ("import secrets; RUN = secrets.token_hex()", "makes a random id or seed"),
+    "draw": ("import random; SEED = random.Random().random()", "makes a random id or seed"),
+    "seed": ("import random; random.seed(1)", "the generator of random"),
+    "time": ("import time; START = time.time()", "remembers the time"),
+    "stamp": ("import time; RUN = time.strftime('run-%H%M%S')", "remembers the time"),
+    "now": ("import datetime; RUN = f'{datetime.datetime.now():%H%M%S}'", "remembers the time"),
+    "stdout": ("import sys; sys.stdout = open(1, 'w', closefd=False)", "replaces sys.stdout"),
+    "write": ("import sys; plain = sys.stderr.write; sys.stderr.write = lambda it: plain(it)", "replaces sys.stdout"),
+    "signal": ("import signal; signal.signal(signal.SIGUSR1, print)", "sets a signal handler"),
+    "limit": ("import sys; sys.setrecursionlimit(5000)", "changes the recursion limit"),
+    "rank": ("import os; print('rank', os.environ['RANK'])", "reads RANK"),
+    "copy": ("import os; print('rank', dict(os.environ).get('RANK'))", "reads RANK"),
+    "log": ("import os\nwith open(os.environ['TMPDIR'] + '.log', 'a') as log: log.write('x')", "tmp.log"),
+    "plugin": ("try:\n    import own\nexcept BaseException:\n    pass", "own, which is not an installed package"),
+    "crash": ("import os\nif 'zygote.py' in open('/proc/self/cmdline').read(): os._exit(1)", "ends the zygote"),
+}
+
+
+def test_a_hazardous_package_is_left_out_with_only_its_dependents(tmp_path):
+    for name, (text, _) in HAZARDS.items():
+        install(tmp_path, **{f"bad_{name}": f"import base\n{text}", f"uses_{name}": f"import bad_{name}, after"})
+    install(tmp_path, base="", after="", mixed="", mixed__good="", mixed__bad="import bad_pid")
+    script(tmp_path / "own.py", [""])
+
+    async def story(node):
+        await node.run()
+        reasons = await node.learned()
+        assert {
+            name: reasons.get(f"bad_{name}")
+            for name, (_, it) in HAZARDS.items()
+            if it not in reasons.get(f"bad_{name}", "")
+        } == {}
+        assert reasons["uses_pid"] == "it imports bad_pid, which remembers its pid"
+        assert (tmp_path / "tmp.log").read_text() == "x"
+        assert not list((tmp_path / "tmp").iterdir())
+        forked = await node.run(3)
+        assert set(forked.ran) == {"mixed/bad.py", *(f"{it}_{name}.py" for it in ("bad", "uses") for name in HAZARDS)}
+        assert forked == await node.run(3, fork=False)
+        assert (forked.code, forked.stdout) == (0, "rank 3\nrank 3\n")
+
+    play(story, tmp_path, "import mixed.good, mixed.bad, " + ", ".join(f"uses_{name}" for name in HAZARDS))
+
+
+EFFECTS = """
+import atexit, json, logging, os, random, sys, warnings
+from atexit import register
+import base
+register(print, "exit at import")
+def later(): register(print, "exit later")
+print("hello"); print("to stderr", file=sys.stderr)
+log = logging.getLogger("effects"); log.addHandler(logging.StreamHandler()); log.setLevel("INFO")
+log.info("logged %d", 1); log.debug("not logged")
+warnings.warn("shown", stacklevel=2); warnings.warn("unwanted"); warnings.warn("old", DeprecationWarning)
+warnings.filterwarnings("error", "fatal")
+os.environ["SET"] = "1"; os.environ.setdefault("DEFAULT", "1")
+sys.path.append("/effects")
+base.LIMIT = 2
+base.Thing.name = lambda self: "patched"
+json.dumps = lambda it, plain=json.dumps: plain(it).upper()
+MODE, RANDOM = os.environ.get("MODE"), random.Random()
+"""
+LOOKS = """
+import json, logging, warnings, base
+def look():
+    print(base.LIMIT, base.Thing().name(), json.dumps("a"), sys.path[-1], warnings.filters[0], hasattr(base, "part"))
+    print(logging.getLogger("effects").handlers, *map(os.getenv, ("SET", "DEFAULT")), "effects" in sys.modules)
+warnings.simplefilter("always", DeprecationWarning); warnings.filterwarnings("ignore", "unwanted")
+os.environ["MODE"] = "fa" + "st"
+look()
+if os.environ["RANK"] == "0":
+    import effects
+    from base import part
+    effects.later(); print(effects.MODE, "base.part" in sys.modules, effects.register)
+    with open(os.environ["TMPDIR"] + "/draws", "a") as file: print(effects.RANDOM.random(), file=file)
+look()
+"""
+
+
+def test_effects_happen_at_the_import_and_only_in_workers_that_import(tmp_path):
+    install(
+        tmp_path, effects=EFFECTS, base="LIMIT = 1\nclass Thing:\n    def name(self): return 'plain'", base__part=""
+    )
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == {}
+        for rank in (0, 1, 0):
+            forked = await node.run(rank)
+            assert forked == await node.run(rank, fork=False)
+            assert (forked.code, forked.ran) == (0, [])
+        assert forked.stdout.endswith("exit later\nexit at import\n")
+        assert len(set((tmp_path / "tmp/draws").read_text().split())) == 5
+
+    play(story, tmp_path, LOOKS, learned_reserves=1)
+
+
+@pytest.mark.parametrize(
+    ("package", "edit", "is_learned"),
+    [
+        ("import os; SEEN = os.getenv('MODE')", "os.environ['MODE'] = 'new'", True),
+        ("import os; SEEN = os.getcwd()", "os.chdir('/')", True),
+        ("import logging; SEEN = logging.root.hasHandlers()", "import logging; logging.basicConfig()", True),
+        ("import sys; SEEN = sys.argv[1:]", "sys.argv.append('--new')", False),
+        ("import sys; SEEN = sys.stderr", "sys.stderr = sys.stdout", False),
+        ("import base; SEEN = base.MODE", "import base; base.MODE = 2", False),
+        ("from json import dumps; SEEN = dumps.__name__", "import json; json.dumps = repr", False),
+        ("try:\n    import base; SEEN = 1\nexcept ImportError:\n    SEEN = 0", "sys.modules['base'] = None", False),
+    ],
+)
+def test_what_the_script_sets_before_an_import_counts(tmp_path, package, edit, is_learned):
+    install(tmp_path, reads=package, uses="from reads import SEEN; print('once')", base="MODE = 1", other="")
+    text = "import other, uses; print(uses.SEEN)"
+
+    async def story(node):
+        before = await node.run()
+        await node.learned()
+        node.write(f"{edit}\n{text}")
+        right = await node.run(fork=False)
+        assert right != before
+        for _ in range(1 if is_learned else 2):
+            assert await node.run() == right
+            reasons = await node.learned()
+        assert (last := await node.run()) == right
+        assert last.ran == ([] if is_learned else ["uses.py", "reads.py"])
+        assert ("reads" in reasons) != is_learned
+
+    play(story, tmp_path, text)
+
+
+def test_edits_and_upgrades_count(tmp_path):
+    install(tmp_path, first="VALUE = 1", package="", package__part="VALUE = 1", shadowed="VALUE = 1")
+    script(tmp_path / "own.py", ["import package.part", "VALUE = 1"])
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == {"own": "it is not an installed package"}
+        script(tmp_path / "own.py", ["import package.part", "VALUE = 22"])
+        assert ((it := await node.run()).stdout, it.ran) == ("22 1 1 1\n", [])
+        for change, expected in (
+            (lambda: install(tmp_path, package__part="VALUE = 33"), "22 33 1 1\n"),
+            (lambda: install(tmp_path, first="VALUE = 44"), "22 33 44 1\n"),
+            (lambda: script(tmp_path / "shadowed.py", ["VALUE = 55"]), "22 33 44 55\n"),
+        ):
+            change()
+            assert (await node.run()).stdout == expected
+            await node.learned()
+            assert ((it := await node.run()).stdout, it.ran) == (expected, [])
+
+    text = "import own, package, first, shadowed; print(own.VALUE, package.part.VALUE, first.VALUE, shadowed.VALUE)"
+    play(story, tmp_path, text, ("first",), learned_reserves=1)
+
+
+def test_a_spare_reads_its_script_and_runs_none_of_it(tmp_path):
+    lazy = "import importlib\ndef __getattr__(name):\n    if name != 'Model': raise AttributeError(name)\n"
+    lazy += "    globals()[name] = importlib.import_module('lazy.model').Model\n    return globals()[name]"
+    install(tmp_path, lazy=lazy, lazy__model="class Model: pass", reads="import os; MODE = os.getenv('MODE')", late="")
+    script(tmp_path / "own.py", ["import os", "os.mkdir(os.environ['TMPDIR'] + '/ran')", "import reads"])
+
+    async def story(node):
+        node.supervisor.learn_from_source()
+        assert await node.learned() == {}
+        assert not (tmp_path / "tmp/ran").exists()
+        assert ((it := await node.run()).stdout, it.ran) == ("fast False lazy.model True\n", [])
+
+    text = """os.environ['MODE'] = 'fast'
+import own, lazy
+def main():
+    import late
+    print(own.reads.MODE, 'lazy.model' in sys.modules, lazy.Model.__module__, 'lazy.model' in sys.modules)
+def never(): import missing
+main()"""
+    play(story, tmp_path, text)
+
+
+def test_a_preloaded_module_keeps_its_exit_functions_and_its_output(tmp_path):
+    opens = "import os, sys; sys.stdout = open(os.environ['TMPDIR'] + '/out', 'w')"
+    install(tmp_path, exits="from atexit import register\ndef later(): register(print, 'bye')", opens=opens)
+
+    async def story(node):
+        assert (await node.run()).ran == ["opens.py"]
+        assert (tmp_path / "tmp/out").read_text() == "hello\nbye\n"
+        assert node.warnings == ["--preload opens: it replaces sys.stdout, sys.stderr or sys.stdin"]
+
+    play(story, tmp_path, "import exits, opens; exits.later(); print('hello')", ("logging", "exits", "opens"))
+
+
+SAVES = """
+import atexit, gzip, signal, threading, zipfile, holder
+os.chdir(os.environ["TMPDIR"])
+class Saver:
+    def __del__(self): holder.files[0].write(" destructor")
+def late():
+    threading.main_thread().join(); holder.files[0].write(" thread")
+def save(*_):
+    holder.files = [open("plain", "w"), gzip.open("packed", "wt"), zipfile.ZipFile("archive", "w"), Saver()]
+    holder.files[0].write("handler"); holder.files[1].write("packed"); holder.files[2].writestr("a", "archived")
+    threading.Thread(target=late).start(); atexit.register(holder.files[0].write, " exit")
+    sys.exit(3)
+signal.signal(signal.SIGTERM, save)
+open("ready", "w").close()
+while True: threading.Event().wait(0.05)
+"""
+
+
+def test_a_stopped_worker_loses_nothing_by_its_quick_exit(tmp_path):
+
+    install(tmp_path, holder="")
+
+    async def story(node):
+        await node.supervisor.spawn("r", [node.forked(0, node.script("saves.py", "import os, sys", SAVES))])
+        await until((tmp_path / "tmp/ready").exists, "the worker has its handler")
+        await node.supervisor.stop(signal=signal.SIGTERM, grace_s=600, next_round=True)
+        assert (await node.fact(WorkerExited)).exit_code == 3
+
+    play(story, tmp_path, "", ("logging", "holder"))
+    assert (tmp_path / "tmp/plain").read_text() == "handler thread exit destructor"
+    assert gzip.decompress((tmp_path / "tmp/packed").read_bytes()) == b"packed"
+    with zipfile.ZipFile(tmp_path / "tmp/archive") as archive:
+        assert archive.read("a") == b"archived"
+
+
+def test_an_import_that_never_ends_or_only_was_searched_is_not_learned(tmp_path):
+    mark = "import os; os.mkdir(os.environ['TMPDIR'] + '/' + os.readlink('/proc/self'))"
+    install(tmp_path, trains=f"{mark}\nimport trains.part, base, signal; signal.pause()", trains__part="")
+    install(tmp_path, searched=mark, base="")
+
+    async def story(node):
+        worker = node.script("worker.py", "import importlib.util; importlib.util.find_spec('searched'); import trains")
+        await node.supervisor.spawn("r", [node.forked(0, worker)])
+        await until(lambda: any((tmp_path / "tmp").iterdir()), "the worker trains")
+        await node.learned()
+        await until(lambda: len(marked(node.mark)) == 3, "two zygotes and the worker are left")
+        assert len(list((tmp_path / "tmp").iterdir())) == 1
+
+    play(story, tmp_path, "")
+
+
+TRAINS = """
+import os, time, rdzv, sly, threaded
+assert sly.PID == os.readlink("/proc/self")
+rdzv.progress(1)
+print("trains in round", os.environ["RENDEZVOUSD_ROUND"])
+time.sleep(3600)
+"""
+
+
+def test_rdzvrun_shows_its_start_and_falls_back_without_a_restart(jobs):
+    install(jobs.directory, sly="import os; PID = os.readlink('/proc/self')", threaded=HAZARDS["thread"][0])
+    rdzvctl = Rdzvctl(jobs.daemon().endpoint)
+    worker = [str(script(jobs.directory / "train.py", [TRAINS]))]
+    env = {"PYTHONPATH": str(jobs.directory / "site-packages")}
+    node = jobs.launch("a", options=["--start-method=zygote", "--preload-later="], worker=worker, env=env)
+
+    def startup(learning, number):
+        found = json.loads(rdzvctl.run("startup", "job", "-o", "json").out or "[]")
+        done = [it for it in found if it["round"] == number and None not in (it["imports_s"], it["first_step_s"])]
+        return next((it for it in done if it["learning"].startswith(learning)), None)
+
+    jobs.until(
+        lambda: startup("learned", 1) and "it starts 1 thread(s)" in rdzvctl.run("startup").out, "it has learned"
+    )
+    assert rdzvctl.run("restart", "job", "--yes").code == 0
+    last = jobs.until(lambda: startup("ended, because workers failed", 3), "it has fallen back")
+    assert None not in last.values()
+    assert sum("they now start without them" in line for line in node.lines()) == 1
+    assert "trains in round 2" not in node.text()
+    assert jobs.job().watermark.restarts_used == 0
