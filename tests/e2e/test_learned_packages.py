@@ -79,7 +79,7 @@ def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, order):
         first = await node.run(0)
         assert first.code == 0, first.stderr
         reasons = await node.learned()
-        assert reasons.keys() == LEFT_OUT, reasons
+        assert reasons.keys() == LEFT_OUT, str(reasons)
         for rank in (1, 0):
             forked, plain = await node.run(rank), await node.run(rank, fork=False)
             assert forked.stderr == plain.stderr

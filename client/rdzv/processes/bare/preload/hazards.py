@@ -212,13 +212,14 @@ def _reads_clock(code: CodeType) -> bool:
         return False
     import dis
 
-    steps = [it for it in dis.get_instructions(code) if it.opname not in ("PUSH_NULL", "EXTENDED_ARG")]
-    for holder, method, after in zip(steps, steps[1:], steps[2:], strict=False):
+    steps = [it for it in dis.get_instructions(code) if it.opname not in ("PUSH_NULL", "PRECALL", "EXTENDED_ARG")]
+    for holder, method, after, then in zip(steps, steps[1:], steps[2:], steps[3:], strict=False):
         if holder.argval == "__main__":  # the rest does not run
             break
         is_method = method.opname in ("LOAD_ATTR", "LOAD_METHOD") and method.argval in _CLOCKS
         is_clock = is_method and holder.argval in (("time",) if "time" in method.argval else ("datetime", "date"))
-        if is_clock and ("CALL" in after.opname or method.argval == "strftime"):
+        is_called = ("CALL" in after.opname and not after.arg) or method.argval == "strftime"
+        if is_clock and is_called and after.argval != "%Y" and then.argval != "year":  # these are for a copyright
             return True
     return False
 
