@@ -89,12 +89,14 @@ def urgent(job: Job) -> object:
 
     Other changes (a countdown, the explanation, a root cause) are sent with the next answer to a heartbeat.
     """
+    failure = job.round.cause.failure if job.round is not None and job.round.cause is not None else None
     return (
         job.uid,
         active_round_uid(job),
         job.watermark.round_uid,
         hang_check(job),
         peers.wanted(job),
+        failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,
     )

@@ -9,7 +9,7 @@ import signal
 from dataclasses import replace
 from typing import TypeAlias
 
-from rdzv.agent import agreed_stop, messages, peers, survivors
+from rdzv.agent import agreed_stop, first_failure, messages, peers, survivors
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.agent.hangs import collect_evidence, stop_grace_s
@@ -59,6 +59,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.adopt_drain,
         agreed_stop.open_gate,
         agreed_stop.give_up,
+        first_failure.note,
         _stop_workers,
         survivors.release_stop,
         _drop_hosted,
@@ -135,6 +136,8 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and not agent.leaving_for_good
     ):
         return agent, []
+    if (due_at := first_failure.due_at(agent)) is not None and now < due_at:
+        return agent, []
     stopping = {
         WorkerGroupPhase.STARTING: WorkerGroupPhase.STOPPING,
         WorkerGroupPhase.RUNNING: WorkerGroupPhase.STOPPING,
@@ -145,7 +148,7 @@ def _stop_workers(agent: Agent, now: float) -> Step:
     next_round = worker_group.phase is not WorkerGroupPhase.SUCCEEDED and not agent.leaving_for_good
     agent = replace(agent, worker_group=replace(worker_group.moved(stopping), stop_at=now))
     number = (agent.leaving.signal if agent.leaving is not None else 0) or signal.SIGTERM
-    grace_s = stop_grace_s(agent)
+    grace_s = max(0.0, stop_grace_s(agent) - first_failure.waited_s(agent, now))
     keep = next_round and agent.break_kind != RESTART_REQUESTED
     stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round)
     return survivors.stop(agent, stop, now, keep=keep)
@@ -317,6 +320,7 @@ def wakes_at(agent: Agent) -> float | None:
         agreed_stop.gate_opens_at(agent),
         agreed_stop.given_up_at(agent),
         survivors.due_at(agent),
+        first_failure.due_at(agent),
     )
     instants = [at for at in limits if at is not None]
     if not agent.no_processes:

@@ -44,6 +44,7 @@ class Config:
     drain_grace_s: float = 300.0
     in_process: bool = False  # workers may survive a round (--recovery=inprocess)
     leave_round_s: float = 10.0  # how long they may take to leave it
+    waits_for_first_failure: bool = False  # see rdzv.agent.first_failure
     never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
 
 
@@ -90,6 +91,7 @@ class Agent:
     worker_lease: WorkerLease | None = None
     loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
     held_stop: HeldStop | None = None
+    victims_since: float | None = None  # since when the stop waits for the first failure
     skips_grace: bool = False  # in all further stops
     signalled_at: float | None = None  # of the last signal
     got_sigterm: bool = False

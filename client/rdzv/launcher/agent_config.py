@@ -32,6 +32,7 @@ def agent_config(
         drain_signals=frozenset(signal.Signals[name] for name in options.drain_signals),
         drain_grace_s=options.drain_grace_s,
         in_process=options.recovery == "inprocess",
+        waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
         leave_round_s=options.inprocess_timeout_s,
         never_replaced=never_replaced,
     )

@@ -104,7 +104,7 @@ def _salvage(text: str) -> ErrorReport:
 
 def _string_field(text: str, name: str) -> str | None:
     """Return the value of a JSON string field, up to where it is cut."""
-    found = re.search(rf'"{name}":\s*"((?:[^"\\]|\\.)*)', text, re.DOTALL)
+    found = re.search(rf'"{name}":\s*"([^"\\]*(?:\\.[^"\\]*)*)', text, re.DOTALL)
     if found is None:
         return None
     try:
@@ -220,6 +220,7 @@ _VICTIM = re.compile(
 # `@record` and FSDP are around the script's own code.
 _BROKEN = re.compile(r"Connection (?:closed by peer|reset|refused)|Broken pipe|Socket Timeout", re.IGNORECASE)
 _DISTRIBUTED = re.compile(r"gloo|nccl|c10d|ProcessGroup|TCPStore|torch[./]distributed|DistBackendError", re.IGNORECASE)
+_SEARCHED_BYTES = 64 << 10  # of a message; a megabyte would take a second
 _FRAME = re.compile(r'\s*File "(.*)", line \d+')
 _IN_DISTRIBUTED = re.compile(r"torch/(?:distributed/(?!elastic/|checkpoint/filesystem)|nn/parallel/)")
 
@@ -239,9 +240,9 @@ def _is_secondary(text: str) -> bool:
         elif not (in_frame and line.startswith("    ")):  # otherwise it is source code
             in_frame = False
             lines.append(line)
-    message = "\n".join(lines)
+    message = cut("\n".join(lines), _SEARCHED_BYTES)
     if _VICTIM.search(message):
         return True
     # A warning of NCCL at the exit may follow any error, so both must be in one line.
-    broken = [line for line in lines if _BROKEN.search(line)]
+    broken = [line for line in message.split("\n") if _BROKEN.search(line)]
     return any(_DISTRIBUTED.search(line) or _IN_DISTRIBUTED.search(innermost) for line in broken)
