@@ -211,6 +211,7 @@ def etcd(directory: Path, *options: str, members: int = 1, program: Path | None 
             f"--initial-cluster={peers}",
             "--initial-cluster-state=new",
             "--pre-vote",
+            "--bcrypt-cost=4",  # on a busy machine the usual check of a password outlasts the deadline of a call
             *TICKS,
             *COMPACTION,
             *options,

@@ -24,6 +24,8 @@ from tests.etcd import binary
 from tests.slow import slow
 
 WITH_COMMANDS = [page for page in PAGES if any(b.language in ("sh", "python") for b in blocks(page))]
+# Each block of these imports torch several times, and tests/e2e runs the same features.
+SLOW_PAGES = ("docs/torchrun.md", "docs/in-process.md", "docs/store.md", "docs/worker-api.md")
 EXCERPTS = [block for page in PAGES for block in blocks(page, "console")]
 LANGUAGES = {"sh", "python", "console", "text", "mermaid"}
 BIN = Path(sys.executable).parent
@@ -53,8 +55,7 @@ def test_no_code_block_is_left_out(page: str) -> None:
 
 
 @pytest.mark.system(sandbox.missing())
-# torchrun takes long, and other tests run it with the same options.
-@pytest.mark.parametrize("page", [slow(page) if page == "docs/torchrun.md" else page for page in WITH_COMMANDS])
+@pytest.mark.parametrize("page", [slow(page) if page in SLOW_PAGES else page for page in WITH_COMMANDS])
 def test_the_commands_of_a_page_run(page: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.docs.run_page", page],

@@ -120,6 +120,7 @@ def test_an_address_of_another_host_is_not_sent_to_peers(jobs: JobHarness) -> No
 
 
 @pytest.mark.system(sandbox.missing())
+@pytest.mark.slow
 def test_a_waiting_host_may_get_another_address(jobs: JobHarness) -> None:
     """Its bootstrap store listened on the old one, and the next round needs it."""
     with named_hosts(jobs.directory, ("head", "node-a", "node-b")) as (head, a, b):

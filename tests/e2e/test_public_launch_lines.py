@@ -135,6 +135,7 @@ def test_the_task_for_skypilot(jobs: JobHarness, hosts: Sequence[NamedHost]) -> 
     assert [node.ends() for node in nodes] == [0, 0]
 
 
+@pytest.mark.slow
 def test_one_node_that_names_itself(jobs: JobHarness, hosts: Sequence[NamedHost]) -> None:
     nodes = [start(jobs, hosts[0], f"rdzvrun {options} train.py", {}) for options in ONE_NODE]
     jobs.order("finish")

@@ -13,7 +13,7 @@ import pytest
 
 from rdzv.processes.facts import LeftBehind, SpawnerEnded, WorkerExited
 from tests.e2e import difficult_worker
-from tests.e2e.processes_harness import cmdline, marked, node, state, until
+from tests.e2e.processes_harness import cmdline, comm, marked, node, state, until
 
 DIFFICULT = Path(__file__).with_name("difficult_worker.py")
 HOUR_S = 3600.0
@@ -131,6 +131,8 @@ def test_workers_that_are_kept_go_on_with_their_children() -> None:
             await n.supervisor.spawn("r1", [n.worker(rank, sys.executable, DIFFICULT) for rank in range(2)])
             await until(lambda: len(marked(n.mark)) >= 2 * difficult_worker.PROCESSES, "all have started")
             dead, kept = n.supervisor.pids().values()
+            # Some children are in the group only until they have made their own session.
+            await until(lambda: set(map(comm, _group(n.mark, kept))) == {difficult_worker.NAME}, "the group is final")
             theirs = set(_group(n.mark, kept))
             os.kill(dead, signal.SIGKILL)
             assert (await n.fact(WorkerExited)).local_rank == 0

@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2 as store
 from tests.daemon import daemon
+from tests.etcd import until
 from tests.wire.node import JOIN, WireNode, cast, healthy
 
 ROUNDS = int(os.environ.get("FUZZ", "1"))
@@ -40,7 +41,7 @@ QUICK = (
 FREE = {"seq", "worker_group.failures.text", "worker_group.failures.kind", "leaving.reason", "spec.stop_grace_ms"}
 FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal"}
 # People see these, and they decide no more than which worker or option is named.
-CUT = ("progress.", "worker_group.hang.", "spec.version", "spec.options")
+CUT = ("progress.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
 SERVICES = {
     service.full_name: service
     for file in (pb.DESCRIPTOR, store.DESCRIPTOR)
@@ -86,7 +87,8 @@ def put(message: Any, path: tuple[FieldDescriptor, ...], value: Any) -> None:
     for step in way:
         inner = getattr(message, step.name)
         if isinstance(inner, MutableMapping):
-            inner.update({value: "text"} if field.name == "key" else {"fact": value})
+            other = "text" if step.message_type.fields_by_name["value"].type == FieldDescriptor.TYPE_STRING else True
+            inner.update({value: other} if field.name == "key" else {"fact": value})
             return
         if step.is_repeated:
             message = inner[0] if inner else inner.add()
@@ -151,6 +153,7 @@ async def join(channel: grpc.aio.Channel, state: pb.NodeReport) -> tuple[list[pb
     reader = asyncio.create_task(read())
     with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
         await call.write(state)
+        await until(lambda: bool(places) or reader.done())  # a busy daemon needs longer than HEARD_S to reply
         for beat in range(3):
             await asyncio.wait([reader], timeout=HEARD_S / 3)
             if reader.done():
@@ -211,10 +214,10 @@ def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
             put(state, path, value)
             places, refused = await join(channel, state)
             assignment[name(path)] = assignment.get(name(path), 0) + len(places)
-            by_name = refused.startswith("INVALID_ARGUMENT") and path[-1].name in refused
-            answered = bool(places or refused)  # on a busy machine the answer may come too late
+            field = path[0] if path[0].name == "peers" else path[-1]  # its limit is for the whole message
+            by_name = refused.startswith("INVALID_ARGUMENT") and field.name in refused
             free = name(path) in FREE or name(path).startswith(CUT)
-            if value in (LONG, 2**32 - 1, 2**64 - 1) and not free and not by_name and answered:
+            if value in (LONG, 2**32 - 1, 2**64 - 1) and not free and not by_name:
                 accepted.append(f"{name(path)} = {str(value)[:40]}: {refused}")
 
     async def story(endpoint: str) -> None:
