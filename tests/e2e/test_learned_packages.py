@@ -3,6 +3,7 @@
 `make test-packages` installs all of them.
 """
 
+import difflib
 import importlib.util
 
 import pytest
@@ -14,8 +15,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 USES = {
     "numpy": "import numpy; print(numpy.linalg.det(numpy.eye(3)))",
     "scipy": "import scipy.stats; print(scipy.stats.norm.cdf(1))",
-    "pyarrow": "import pyarrow, pyarrow.compute as pc; print(pc.sum(pyarrow.array([1, 2])))",
     "pandas": "import pandas; print(pandas.DataFrame({'a': ['x', 'x'], 'b': [1, 2]}).groupby('a').sum())",
+    # After pandas: pyarrow imports it at its first use, and keeps it. docs/zygote.md lists this difference.
+    "pyarrow": "import pyarrow, pyarrow.compute as pc; print(pc.sum(pyarrow.array([1, 2])))",
     "sklearn": "from sklearn.linear_model import Ridge; print(Ridge().fit([[0], [1]], [0, 1]).coef_)",
     "tqdm": "import tqdm; print(list(tqdm.tqdm(range(2))))",
     "yaml": "import yaml; print(yaml.safe_load('a: [1]'))",
@@ -83,7 +85,8 @@ def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, order):
         for rank in (1, 0):
             forked, plain = await node.run(rank), await node.run(rank, fork=False)
             assert forked.stderr == plain.stderr
-            assert forked.stdout.splitlines() == plain.stdout.splitlines()
+            differences = list(difflib.unified_diff(plain.stdout.splitlines(), forked.stdout.splitlines(), n=0))
+            assert not differences, "\n".join(differences)
             assert {file.partition("/")[0] for file in forked.ran if file.endswith("/__init__.py")} == LEFT_OUT
         assert forked.stdout.endswith("the last export")
         assert len(set((tmp_path / "tmp/unique").read_text().split())) == 2 * 5

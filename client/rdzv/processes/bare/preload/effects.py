@@ -84,11 +84,14 @@ class Lists(Observer):
             if items == (seen := self._seen[place]):
                 continue
             self._seen[place] = list(items)
-            first_old = next((index for index, item in enumerate(items) if item in seen), len(items))
+            # A warning filter that is set again moves to the front.
+            first_old = next(index for index in range(len(items) + 1) if _continues(items[index:], seen))
             added = [(item, True) for item in reversed(items[:first_old])]
             added += [(item, False) for item in items[first_old:] if item not in seen]
             for item, is_first in added:
-                self._recorder.add(partial(_insert, *place, item, is_first), partial(_remove, *place, item))
+                self._recorder.add(
+                    partial(_insert, *place, item, is_first), None if item in seen else partial(_remove, *place, item)
+                )
             for item in (item for item in seen if item not in items):
                 self._recorder.add(partial(_remove, *place, item), partial(_insert, *place, item, False))
 
@@ -100,6 +103,11 @@ class Lists(Observer):
 
     def close(self) -> None:
         _remove(warnings, "filters", _ALL_WARNINGS)
+
+
+def _continues(rest: list[Any], old: list[Any]) -> bool:
+    """Return whether the rest of a list begins with an old item, and has its old items in their order."""
+    return not rest or (rest[0] in old and [it for it in rest if it in old] == [it for it in old if it in rest])
 
 
 def _insert(holder: Any, name: str, item: object, is_first: bool) -> None:

@@ -91,6 +91,7 @@ class Importer(Observer):
         if task["steps"]:
             self.stamps.add_sites()
         with contextlib.closing(stage), self._recording(checks=True) as hooks, self._checking(hooks, stage):
+            self._recorder.observers.append(patches)
             for name, surroundings, attributes in steps:
                 with contextlib.suppress(OSError):
                     stage.set_up(task["surroundings"][surroundings] if surroundings >= 0 else {})

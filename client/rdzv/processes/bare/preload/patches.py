@@ -7,10 +7,10 @@ import types
 from functools import partial
 from operator import is_
 
-from .hooks import MISSING, package_of, put
+from .hooks import MISSING, is_standard, package_of, put
 from .inputs import PLAIN
 from .journal import Effect
-from .recorder import namespace
+from .recorder import Observer, namespace
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _NOT_PATCHED = ("__main__", "__mp_main__", "tempfile", "mimetypes", "time")
 
 
-class Patches:
+class Patches(Observer):
     """Copies of the attributes of all modules and classes. A comparison takes some hundredths of a second, so it is
     made once for each import of the script, not for each module."""
 
@@ -34,13 +34,19 @@ class Patches:
 
     def copy_new(self) -> None:
         for name in sys.modules.keys() - self._modules:
-            self._modules.add(name)
-            module = sys.modules[name]
-            attributes = namespace(module)
-            self._copies.setdefault(id(module), (name, module, attributes, attributes.copy()))
-            for value in list(attributes.values()):
-                if issubclass(type(value), type) and vars(value).get("__module__") == name:
-                    self._copies.setdefault(id(value), (name, value, vars(value), vars(value).copy()))
+            self._copy(name)
+
+    def end(self, name: str) -> None:
+        if is_standard(name) and name in sys.modules and name not in self._modules:  # it will not be hidden
+            self._copy(name)
+
+    def _copy(self, name: str) -> None:
+        self._modules.add(name)
+        attributes = namespace(module := sys.modules[name])
+        self._copies.setdefault(id(module), (name, module, attributes, attributes.copy()))
+        for value in list(attributes.values()):
+            if issubclass(type(value), type) and vars(value).get("__module__") == name:
+                self._copies.setdefault(id(value), (name, value, vars(value), vars(value).copy()))
 
     def record(self, records: Sequence[Record]) -> None:
         """Record all changes since the last call as effects of these modules, the first of which imported the rest."""
@@ -51,8 +57,8 @@ class Patches:
                 continue
             effect = Effect(partial(put, holder, name, new), partial(put, holder, name, old), (id(holder), name))
             self._journal.add(effect, records if author is None else [author])
-            if callable(old):  # the new one may call it
-                (author or records[0]).attributes.append((module, holder, name, old))
+            if callable(old):  # the new one may call it, so the script must not have put in a third one
+                (author or records[0]).attributes.extend((module, holder, name, value) for value in (old, new))
 
     def _changes(self) -> Iterator[tuple[str, Any, str, Any, Any]]:
         for module, holder, now, copy in self._copies.values():
@@ -68,6 +74,8 @@ class Patches:
 
 def _author(value: object) -> str:
     """Return the module with the code of a function or class; empty: it is neither."""
+    if type(value) is staticmethod or type(value) is classmethod:
+        return _author(value.__func__)
     if type(value) is types.FunctionType:
         return str(value.__globals__.get("__name__"))
     return str(vars(value).get("__module__")) if issubclass(type(value), type) else ""
@@ -78,6 +86,8 @@ def _is_patch(module: str, name: str, old: object, new: object, author: Record |
     registration, belongs with other state that stays."""
     if not isinstance(name, str) or namespace(new):  # type: ignore[unreachable,unused-ignore]
         return False
+    if is_standard(module) and author is None and (old is MISSING or is_standard(_author(new))):
+        return False  # the standard library has completed itself
     if callable(old):
         return author is not None or not name.startswith("__")
     if callable(new):
