@@ -209,6 +209,7 @@ def _store_limits(limits: Limits) -> KvLimits:
         value_bytes=limits.store_value_bytes,
         keys=limits.store_keys,
         total_bytes=limits.store_bytes,
+        write_rate=limits.store_write_rate,
     )
 
 

@@ -34,7 +34,7 @@ from rendezvousd.core.lookalikes import Lookalikes
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import NO_ROUND, Job, JobUid, NodeReport, NodeUid
 from rendezvousd.core.progress import Progress
-from rendezvousd.core.rules import slow_write, worker_lease
+from rendezvousd.core.rules import restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.delivery import ABSENT, Delivery, Envelope, JobEntry
@@ -428,6 +428,7 @@ class Engine:
                 if report.unfit and not report.watermark.round:  # a job that ran elsewhere may continue
                     raise BadRequest(report.unfit)
                 seed, uid = secrets.token_hex(16), JobUid(secrets.token_hex(8))
+                uid = uid if self.shared is None else restored.new_uid(uid, self.shared.revision(), job)
                 if job is not None:
                     follower = superseding(job, report, uid=uid, seed=seed, now=now)
                     self._superseded.setdefault(run_id, set()).update(job.nodes)

@@ -94,6 +94,7 @@ async def _serve_term(config: Config, services: Services, client: EtcdClient, el
             takeover_s=takeover_s(etcd.leader_ttl_s),
             check_lead=term.check,
             trouble=client.health.describe,
+            revision=lambda: client.revision,
         )
         engine = Engine(backend, config.timing, config.limits, shared)
         stores = EtcdStores(client, term, etcd.prefix)

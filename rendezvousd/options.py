@@ -417,4 +417,5 @@ OPTIONS: tuple[Option, ...] = (
     _limit("max-store-key-bytes", "store_key_bytes", "length of a store key", 16, 64 << 10, "BYTES"),
     _limit("max-store-value-bytes", "store_value_bytes", "size of a store value", 1, 64 * _MIB, "BYTES"),
     _limit("max-store-bytes", "store_bytes", "size of one store namespace", 1, _COUNT_MAX, "BYTES"),
+    _limit("max-store-write-rate", "store_write_rate", "bytes a second from one store to etcd", 1, _COUNT_MAX, "BYTES"),
 )

@@ -17,6 +17,7 @@ class Shared:
     takeover_s: float  # the longest time without a leader after one has died
     check_lead: Callable[[], None]  # raises NotLeader if another daemon may lead
     trouble: Callable[[], str]  # what is wrong with the backend; empty: nothing
+    revision: Callable[[], int] = lambda: 0  # the newest of the backend that is known
 
 
 class Backend(Protocol):
@@ -48,3 +49,6 @@ class Stores(Protocol):
 
     async def drop(self, job_uid: JobUid) -> None:
         """Remove all records of a job's store. Raises NotLeader as `write` does."""
+
+    def no_space(self) -> str:
+        """Return that the backend is full, for people. Empty: it is not known to be."""

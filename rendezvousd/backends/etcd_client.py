@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import Any, TypeVar
@@ -30,6 +31,8 @@ from rendezvousd.backends.etcd_health import Health
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 __all__ = ["Access", "EtcdClient", "Secrets", "pauses_s", "prefix_end"]
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -57,6 +60,7 @@ class EtcdClient:
         self._at = 0
         self._closed = False
         self._on_call = on_call
+        self.revision = 0  # the newest that a read or a transaction has returned
         self.health = Health(self._statuses)
 
     async def close(self) -> None:
@@ -199,7 +203,7 @@ class EtcdClient:
     async def _call(self, method: Method[Answer], request: Any, timeout_s: float = CALL_S) -> Answer:
         endpoint = self._endpoints[self._at]
         loop = asyncio.get_running_loop()
-        sent_at, code = loop.time(), grpc.StatusCode.CANCELLED
+        sent_at, code, known = loop.time(), grpc.StatusCode.CANCELLED, self.revision
         try:
             answer = await endpoint.unary(method, request, timeout_s)
             code = grpc.StatusCode.OK
@@ -211,7 +215,17 @@ class EtcdClient:
         finally:
             self._on_call(method.path, code.name, loop.time() - sent_at)
         self.health.worked(method.path, loop.time() - sent_at)
+        if isinstance(answer, pb.RangeResponse | pb.TxnResponse):
+            self._note_revision(answer.header.revision, known)
         return answer
+
+    def _note_revision(self, revision: int, known: int) -> None:
+        """`known`: the revision when the call was sent. A linearizable call never returns an older one."""
+        if revision < known <= self.revision:
+            text = "etcd went back from revision %d to %d, as after a restore: stores and cordons are out of date"
+            log.error(text, known, revision)
+            self.revision = revision
+        self.revision = max(self.revision, revision)
 
     def _failed(self, endpoint: Endpoint, method: Method[Any], error: grpc.aio.AioRpcError) -> EtcdError:
         """Return the error for a failed call. If the member may be the problem, the next call goes to another one."""

@@ -12,7 +12,7 @@ from typing import Any, Generic, TypeVar
 import grpc
 
 from rendezvousd import aio
-from rendezvousd.backends.etcd_errors import EtcdError, classify, stale_token
+from rendezvousd.backends.etcd_errors import EtcdError, Trouble, classify, stale_token
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -71,6 +71,8 @@ class Method(Generic[Answer]):
     answer: type[Answer]
 
 
+_HAS_LEADER = ("hasleader", "true")
+_SOME_MEMBER = 1  # in place of the id of a leader that is not named
 _AUTHENTICATE = Method("/etcdserverpb.Auth/Authenticate", pb.AuthenticateResponse)
 _STATUS = Method("/etcdserverpb.Maintenance/Status", pb.StatusResponse)
 
@@ -118,11 +120,23 @@ class Endpoint:
             return stream(timeout=timeout_s, metadata=metadata)
 
     async def status(self) -> pb.StatusResponse | EtcdError:
-        """Return the status that the member reports."""
+        """Return the status that the member reports.
+
+        Newer versions require a token for it, and a cluster without a quorum issues none. But a member checks
+        `hasleader` before the token, so its refusal still shows whether it has a leader.
+        """
+        await self._refresh()
+        found = await self._status(None)
+        if not _is_denied(found):
+            return found
+        found = await self._status((_HAS_LEADER, ("token", self.token)) if self.token else (_HAS_LEADER,))
+        if isinstance(found, EtcdError) and found.trouble is Trouble.CHANGING_LEADER:
+            return pb.StatusResponse(leader=0)
+        return pb.StatusResponse(leader=_SOME_MEMBER) if _is_denied(found) else found
+
+    async def _status(self, metadata: Metadata | None) -> pb.StatusResponse | EtcdError:
         try:
-            await self._refresh()
-            # without credentials, and without the `hasleader` that would make a member without a leader fail
-            return await self._unary(_STATUS, pb.StatusRequest(), STATUS_S, None)
+            return await self._unary(_STATUS, pb.StatusRequest(), STATUS_S, metadata)
         except grpc.aio.AioRpcError as error:
             return classify(error.code(), error.details() or "")
 
@@ -137,7 +151,7 @@ class Endpoint:
         Raises grpc.aio.AioRpcError.
         """
         await self._refresh()
-        required = (("hasleader", "true"),)
+        required = (_HAS_LEADER,)
         if not self._access.user:
             return required
         async with self._authenticating:
@@ -204,6 +218,10 @@ class Endpoint:
         secrets = self._secrets
         credentials = grpc.ssl_channel_credentials(secrets.ca, secrets.key, secrets.cert)
         return grpc.aio.secure_channel(self.target, credentials, options=CHANNEL_OPTIONS)
+
+
+def _is_denied(status: pb.StatusResponse | EtcdError) -> bool:
+    return isinstance(status, EtcdError) and status.trouble in (Trouble.PASSWORD, Trouble.DENIED)
 
 
 def _serialize(message: Any) -> bytes:

@@ -94,6 +94,7 @@ _BY_CODE: dict[grpc.StatusCode, tuple[type[EtcdError], Trouble]] = {
     grpc.StatusCode.NOT_FOUND: (EtcdRefused, Trouble.MISUSED),
     grpc.StatusCode.UNIMPLEMENTED: (EtcdRefused, Trouble.MISUSED),
 }
+NOSPACE = "it has raised its alarm NOSPACE: run etcdctl compact, defrag and alarm disarm"
 _WRONG_NAME = "etcd's certificate is not for the name or address in --etcd-endpoints"
 _NO_TLS = "etcd ended the TLS handshake: if this port does not use TLS, leave out --etcd-ca, --etcd-cert and --etcd-key"
 _CLIENT = "etcd refuses this daemon's certificate, or asks for one: --etcd-cert and --etcd-key"
@@ -128,7 +129,7 @@ def classify(code: grpc.StatusCode, details: str) -> EtcdError:
     text = _readable(details) or code.name.lower().replace("_", " ")
     for part, kind, trouble in _BY_TEXT:
         if part in details:
-            return kind(trouble, text)
+            return kind(trouble, f"{text}; {NOSPACE}" if trouble is Trouble.OUT_OF_SPACE else text)
     kind, trouble = _BY_CODE.get(code, (EtcdUnknown, Trouble.BROKEN))
     return kind(trouble, text)
 

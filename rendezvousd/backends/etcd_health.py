@@ -8,7 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 
-from rendezvousd.backends.etcd_errors import EtcdError, Trouble
+from rendezvousd.backends.etcd_errors import NOSPACE, EtcdError, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -153,7 +153,7 @@ def diagnose(answers: Answers, lasted_s: float) -> tuple[Trouble, str] | None:
         others = f"; {_each(silent)}" if silent else ""
         return Trouble.LEARNER, f"of the endpoints only {', '.join(learners)} answers, as a learner{others}"
     if any("space" in error.lower() for answer in alive for error in answer.errors):
-        return Trouble.OUT_OF_SPACE, "it has raised its alarm NOSPACE"
+        return Trouble.OUT_OF_SPACE, NOSPACE
     if not any(answer.leader for answer in alive):
         few = len(answers) > 1 and 2 * len(alive) <= len(answers)
         lost = few or lasted_s >= LEADERLESS_S

@@ -2,22 +2,21 @@
 
     <prefix>/stores/<job uid>/<record>      one for each record of the namespace's journal (core/kv_journal.py)
     <prefix>/history/<job uid>/<record>     the history of the job is stored in the same way (kept_history.py)
+    <prefix>/order/<name>/<lane>            stops late writes (etcd_order.py)
 
-One leader writes at a time. Every write compares the leader's key, as for the records of jobs (etcd.py). Only the
-leader changes a job's store, so its last write is the current state, and a repeated write does no harm.
+One leader writes at a time. Every write compares the leader's key, as for the records of jobs (etcd.py).
 """
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Mapping
-from typing import Any
 
-from rendezvousd.backends.etcd import DEFAULT_PREFIX, OPERATIONS_MAX, LeaderKey, deposed, leads, to_delete, to_put
+from rendezvousd.backends.etcd import DEFAULT_PREFIX, OPERATIONS_MAX, LeaderKey, to_delete, to_put
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
-from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdUnknown
+from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdUnknown, Trouble
+from rendezvousd.backends.etcd_order import OrderedWrites
 from rendezvousd.core.model import JobUid
-from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 # Keys that are read at a time: as many as fit into PAGE_BYTES if all are as large as the largest so far. Values have at
 # most half a megabyte, and large ones may follow small ones.
@@ -38,7 +37,7 @@ class EtcdStores:
     ) -> None:
         """`name`: the part of the keys after the prefix."""
         self._client = client
-        self._leader_key = leader_key
+        self._writes = OrderedWrites(client, leader_key, f"{prefix.rstrip('/')}/order/{name}/".encode())
         self._stores = f"{prefix.rstrip('/')}/{name}/".encode()
 
     async def load(self, job_uid: JobUid) -> dict[str, bytes]:
@@ -57,17 +56,18 @@ class EtcdStores:
         """Write the records, and remove those that are None, all at once. Returns when this is durable. A call takes at
         most `records_max` records, with `bytes_max` in all or a single larger one."""
         base = self._base(job_uid)
-        await self._carry_out(
+        await self._writes.run(
+            base,
             [
                 to_delete(base + name.encode()) if data is None else to_put(base + name.encode(), data)
                 for name, data in records.items()
-            ]
+            ],
         )
 
     async def drop(self, job_uid: JobUid) -> None:
         """Remove all records of a job's store."""
         base = self._base(job_uid)
-        await self._carry_out([to_delete(base, prefix_end(base))])
+        await self._writes.run(base, [to_delete(base, prefix_end(base))])
 
     async def sweep(self, keep: Iterable[JobUid]) -> None:
         """Remove the stores of all other jobs, which an earlier daemon did not remove."""
@@ -80,7 +80,7 @@ class EtcdStores:
             job_uid = found.kvs[0].key.removeprefix(self._stores).partition(b"/")[0]
             base = self._stores + job_uid + b"/"
             if base not in kept:
-                await self._carry_out([to_delete(base, prefix_end(base))])
+                await self._writes.run(base, [to_delete(base, prefix_end(base))])
             start = prefix_end(base)
 
     async def _read(self, base: bytes) -> dict[str, bytes]:
@@ -106,14 +106,10 @@ class EtcdStores:
             largest = max(largest, *(kv.ByteSize() for kv in page.kvs))
             limit = min(max(PAGE_BYTES // largest, PAGE_MIN), PAGE_MAX, 4 * limit)
 
-    async def _carry_out(self, operations: list[Any]) -> None:
-        request = pb.TxnRequest(compare=[leads(self._leader_key)], success=operations)
-
-        async def attempt() -> None:
-            if not (await self._client.txn(request)).succeeded:
-                raise deposed()
-
-        await self._client.persist(attempt)
+    def no_space(self) -> str:
+        """Return that etcd is full, and the remedy. Empty: it is not known to be."""
+        health = self._client.health
+        return health.describe() if health.trouble is Trouble.OUT_OF_SPACE else ""
 
     def _base(self, job_uid: JobUid) -> bytes:
         return self._stores + job_uid.encode() + b"/"

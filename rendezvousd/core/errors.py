@@ -25,7 +25,7 @@ class NotServed(Refusal):
 
 
 class NoRoom(Refusal):
-    """This daemon serves as many jobs as it may. Retry: one may have ended."""
+    """This daemon or its backend has no room now for another job, call or write. Retry."""
 
 
 class NoSuchNode(Refusal):

@@ -43,6 +43,8 @@ class KvLimits:
     keys: int = 65536
     # Keys, values and queue items together, with ITEM_BYTES for each.
     total_bytes: int = 64 << 20
+    # What a job's namespace writes to the backend in a second, on average.
+    write_rate: int = 1 << 20
     # Items of one queue: one for each worker of the largest job, 10,000 nodes of 8, rounded up.
     queue_items: int = 1 << 17
     # Values that one call returns: the addresses of all workers of this job.

@@ -3,6 +3,7 @@
     k/<key>               a value
     q/<number>/<queue>    an item of a queue; the numbers give the order
     o/<number>            results of calls with an op id, as a list of objects in JSON
+    n                     the number of writes so far; absent: 0
 
 They have the version of the job's record (core/records.py). Unknown names and fields are kept.
 
@@ -19,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any
 
 VALUES, ITEMS, OPS = "k/", "q/", "o/"
+WRITES = "n"
 NUMBER_DIGITS = 16  # hexadecimal; the order of the names is that of the numbers
 
 

@@ -108,3 +108,5 @@ class Limits(Struct, frozen=True, kw_only=True):
     store_value_bytes: int = 1 << 19
     # Keys and values of one store namespace together.
     store_bytes: int = 64 << 20
+    # Bytes a second that a job's store writes to etcd. etcd compacts every 5 minutes, and its default quota is 2 GiB.
+    store_write_rate: int = 1 << 20

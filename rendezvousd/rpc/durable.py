@@ -10,12 +10,15 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
+from rendezvousd import aio
 from rendezvousd.core.errors import LimitExceeded, Refusal, StillLearning
 from rendezvousd.core.kv import shown
 from rendezvousd.core.kv_journal import Batch, Journal
 from rendezvousd.rpc.waiters import Waiters
 
 log = logging.getLogger(__name__)
+
+SPACE_LOOK_S = 0.5  # how often a caller that waits for a write checks whether the backend is full
 
 
 class Durable:
@@ -29,9 +32,11 @@ class Durable:
         records_max: int,
         bytes_max: int,
         refused: Callable[[bool], None] = lambda _alone: None,
+        check_space: Callable[[], None] = lambda: None,
     ) -> None:
         """`refused` is called when the backend refuses changes, and the namespace has ended. Its argument is
-        True if it was a single change."""
+        True if it was a single change. `check_space` raises a Refusal for waiting callers if the backend is full."""
+        self._check_space = check_space
         self._journal = journal
         self._write = write
         self._records_max = records_max
@@ -56,7 +61,9 @@ class Durable:
             if self._writing is None:  # a separate task, because callers may cancel
                 self._writing = asyncio.create_task(self._write_batch())
             try:
-                await self._waiters.wait("")
+                await aio.wait_for(self._waiters.wait(""), SPACE_LOOK_S)
+            except TimeoutError:
+                self._check_space()
             except StillLearning:
                 if since is not None and since < self._culprit <= number:
                     raise LimitExceeded(self._why) from None

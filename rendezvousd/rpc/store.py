@@ -23,6 +23,7 @@ from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
 from rendezvousd.core.model import JobUid
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.status import refusals
+from rendezvousd.rpc.store_writes import StoreWrites
 from rendezvousd.rpc.waiters import Waiters
 from rendezvousd.v1 import store_pb2 as pb
 
@@ -31,6 +32,7 @@ log = logging.getLogger(__name__)
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 SERVICE = "rendezvousd.v1.Store"
+POSITION_KEY = "store-position"
 KEYS_PER_PAGE = 1000  # the longest ones fill a megabyte
 
 _ROUND_OVER = RoundOver("the round is over: its store is gone")
@@ -66,6 +68,7 @@ class Space:
     retried: Waiters = field(default_factory=Waiters)  # by op id: for the first attempt of the same pop
     popping: set[str] = field(default_factory=set)  # op ids of pops that wait for an item
     durable: Durable | None = None
+    writes: StoreWrites | None = None  # set with `durable`
 
     def end(self, why: Refusal) -> None:
         if self.durable is not None:
@@ -162,11 +165,16 @@ class StoreService:
             self._spaces.pop(name).end(why)
 
     @asynccontextmanager
-    async def _in(self, scope: pb.Scope, context: Context) -> AsyncIterator[Space]:
+    async def _in(self, scope: pb.Scope, context: Context, *, changes: bool = False) -> AsyncIterator[Space]:
         """Yield the namespace of a call. If its job or round does not exist, the call is refused and creates nothing.
         Everything that the call changed or read is durable when this ends."""
         async with refusals(context):
             space = await self._space(scope)
+            if space.writes is not None:
+                space.writes.check_position(scope.position)
+                if changes:
+                    space.writes.check_space()
+                    space.writes.check_rate()
             since = space.durable.number if space.durable is not None else None
             try:
                 yield space
@@ -174,6 +182,8 @@ class StoreService:
                 await self._settled(space, since)  # a refusal is an answer too
                 raise
             await self._settled(space, since)
+            if space.writes is not None and scope.HasField("position"):
+                context.set_trailing_metadata(((POSITION_KEY, space.writes.position),))
 
     async def _space(self, scope: pb.Scope) -> Space:
         self._scopes.check(scope.run_id, scope.job_uid, scope.round_uid, scope.generation)
@@ -197,17 +207,18 @@ class StoreService:
                 raise NotLeader("another daemon has taken over")
             try:
                 kv = Namespace(self._limits, legacy.store_records(records))
+                writes = StoreWrites(stores, scope.run_id, job_uid, records, self._limits)
             except ValueError as error:
                 text = f"the store of job {scope.run_id!r} cannot be read, and stays unchanged: {error}"
                 log.error("%s", text, extra={"run_id": scope.run_id})  # noqa: TRY400 -- it is no bug
                 raise NotServed(text) from error
             assert kv.journal is not None
-            write = functools.partial(stores.write, job_uid)
-            space = self._spaces[job_uid, ""] = Space(kv)
+            space = self._spaces[job_uid, ""] = Space(kv, writes=writes)
             space.durable = Durable(
                 kv.journal,
-                write,
-                records_max=stores.records_max,
+                writes.write,
+                records_max=stores.records_max - 1,
+                check_space=writes.check_space,
                 bytes_max=stores.bytes_max,
                 refused=functools.partial(self._refused, stores, job_uid, space),
             )
@@ -231,7 +242,7 @@ class StoreService:
     # ---------------------------------------------------------------------------------------------------- calls
 
     async def Set(self, request: pb.SetRequest, context: Context) -> pb.SetReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             space.kv.set(request.key, request.value)
             space.changed.wake(request.key)
         return pb.SetReply()
@@ -254,25 +265,25 @@ class StoreService:
         return pb.CheckReply(all_present=all_present)
 
     async def Add(self, request: pb.AddRequest, context: Context) -> pb.AddReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             total = space.kv.add(request.key, request.amount, request.op_id)
             space.changed.wake(request.key)
         return pb.AddReply(sum=total)
 
     async def CompareSet(self, request: pb.CompareSetRequest, context: Context) -> pb.CompareSetReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             value = space.kv.compare_set(request.key, request.expected, request.desired)
             space.changed.wake(request.key)
         return pb.CompareSetReply(value=value)
 
     async def Append(self, request: pb.AppendRequest, context: Context) -> pb.AppendReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             space.kv.append(request.key, request.value, request.op_id)
             space.changed.wake(request.key)
         return pb.AppendReply()
 
     async def Delete(self, request: pb.DeleteRequest, context: Context) -> pb.DeleteReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             deleted = space.kv.delete(request.key)
             space.changed.wake(request.key)
         return pb.DeleteReply(deleted=deleted)
@@ -298,21 +309,21 @@ class StoreService:
         return pb.MultiGetReply(values=values)
 
     async def MultiSet(self, request: pb.MultiSetRequest, context: Context) -> pb.MultiSetReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             space.kv.multi_set(request.keys, request.values)
             for key in request.keys:
                 space.changed.wake(key)
         return pb.MultiSetReply()
 
     async def QueuePush(self, request: pb.QueuePushRequest, context: Context) -> pb.QueuePushReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             space.kv.queue_push(request.key, request.value, request.op_id)
             space.changed.wake(request.key)
             space.pushed.wake_first(request.key)
         return pb.QueuePushReply()
 
     async def QueuePop(self, request: pb.QueuePopRequest, context: Context) -> pb.QueuePopReply:
-        async with self._in(request.scope, context) as space:
+        async with self._in(request.scope, context, changes=True) as space:
             value = space.kv.queue_pop(request.key, request.op_id)
             if value is None and not request.block:
                 raise QueueEmpty(f"the queue {shown(request.key)} is empty")

@@ -36,12 +36,17 @@ class Scope(google.protobuf.message.Message):
     JOB_UID_FIELD_NUMBER: builtins.int
     ROUND_UID_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     round_uid: builtins.str
     """set: the namespace of this round; empty: that of the job"""
     generation: builtins.str
     """Assigned.store_generation"""
+    position: builtins.str
+    """If this is set, even to "", replies from a durable namespace have the trailing metadata "store-position". Return the
+    greatest one, compared as text. The call fails with StoreLost if writes up to this position are gone.
+    """
     def __init__(
         self,
         *,
@@ -49,8 +54,11 @@ class Scope(google.protobuf.message.Message):
         job_uid: builtins.str = ...,
         round_uid: builtins.str = ...,
         generation: builtins.str = ...,
+        position: builtins.str | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "job_uid", b"job_uid", "round_uid", b"round_uid", "run_id", b"run_id"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_position", b"_position", "position", b"position"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_position", b"_position", "generation", b"generation", "job_uid", b"job_uid", "position", b"position", "round_uid", b"round_uid", "run_id", b"run_id"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_position", b"_position"]) -> typing.Literal["position"] | None: ...
 
 global___Scope = Scope
 

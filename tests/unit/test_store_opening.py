@@ -25,6 +25,9 @@ class SlowStores:
         self.loads: list[str] = []
         self.asked = asyncio.Event()
 
+    def no_space(self):
+        return ""
+
     async def load(self, job_uid: JobUid) -> dict[str, bytes]:
         self.loads.append(job_uid)
         self.asked.set()

@@ -32,6 +32,7 @@ RETRY_MAX_S = 1.0
 # The time within which a worker has a new token after its old one was removed.
 NEW_TOKEN_S = 15.0
 REFUSAL_KEY = "refusal"  # trailing metadata with the type of refusal, because several types share a code
+POSITION_KEY = "store-position"  # trailing metadata: see Scope.position
 ERROR_TEXT_MAX = 1000  # characters of an error text; gRPC's texts contain whole addresses and paths
 
 # The daemon checks its own limits and reports them.
@@ -63,6 +64,7 @@ class Caller:
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = tuple(endpoints)
         self._at = 0  # index of the endpoint that answered last; a race between threads only costs an attempt
+        self._positions: dict[str, str] = {}  # by job uid
         self._connections = _Connections(self._endpoints)
 
     def __str__(self) -> str:
@@ -77,6 +79,7 @@ class Caller:
         waits = "timeout_ms" in request.DESCRIPTOR.fields_by_name
         deadline = time.monotonic() + timeout_s
         tries, new_token_by = 0, 0.0
+        no_room: dict[int, str] = {}  # by endpoint; the leader's reason matters more than the reply of a standby
         while True:
             left_s = max(0.0, deadline - time.monotonic())
             if waits:
@@ -92,13 +95,14 @@ class Caller:
                 denied = error.code() is grpc.StatusCode.UNAUTHENTICATED and credentials.may_be_replaced()
                 new_token_by = (new_token_by or time.monotonic() + NEW_TOKEN_S) if denied else 0.0
                 refusal, text = ("", _text(error)) if time.monotonic() < new_token_by else _read(error)
+                no_room[at] = text if _trailing(error, REFUSAL_KEY) == "NoRoom" else ""
             except credentials.CredentialsError as error:  # a file is just being replaced
                 refusal, text = "", str(error)
             else:
                 return answer
             left_s = deadline - time.monotonic()
             if left_s <= 0:
-                raise NoAnswer(refusal, text)
+                raise NoAnswer(refusal, max(no_room.values(), default="") or text)
             if not refusal:
                 self._connections.renew(at)
                 tries += 1
@@ -107,13 +111,18 @@ class Caller:
     def _try(self, at: int, method: str, request: Any, reply: type[Reply], timeout_s: float) -> Reply:
         """Raises grpc.RpcError and CredentialsError."""
         stub = self._connections.stub(at, method, request, reply)
+        job_uid = request.scope.job_uid
+        request.scope.position = self._positions.get(job_uid, "")
+        answer: Reply
         try:
-            answer: Reply = stub(request, timeout=timeout_s, metadata=credentials.metadata())
+            answer, call = stub(request, timeout=timeout_s, metadata=credentials.metadata())
         except ValueError:
             if stub is self._connections.stub(at, method, request, reply):
                 raise
             text = "another thread has closed the connection, because the certificates were replaced"
             raise credentials.CredentialsError(text) from None
+        if position := _trailing(call, POSITION_KEY):
+            self._positions[job_uid] = max(position, self._positions.get(job_uid, ""))
         return answer
 
     def _move_on(self, at: int, tries: int, left_s: float) -> None:
@@ -152,10 +161,14 @@ class _Connections:
                 self._files[at] = credentials.certificates()
                 target, options = channels.target(self._endpoints[at])
                 self._channels.setdefault(at, credentials.channel(target, (*options, *_UNLIMITED)))
-            stub = self._channels[at].unary_unary(
-                f"/{SERVICE}/{method}",
-                request_serializer=type(request).SerializeToString,
-                response_deserializer=reply.FromString,
+            stub = (
+                self._channels[at]
+                .unary_unary(
+                    f"/{SERVICE}/{method}",
+                    request_serializer=type(request).SerializeToString,
+                    response_deserializer=reply.FromString,
+                )
+                .with_call
             )
             self._stubs[at, method] = stub
         return stub
@@ -183,12 +196,16 @@ def _read(error: Any) -> tuple[str, str]:
     Declined for all other errors."""
     code: grpc.StatusCode = error.code()
     text = _text(error)
-    refusal = next((str(value) for key, value in error.trailing_metadata() or () if key == REFUSAL_KEY), "")
+    refusal = _trailing(error, REFUSAL_KEY)
     if code in _AWAY or (code is grpc.StatusCode.UNKNOWN and text == "Stream removed"):
         return "", text
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return refusal, text
     raise Declined(code, refusal, text)
+
+
+def _trailing(call: Any, name: str) -> str:
+    return next((str(value) for key, value in call.trailing_metadata() or () if key == name), "")
 
 
 def _text(error: Any) -> str:

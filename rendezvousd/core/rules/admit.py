@@ -11,7 +11,7 @@ from rendezvousd.core.command import is_same
 from rendezvousd.core.counts import drop_node, recompute
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.model import Departure, Job, JobSpec, JobUid, JobWatermark, Node, NodeReport, NodeUid
-from rendezvousd.core.rules import lost, worker_lease
+from rendezvousd.core.rules import lost, restored, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
 from rendezvousd.core.settings import Limits
 
@@ -51,6 +51,8 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
         return Instance.NEW
     if report.uid in job.nodes or report.uid in job.gone or report.watermark.job_uid == job.uid:
         return Instance.THIS
+    if restored.is_outdated(job, report):
+        return Instance.NEW
     if yields_to(job, report, now):
         return Instance.THIS
     waited = now < job.provisional_until_at and report.resumed and report.watermark.round == 0
@@ -191,6 +193,8 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
     yet read that it was removed cannot distinguish the new job from the old one.
     """
     job = found(old.run_id, report, uid=uid, seed=seed, now=now)
+    if restored.is_outdated(old, report):
+        return job  # it has replaced `old` before, and its round may run
     old = worker_lease.wait_for_all(old, now if old.ending is None else old.ending.at)
     job = replace(
         job, gone=old.gone, departures=old.departures, recovering=None, unreachable_waits=old.unreachable_waits

@@ -205,7 +205,7 @@ def _small_requests(operations_max: int) -> list[tuple[Any, str, Any]]:
         (etcd, "PAGE", 2),
         (etcd_store, "PAGE_MIN", 2),
         (etcd_store, "PAGE_MAX", 2),
-        (etcd_store.EtcdStores, "records_max", operations_max),
+        (etcd_store.EtcdStores, "records_max", operations_max - 1),  # and the lane key
         (etcd_store.EtcdStores, "bytes_max", half),
     ]
 

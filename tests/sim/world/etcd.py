@@ -102,6 +102,8 @@ class Etcd:
                 end.refuse(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
             elif self._chance.random() < 0.5 and not self.is_alone(end.machine):
                 self.world.after(self._chance.uniform(*LATE_S), self._carry_out, end, method, data)
+            elif self.is_alone(end.machine) and method == "Txn":  # its proposal reaches the leader after the cut
+                self.world.at(self.alone[end.machine], self._carry_out, end, method, data)
         elif now < self.full_until and method in ("Txn", "LeaseGrant"):
             end.refuse(grpc.StatusCode.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
         elif now < self.late_until:
@@ -234,6 +236,8 @@ class Etcd:
 
     def _put(self, put: Any) -> None:
         old = self.kvs.get(put.key)
+        if old is not None and b"/stores/" in put.key and put.key.endswith(b"/n") and int(put.value) < int(old.value):
+            self.world.fail("Store", f"write {int(put.value)} of a store took effect after write {int(old.value)}")
         kv = pb.KeyValue(
             key=put.key,
             value=put.value,
