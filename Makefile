@@ -5,12 +5,13 @@ PYTHON ?= python3
 # The version of torch, 2.4 or newer. Another version: make test TORCH=torch==2.9.1 CONSTRAINTS=
 # The CPU-only build: make demo PIP_FLAGS='--extra-index-url https://download.pytorch.org/whl/cpu'
 TORCH ?= torch==2.13.0
-CONSTRAINTS ?= --constraint constraints.txt
+# Some of the pinned versions do not exist for Python 3.10.
+CONSTRAINTS ?= $(if $(filter 3.10.%,$(shell $(PYTHON) --version)),,--constraint constraints.txt)
 PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -74,6 +75,20 @@ test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT
 test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run deploy/ on them; needs root
 	tests/platforms/install.sh build/kubernetes
 	PATH="$(abspath build/kubernetes/bin):$$PATH" $(PYTEST) --no-skips tests/platforms
+
+# From conda-forge, because PyPI's torch for this Python comes with several GB of CUDA libraries.
+OLD_PYTHON = build/python3.10
+$(OLD_PYTHON)/.installed: pyproject.toml
+	rm -rf $(OLD_PYTHON)
+	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(OLD_PYTHON))' --channel conda-forge python=3.10 'pytorch=2.10=cpu_generic*' numpy pip
+	$(OLD_PYTHON)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
+	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
+	@touch $@
+
+test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Python 3.10; needs micromamba
+	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
+	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
+	  tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
