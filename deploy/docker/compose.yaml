@@ -15,8 +15,8 @@ x-etcd: &etcd
     ETCD_AUTO_COMPACTION_MODE: revision
     ETCD_AUTO_COMPACTION_RETENTION: "1000"
 
+# These have no `image`, because two builds of one tag at the same time fail. The services share all layers.
 x-daemon: &daemon
-  image: rendezvousd
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile
@@ -26,7 +26,6 @@ x-daemon: &daemon
   depends_on: [etcd-1, etcd-2, etcd-3]
 
 x-node: &node
-  image: training
   build:
     context: ../..
     dockerfile: deploy/docker/Dockerfile.node

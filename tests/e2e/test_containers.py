@@ -106,3 +106,9 @@ def test_the_services_train(jobs: JobHarness, tmp_path: Path) -> None:
         started = {name: cluster.start(name, *(["--steps=50"] if "node" in name else [])) for name in services}
         assert [started[name].ends() for name in ("node-1", "node-2")] == [0, 0]
     assert "rank 3 begins with step 0" in started["node-1"].text() + started["node-2"].text()
+
+
+def test_no_tag_is_built_twice():
+    services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
+    tags = [service.get("image", name) for name, service in services.items() if "build" in service]
+    assert len(tags) == len(set(tags)) == 4

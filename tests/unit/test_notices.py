@@ -19,15 +19,26 @@ class Metadata(BaseHTTPRequestHandler):
     """Replies as the metadata servers of both providers do, and notices an interruption at the third question."""
 
     asked = 0
+    sends_token, needs_token = True, True
+    events = ("NONE", "MIGRATE_ON_HOST_MAINTENANCE")
 
     def do_PUT(self) -> None:
+        if not self.sends_token:
+            self.rfile.read()  # until the client gives up
+            return
         self._reply(200 if self.headers["X-aws-ec2-metadata-token-ttl-seconds"] else 400, "secret")
 
     def do_GET(self) -> None:
+        if self.path == "/computeMetadata/v1/instance/maintenance-event":
+            self._reply(200, self.events[self.asked - 1])
+            return
         type(self).asked += 1
         soon = self.asked >= 3
-        if self.path == "/latest/meta-data/spot/instance-action" and self.headers["X-aws-ec2-metadata-token"]:
-            self._reply(200 if soon else 404, '{"action": "terminate", "time": "2030-01-01T00:00:00Z"}')
+        if self.path == "/latest/meta-data/spot/instance-action":
+            refused = self.needs_token and not self.headers["X-aws-ec2-metadata-token"]
+            self._reply(
+                401 if refused else 200 if soon else 404, '{"action": "terminate", "time": "2030-01-01T00:00:00Z"}'
+            )
         elif self.path == "/computeMetadata/v1/instance/preempted" and self.headers["Metadata-Flavor"] == "Google":
             self._reply(200, "TRUE" if soon else "FALSE")
         else:
@@ -57,6 +68,26 @@ def test_a_notice_is_found(monkeypatch: pytest.MonkeyPatch, server: str, provide
     environ = {notices.AWS[0]: f"http://{server}/", notices.GCP[0]: server}
     assert asyncio.run(notices.notice(provider, environ)).startswith(reason)
     assert Metadata.asked == 3
+
+
+def test_host_maintenance_is_a_notice(monkeypatch, server):
+    monkeypatch.setattr(Metadata, "events", ("TERMINATE_ON_HOST_MAINTENANCE",))
+    assert "host maintenance" in aio.run(notices.notice("gcp", {notices.GCP[0]: server}))
+
+
+def test_without_a_token_of_aws_the_launcher_warns_and_uses_imdsv1_if_it_can(monkeypatch, server):
+    monkeypatch.setitem(notices.ASK_S, "aws", 0.001)
+    monkeypatch.setattr(notices, "FAILURES_QUIET", 0)
+    monkeypatch.setattr(Metadata, "sends_token", False)
+    Metadata.asked, warnings = 1, []
+
+    def warn(text):
+        warnings.append(text)
+        monkeypatch.setattr(Metadata, "needs_token", False)
+
+    assert aio.run(notices.notice("aws", {notices.AWS[0]: f"http://{server}"}, warn)).startswith("AWS interrupts")
+    [warning] = warnings
+    assert "HttpPutResponseHopLimit" in warning
 
 
 def test_a_provider_that_does_not_answer_gives_no_notice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,3 +60,7 @@ def test_its_command_notifies_the_service_manager(tmp_path: Path, is_abstract: b
             daemon.send_signal(signal.SIGTERM)
             assert manager.recv(100) == STOPPING
         assert daemon.returncode == 0
+
+
+def test_the_unit_leaves_the_files_of_proc_that_metrics_and_the_backlog_need():
+    assert not re.search(r"^(ProcSubset=pid|InaccessiblePaths=.*/proc)", UNIT.read_text(), re.MULTILINE)

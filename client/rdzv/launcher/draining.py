@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from collections.abc import Callable
 from typing import TypeAlias
 
 from rdzv.agent import facts, messages, model, orders
@@ -35,12 +36,12 @@ async def execute(order: StopOrder, pages: Pages, seat: model.Assignment) -> fac
             assert_never(order)
 
 
-async def asked_for(path: str | None, provider: str) -> str:
+async def asked_for(path: str | None, provider: str, warn: Callable[[str], None]) -> str:
     """Return the reason when this node is to be drained: there is a file at `path`, or the cloud provider says so (see
     rdzv.launcher.notices). Empty: neither is watched."""
     watching = [asyncio.create_task(_file_appears(path))] if path is not None else []
     if provider:
-        watching.append(asyncio.create_task(notice(provider)))
+        watching.append(asyncio.create_task(notice(provider, warn=warn)))
     if not watching:
         return ""
     try:

@@ -282,7 +282,7 @@ class Launcher(NodeDriver):
         self._apply_soon(fact)
 
     async def _watch_for_drain(self) -> None:
-        if reason := await draining.asked_for(self._options.drain_file, self._options.drain_notices):
+        if reason := await draining.asked_for(self._options.drain_file, self._options.drain_notices, self._warn):
             self._drain(reason)
 
     def _apply_soon(self, fact: facts.Fact) -> None:
