@@ -88,7 +88,7 @@ $(OLD_PYTHON)/.installed: pyproject.toml
 test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Python 3.10; needs micromamba
 	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
 	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
-	  tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does
+	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py

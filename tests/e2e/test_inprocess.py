@@ -207,8 +207,7 @@ def test_an_exception_of_the_script_ends_its_worker_and_then_the_job(jobs: JobHa
 def test_a_blocked_collective_ends_and_no_other_socket_does(threads: str) -> None:
     script = [sys.executable, "-m", "tests.e2e.workers.blocked", threads]
     out = subprocess.run(script, check=True, capture_output=True, text=True).stdout
-    shown = [line for line in out.splitlines() if not line.startswith("[Gloo]")]  # some versions print this on stdout
-    assert shown == ["ended, 100 sockets live"]
+    assert out.endswith("ended, 100 sockets live\n")  # before it, some versions of gloo print lines that interleave
 
 
 @pytest.mark.parametrize("receivers", ["all", slow("one")])

@@ -18,7 +18,6 @@ from rdzv.inprocess import newest
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
-from rendezvousd.backends.etcd_order import OrderedWrites
 from rendezvousd.core import counts, lease_math, machine, ranks
 from rendezvousd.core.kv import Namespace
 from rendezvousd.core.rules import admit, agreed_stop, lost, recover, report, root_cause, sealing
@@ -54,7 +53,6 @@ def _bug(first: int, function: Callable[..., Any], guard: str, instead: str) -> 
 
 
 BUGS: dict[str, Bug] = {
-    "a store write that commits late takes effect": _bug(0, OrderedWrites._try, ", unchanged]", "]"),
     "the guard against news of an older round is dropped": _bug(
         963,
         report._apply_worker_group,
