@@ -197,5 +197,6 @@ def test_a_token_for_some_jobs_is_enough_to_ask_about_them(tmp_path: Path, monke
         ended = rdzvctl.run("why", "team-a")
         assert (ended.code, "this daemon requires a token: set RENDEZVOUSD_TOKEN_FILE" in ended.error) == (1, True)
         monkeypatch.setenv("RENDEZVOUSD_TOKEN", secret)
-        assert rdzvctl.run("why", "team-a").error == "rdzvctl: there is no job or node 'team-a'\n"
+        unknown = "rdzvctl: there is no job or node 'team-a': there are no jobs; there are no nodes\n"
+        assert rdzvctl.run("why", "team-a").error == unknown
         assert rdzvctl.run("why", "other").error == "rdzvctl: token team is not for job 'other'\n"

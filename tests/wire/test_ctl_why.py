@@ -64,11 +64,11 @@ def test_two_nodes_with_different_options(served: DaemonProcess) -> None:
     async def story(rdzvctl: Rdzvctl, make: Make) -> None:
         await make("options", "a", "2", max_restarts=1).open()
         await rdzvctl.shows("1 of 2 joined", "why", "options")
-        await make("options", "b", "2", max_restarts=3).open()
-        out = await rdzvctl.shows("Node b is refused", "why", "options")
+        await make("options", "odd", "2", max_restarts=3).open()  # other jobs of this daemon have a node b
+        out = await rdzvctl.shows("Node odd is refused", "why", "options")
         assert "--max-restarts is 1 in this job, 3 on this node" in out
-        assert "To do: Start rdzvrun on b again with the options of the other nodes." in out
-        assert "node b is refused" in (await rdzvctl("why", "b")).out
+        assert "To do: Start rdzvrun on odd again with the options of the other nodes." in out
+        assert "node odd is refused" in (await rdzvctl("why", "odd")).out
 
     play(served, story)
 
