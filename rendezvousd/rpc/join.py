@@ -303,7 +303,9 @@ class JoinStream:
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")
         # The last bytes of heartbeats differ, so `seq` must be there. `progress` comes with the next heartbeat.
-        ends_with_seq = data.endswith(SEQ_TAG + self._seq) and not any(map(state.HasField, ("startup", "progress")))
+        ends_with_seq = data.endswith(SEQ_TAG + self._seq) and not (
+            state.HasField("startup") or state.HasField("progress")
+        )
         self._last = data[: -SEQ_BYTES - len(SEQ_TAG)] if ends_with_seq else None
         if not self.was_served and (why := engine.cordons.refuse(self.run_id, self._specs.host, engine.now())):
             log.info("node %s is refused: %s", report.name, why, extra={"run_id": self.run_id})

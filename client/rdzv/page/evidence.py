@@ -66,6 +66,9 @@ def _serve_recorder(path: str) -> None:
 @contextlib.contextmanager
 def _without_lines(text: str) -> Iterator[None]:
     """Leave out lines with this text from what the process writes to stderr in this block."""
+    if not hasattr(os, "memfd_create"):  # conda's Python lacks it, and shows the lines
+        yield
+        return
     written, saved = os.memfd_create("stderr"), os.dup(2)
     os.dup2(written, 2)
     try:

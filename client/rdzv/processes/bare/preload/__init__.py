@@ -21,6 +21,7 @@ In the spawner:
     lesson.py        decides what the next zygote imports
 Everywhere:
     hooks.py         observes imports and calls
+    memory_file.py   makes files in memory
 
 Imports here are relative, because programs that run by path know this package by its last name alone.
 """

@@ -10,6 +10,7 @@ import warnings
 from functools import partial
 
 from .hooks import IMPORT_SYSTEM, callers, is_ours
+from .memory_file import memory_file
 from .recorder import Observer
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -33,7 +34,7 @@ class Output(Observer):
         self._recorder, self._refuse = recorder, refuse
         self._flush = ctypes.CDLL(None).fflush
         self._plain = {fd: os.dup(fd) for fd in (1, 2)}
-        self._files = {fd: os.memfd_create("output") for fd in self._plain}
+        self._files = {fd: memory_file("output") for fd in self._plain}
         for fd, file in self._files.items():
             os.dup2(file, fd)
 

@@ -24,6 +24,7 @@ from json import dumps, loads  # by name, because the script may patch these mod
 from time import monotonic
 
 from .hooks import Hooks
+from .memory_file import memory_file
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class LogReader:
 
     def __init__(self) -> None:
         """Raises OSError."""
-        self.fd = os.memfd_create("imports")
+        self.fd = memory_file("imports")
         try:
             os.ftruncate(self.fd, SIZE)
         except OSError:
