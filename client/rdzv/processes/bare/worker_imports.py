@@ -18,6 +18,8 @@ else:  # run by path: sys.path[0] is this directory
 
 # The logs are read this many times in the time that makes a node calm, and once in this time afterwards.
 READS = 4
+# A worker in the middle of an import needs this many times as long. The import is slow, or it runs the training.
+PATIENCE = 5
 
 
 class _Worker:
@@ -35,7 +37,7 @@ class WorkerImports:
         self._lesson, self._calm_s, self._post = lesson, calm_s, post
         self._workers: dict[int, _Worker] = {}  # by the id in messages
         self._ended: list[_Worker] = []  # of the last round, with news
-        self.calm_at = 0.0
+        self.calm_at = self._news_at = 0.0
         self.due_at = NEVER
 
     def open(self, ident: int, generation: int) -> int:
@@ -46,7 +48,7 @@ class WorkerImports:
         return worker.log.fd
 
     def disturb(self) -> None:
-        now = time.monotonic()
+        now = self._news_at = time.monotonic()
         self.calm_at, self.due_at = now + self._calm_s, now + self._calm_s / READS
 
     def announce_stop(self, keep: set[int]) -> None:
@@ -59,7 +61,7 @@ class WorkerImports:
         if (worker := self._workers.pop(ident, None)) is None:
             return {}
         it = worker.log.imported
-        if (worker.log.read() or worker.has_news) and len(it.seconds) == len(it.names):
+        if (worker.log.read() or worker.has_news) and not it.is_importing:
             self._ended = [*self._ended[-READS:], worker]  # a restart must not wait for the lesson
         worker.log.close()
         ran_s = time.monotonic() - it.began_at - sum(it.seconds.values()) if it.began_at else 0.0
@@ -69,10 +71,12 @@ class WorkerImports:
         """Read the logs. Return whether the zygote of this generation has modules that do not fit the script."""
         for ident, worker in self._workers.items():
             if worker.log.read():
-                worker.has_news, self.calm_at = True, now + self._calm_s
+                worker.has_news, self._news_at = True, now
                 if worker.is_starting:
                     it = worker.log.imported
                     self._post({"is": "imports", "id": ident, "at": it.began_at, "seconds": sum(it.seconds.values())})
+        is_importing = any(worker.log.imported.is_importing for worker in self._workers.values())
+        self.calm_at = self._news_at + self._calm_s * (PATIENCE if is_importing else 1)
         if now < self.calm_at:
             self.due_at = now + self._calm_s / READS
             return False

@@ -163,6 +163,9 @@ class HiddenModules:
         batch = self._planned.get(name)
         if batch is None or not batch.after <= self._returned:
             left = set(self.journal.records).difference(self._dropped, *(it.names for it in tuple(self._returned)))
+            if batch is not None and left.isdisjoint(batch.used):  # other imports have brought what it needs
+                batch.after = set()
+                return batch
             batch = Batch(name, self, left)
             self._planned = {key: it for key, it in self._planned.items() if it.names.isdisjoint(batch.names)}
             self._planned[name] = batch

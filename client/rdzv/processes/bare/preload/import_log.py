@@ -101,6 +101,10 @@ class Imported:
         self.outdated: dict[str, str] = {}
         self._surroundings: Surroundings = {}
 
+    @property
+    def is_importing(self) -> bool:
+        return len(self.seconds) < len(self.names)
+
     def add(self, line: str) -> None:
         """Raises ValueError for a damaged line."""
         match line.split("\t"):
