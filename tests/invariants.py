@@ -254,7 +254,8 @@ class InvariantChecker(ReportRecords):
                 f"blamed {blamed.kind} of {blamed.uid}: {record}"
             )
         fault = first.kind.is_failure
-        if blamed.failure is not None and blamed.failure.kind == "preload":
+        cause = after.last_cause if sealed or after.round is None else after.round.cause
+        if cause is not None and cause.failure is not None and cause.failure.kind == "preload":
             fault = False
         elif first.uid in self._suspended(before, after, record, first, now):
             why = after.ending.cause if after.ending is not None else None

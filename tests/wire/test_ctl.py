@@ -119,7 +119,7 @@ def test_a_job_is_scaled_to_a_target(served: DaemonProcess) -> None:
         assert (await a.assigned(3)).group_size == 2
         await c.until(lambda it: it.watermark.round == 3)
         await c.offer()
-        await rdzvctl.shows("To do: It takes the place of a node that is lost. To use it at once: ", "why", "elastic")
+        await rdzvctl.shows("a node that is lost. To make room for it: rdzvctl scale elastic 1:3", "why", "elastic")
 
     play(served, story)
 
