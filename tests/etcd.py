@@ -312,9 +312,13 @@ class EtcdProxy:
         self._ends.clear()
 
     async def _carry(self, near_in: asyncio.StreamReader, near_out: asyncio.StreamWriter) -> None:
+        self._carriers.add(asyncio.current_task())  # a client may connect again just before the proxy ends
+        if not self._server.is_serving():
+            near_out.transport.abort()
+            return
         try:
             far_in, far_out = await asyncio.open_connection("127.0.0.1", self._target)
-        except OSError:
+        except (OSError, asyncio.CancelledError):
             near_out.transport.abort()
             return
         self._ends |= {near_out, far_out}

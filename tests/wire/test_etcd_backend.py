@@ -354,6 +354,8 @@ def test_a_slow_writer_never_overwrites_a_later_write(tmp_path: Path) -> None:
             revision = await old.write(job(), expected=0)
             stuck.freeze()
             late = asyncio.create_task(old.write(job(arrivals=666), expected=revision))
+            # On a busy machine the stopped member may have become the leader meanwhile.
+            await until(lambda: any(member.leads() for member in cluster.members if member is not stuck))
             async with leading(others) as (client, new):
                 after = await new.write(job(arrivals=7), expected=revision)
                 stuck.thaw()
