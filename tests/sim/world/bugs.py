@@ -63,7 +63,7 @@ BUGS: dict[str, Bug] = {
         139, counts.offer_counts, " and node.offer.after == job.watermark.round_uid", ""
     ),
     "a spare is seated before a member": _bug(
-        166,
+        202,
         sealing._seal,
         "newcomers = choose(job.round, candidates, job.spec.wanted_nodes - len(survivors))",
         "newcomers = choose(job.round, candidates, job.spec.wanted_nodes)\n"
