@@ -115,7 +115,7 @@ BUGS: dict[str, Bug] = {
     ),
     "a waiting node finds no other daemon": _bug(0, Session._run_streams, "turn += 1", "turn += 0"),
     "a repeated report gets no reply": _bug(
-        150,
+        152,
         Engine._commit,
         "self._delivery.answer(job_entry, envelopes)\n        job_entry.wakes_at",
         "job_entry.wakes_at",
@@ -157,7 +157,7 @@ BUGS: dict[str, Bug] = {
         1398, newest.newest, "(*workers[rank], -rank)", "(workers[rank][1], -rank)"
     ),
     # These need workers that call should_stop().
-    "workers stop at the first promise": _bug(3, agreed_stop.advance, "call = max(", "call = min("),
+    "workers stop at the first promise": _bug(39, agreed_stop.advance, "call = max(", "call = min("),
     "workers have no time to save their state": _bug(
         3, agreed_stop.advance, "len(round_.ends) >= len(round_.seats)", "round_.stop.call > 0"
     ),
@@ -194,7 +194,7 @@ BUGS: dict[str, Bug] = {
         "return False",
     ),
     "a job gives way to a stale launcher at any time": _bug(
-        116, admit.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
+        118, admit.yields_to, "now < job.provisional_until_at", "job.provisional_until_at > 0"
     ),
     "a straggler stops a round that runs": _bug(
         98,
@@ -212,7 +212,7 @@ BUGS: dict[str, Bug] = {
         33, Durable.settled, "while self._written < number:", "while False:"
     ),
     "the store repeats an addition that is tried again": _bug(
-        90, Namespace.add, 'done = self._done(op_id, "add", key)', "done = None"
+        110, Namespace.add, 'done = self._done(op_id, "add", key)', "done = None"
     ),
     "a record is written at once whatever its size": _bug(
         234,
