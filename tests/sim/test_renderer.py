@@ -18,9 +18,9 @@ def sent_cause(renderer: Renderer, node: SimNode) -> pb.BreakCause:
     return pb.DesiredState.FromString(renderer.desired_state(node.run_id, node.uid, bytes(8))).break_cause
 
 
-def fail(node: SimNode, text: str, *, victim: bool) -> None:
+def fail(node: SimNode, text: str, *, victim: bool, age_s: float = 0.0) -> None:
     assert node.worker_group is not None
-    failure = Failure(rank=0, exit_code=1, text=text, age_s=0.0, likely_secondary=victim)
+    failure = Failure(rank=0, exit_code=1, text=text, age_s=age_s, likely_secondary=victim)
     node.worker_group = WorkerGroupStatus(
         round_uid=node.worker_group.round_uid, round=1, phase=WorkerGroupPhase.FAILED, alive=0, failures=(failure,)
     )
@@ -49,14 +49,14 @@ def test_a_node_receives_the_text_of_the_final_cause_though_it_has_already_stopp
         async with engine_running() as (engine, _):
             a, b, c = nodes = await three(engine)
             renderer = Renderer(engine)
-            fail(a, "a lost its peer", victim=True)
+            fail(a, "a lost its peer", victim=False)  # replacing a known victim would make a new revision
             await beating(nodes, 0.05)
             assert sent_cause(renderer, c).failure.text == "a lost its peer"
             revision = engine.job_entry("job").revision
             c.report(seen=revision)
             await beating(nodes, 0.05)
             assert sent_cause(renderer, c).failure.text == ""
-            fail(b, "b divides by zero", victim=False)
+            fail(b, "b divides by zero", victim=False, age_s=0.2)
             await beating(nodes, 0.05)
             assert engine.job_entry("job").revision == revision
             c.report(seen=revision)
