@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable
 
 from rendezvousd import aio, logging_setup
-from rendezvousd.config import CannotListen, ConfigError, load
+from rendezvousd.config.load import CannotListen, ConfigError, load
 
 AGAIN, USAGE = 1, 2  # systemd starts the daemon again after the first, and not after the second
 
@@ -21,7 +21,7 @@ def main() -> None:
         # gRPC reads this variable when it is imported. Otherwise it prints a line for each failed handshake with etcd.
         # The daemon's own log has the reasons.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-        from rendezvousd.app import serve
+        from rendezvousd.app.process import serve
 
         logging_setup.setup(config.log_level, config.log_format)
         with aio.Runner(loop_factory=_loop_factory()) as runner:

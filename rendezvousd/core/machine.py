@@ -6,10 +6,7 @@ expired waits, the root cause of a broken round, the end of the job, growth, sea
 
 from __future__ import annotations
 
-from msgspec.structs import replace
-
 from rendezvousd.backports import assert_never
-from rendezvousd.core.counts import drop_node, update_node
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -30,9 +27,7 @@ from rendezvousd.core.model import (
     Ending,
     Grow,
     Job,
-    MembershipEnd,
     NodeReport,
-    OfferState,
     Outcome,
 )
 from rendezvousd.core.rules import (
@@ -41,6 +36,7 @@ from rendezvousd.core.rules import (
     growth,
     hangs,
     lost,
+    node_loss,
     peers,
     recover,
     report,
@@ -61,9 +57,9 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
         case NodeReported():
             job = _reported(job, event.report, limits, now)
         case StreamBroke():
-            job = _stream_broke(job, event, now)
+            job = node_loss.stream_broke(job, event, now)
         case NodeLost():
-            job = _lost(job, event, limits, now)
+            job = node_loss.lose(job, event, limits, now)
         case NodeRemoved():
             code = DRAINED if event.drained else DO_NOT_RUN_AGAIN
             gone = Departure(by=event.by, reason=event.reason, exit_code=code, removed=True)
@@ -89,7 +85,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = _recover(job, limits, now)
     job = lost.release(lost.note_lost(job, now), now)
     job = agreed_stop.advance(job, limits, now)
-    job = root_cause.give_up_overdue(job, now)
+    job = node_loss.give_up_overdue(job, now)
     job = hangs.settle(job, now)
     job = peers.settle(job, now)
     job = root_cause.fix_root_cause(job, now)
@@ -131,32 +127,6 @@ def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job
         return job
     gone = Departure(by=reported.name, reason=reported.drain.reason, exit_code=DRAINED)
     return agreed_stop.drain(job, reported.uid, gone, reported.drain.grace_s, limits, now)
-
-
-def _stream_broke(job: Job, event: StreamBroke, now: float) -> Job:
-    """Remove the offer of a node whose stream broke: no round may be sealed with a node that may be dead.
-
-    A node that has read the outcome of its job closes its stream because it exits. It is dropped at once.
-    """
-    node = job.nodes.get(event.uid)
-    if node is not None and job.ending is not None and node.outcome_seen and node.offer_state is not OfferState.BUSY:
-        return drop_node(job, event.uid)
-    return job if node is None or node.offer is None else update_node(job, replace(node, offer=None), now)
-
-
-def _lost(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
-    node = job.nodes.get(event.uid)
-    if node is None:
-        return job
-    job = worker_lease.wait_for_lost(job, event, now)
-    if node.leaving is not None and node.drain is None:  # it does not return
-        return report.depart(job, event.uid, MembershipEnd.LOST, limits)
-    text = f"node {node.name} was lost: {event.why}"
-    at = now - event.silent_s
-    cause = Cause(kind=CauseKind.NODE_LOST, at=at, text=text, uid=event.uid, name=node.name)
-    if node.drain is not None:
-        return agreed_stop.lose(job, node, cause, limits, now)
-    return root_cause.remove_lost(job, event.uid, MembershipEnd.LOST, cause, now)
 
 
 def _restart(job: Job, event: RestartRequested, now: float) -> Job:

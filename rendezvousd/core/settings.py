@@ -1,4 +1,4 @@
-"""The daemon's timeouts and limits. Only values: config.py fills them from flags, variables and files.
+"""The daemon's timeouts and limits. Only values: config/ fills them from flags, variables and files.
 
 Durations are in seconds, sizes in bytes. A job may set some durations itself (`Timeouts` in rendezvous.proto). The
 values here are then the defaults.

@@ -8,7 +8,7 @@ from pathlib import Path
 from aiohttp import web
 from aiohttp.typedefs import Middleware
 
-from rendezvousd.tokens import Grant, Tokens
+from rendezvousd.rpc.tokens import Grant, Tokens
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 

@@ -20,9 +20,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 import rendezvousd
 from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.core.model import CauseKind, Job, OfferState, Outcome
-from rendezvousd.engine import Engine
-from rendezvousd.history import Recorded, Spent
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.history import Recorded, Spent
+from rendezvousd.engine.leader_gate import LeaderGate
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
 LAG_S = 0.5  # interval at which the event loop's lag is measured

@@ -14,16 +14,16 @@ from typing import Any
 from aiohttp import web
 
 from rendezvousd import aio
-from rendezvousd.config import Address, CannotListen
+from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http import shown
 from rendezvousd.http.login import JOBS, STILL_ALLOWED, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.rpc.views import Views
-from rendezvousd.tokens import Tokens
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 STREAM = "/api/stream"

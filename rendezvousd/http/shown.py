@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from rendezvousd.history import Recorded, Spent
+from rendezvousd.engine.history import Recorded, Spent
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}

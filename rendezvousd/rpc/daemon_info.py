@@ -8,7 +8,7 @@ import grpc
 
 import rendezvousd
 from rendezvousd.core.hosting import STANDING, Hosting
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.v1 import rendezvous_pb2 as pb
 

@@ -9,8 +9,8 @@ import grpc
 
 from rendezvousd.core.errors import LimitExceeded, NotLeader
 from rendezvousd.core.history import Activity, JobEventKind
-from rendezvousd.history import Recorded
-from rendezvousd.leader_gate import STOPPED, LeaderGate
+from rendezvousd.engine.history import Recorded
+from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import CAUSES
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.status import refusals

@@ -26,12 +26,13 @@ from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.rules import agreed_stop
 from rendezvousd.core.rules.admit import why_it_waits
 from rendezvousd.core.settings import Limits
-from rendezvousd.delivery import JobEntry
-from rendezvousd.engine import Engine
-from rendezvousd.job_log import describe
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import JobEntry
+from rendezvousd.engine.job_log import describe
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.engine.node_leases import NodeLease
+from rendezvousd.engine.waiting import Waiter
 from rendezvousd.logging_setup import LineLimit
-from rendezvousd.node_leases import NodeLease
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.convert import Specs, last_cause_pb, peer_host, read_report, read_spec, status_pb, watermark_pb
 from rendezvousd.rpc.peers import add_check, read_replies
@@ -40,7 +41,6 @@ from rendezvousd.rpc.progress import read_end
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.status import refusals, status_text
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.waiting import Waiter
 
 log = logging.getLogger(__name__)
 log.addFilter(LineLimit(10))

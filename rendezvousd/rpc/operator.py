@@ -13,8 +13,8 @@ import grpc
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
 from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.engine import Engine
-from rendezvousd.leader_gate import STOPPED, LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.shared_port import real_peer

@@ -15,7 +15,7 @@ import grpc
 from rendezvousd import legacy
 from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.convert import peer_host
-from rendezvousd.tokens import LOOK_S, WORKER, Grant, Tokens
+from rendezvousd.rpc.tokens import LOOK_S, WORKER, Grant, Tokens
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Refusal: TypeAlias = tuple[grpc.StatusCode, str]

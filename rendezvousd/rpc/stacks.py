@@ -8,7 +8,7 @@ from rendezvousd.core.errors import NotRunning
 from rendezvousd.core.events import StacksRequested
 from rendezvousd.core.hang import WorkerEvidence
 from rendezvousd.core.rules import hangs
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 POLL_S = 0.05

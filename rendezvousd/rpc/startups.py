@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.convert import cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 

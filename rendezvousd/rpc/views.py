@@ -16,14 +16,14 @@ from weakref import WeakKeyDictionary
 
 from immutables import Map
 
-from rendezvousd.cordons import explain as explain_cordons
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.progress import Progress, Straggler, straggler
 from rendezvousd.core.rules import growth
-from rendezvousd.delivery import JobEntry
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.cordons import explain as explain_cordons
+from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.convert import CAUSES, PHASE_NUMBERS, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
 from rendezvousd.rpc.progress import progress_pb

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from rdzv.cli import arguments
 from rdzv.operator import command_line
-from rendezvousd import config
+from rendezvousd.config import load as config
 from tests.daemon import ROOT
 
 PAGE = ROOT / "docs" / "cli.md"

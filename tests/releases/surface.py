@@ -16,12 +16,16 @@ import griffe
 import msgspec
 
 import rdzv
-from rendezvousd import config
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 
 ROOT = Path(rdzv.__file__).parents[2]
 IS_FIRST = not (ROOT / "client/rdzv/ctl.py").exists()  # release 0.1 had other modules, and no tools for operators
 VARIABLE = re.compile(r"\b(?:[A-Z]+(?:_[A-Z]+)+|RANK)\b")
+
+
+def daemon_module(today, released):
+    """Import a module of the daemon. Releases 0.1 and 0.2 had it under another name."""
+    return import_module(f"rendezvousd.{today if (ROOT / 'rendezvousd/engine').is_dir() else released}")
 
 
 def python_api():
@@ -59,6 +63,7 @@ def _object(path, it):
 def options():
     cli = "rdzv" if IS_FIRST else "rdzv.cli"
     arguments = import_module(f"{cli}.arguments")
+    config = daemon_module("config.load", "config")
     yield from _parser("rendezvousd", config._parser() if IS_FIRST else config.parser())
     yield from _parser("rdzvrun", arguments._parser() if IS_FIRST else arguments.parser())
     if not IS_FIRST:
@@ -91,7 +96,7 @@ def variables(*, documented):
     """Yield the variables that the client reads or sets: all, or those that the manual names."""
     source = "".join(path.read_text() for path in (ROOT / "client").rglob("*.py"))
     found = set(re.findall(f'"({VARIABLE.pattern})"', source))
-    found |= set(import_module("rendezvousd.options").WORKER_VARIABLES)
+    found |= set(daemon_module("config.options", "options").WORKER_VARIABLES)
     if documented:
         found &= set(VARIABLE.findall("".join(path.read_text() for path in (ROOT / "docs").rglob("*.md"))))
     yield from (f"variable {name}" for name in found)
@@ -123,10 +128,10 @@ def _fields(name, message):
 def http():
     from rendezvousd.http.metrics import Metrics
     from rendezvousd.http.server import Pages
-    from rendezvousd.leader_gate import LeaderGate
-    from rendezvousd.tokens import Tokens
 
-    metrics = Metrics(LeaderGate(), lambda: 0)
+    gate = daemon_module("engine.leader_gate", "leader_gate").LeaderGate()
+    tokens = daemon_module("rpc.tokens", "tokens").Tokens("")
+    metrics = Metrics(gate, lambda: 0)
     for calls in (metrics.rpc, metrics.etcd):
         calls.observe("method", "OK", 0.0)
     metrics.count_refusal("UNAVAILABLE")
@@ -134,7 +139,7 @@ def http():
         if family.name.startswith("rendezvousd"):
             yield f"metric {family.name} {family.type}"
             yield from (f"metric {family.name}{{{label}}}" for sample in family.samples for label in sample.labels)
-    for route in Pages(LeaderGate(), metrics, Tokens("")).app().router.routes():
+    for route in Pages(gate, metrics, tokens).app().router.routes():
         yield f"route {route.method} {route.resource.canonical}"
 
 
@@ -146,16 +151,20 @@ def exit_codes():
 
 def json_output():
     yield from _schema("json rdzvctl", json.loads((ROOT / "docs/rdzvctl.schema.json").read_text())["$defs"])
-    for what, module in (("event-log", "event_log"), ("log", "logging_setup"), ("/api/job", "http.shown")):
-        tree = ast.parse(Path(import_module(f"rendezvousd.{module}").__file__).read_text())
+    for what, module in (
+        ("event-log", daemon_module("app.event_log", "event_log")),
+        ("log", import_module("rendezvousd.logging_setup")),
+        ("/api/job", import_module("rendezvousd.http.shown")),
+    ):
+        tree = ast.parse(Path(module.__file__).read_text())
         keys = (key for node in ast.walk(tree) if isinstance(node, ast.Dict) for key in node.keys)
         yield from (f"json {what} {key.value}" for key in keys if isinstance(key, ast.Constant))
 
 
 def stored():
-    from rendezvousd import kept_history
     from rendezvousd.core import records
 
+    kept_history = daemon_module("leader.kept_history", "kept_history")
     of_records = [records.StoredHead, *records.LISTS.values(), *records.SINGLES.values()]
     for what, types, version in (
         ("record", of_records, (records.MAJOR, records.MINOR)),

@@ -9,8 +9,8 @@ import pytest
 
 from rendezvousd.core.events import RestartRequested
 from rendezvousd.core.model import JobSpec, OnDaemonLoss
-from rendezvousd.delivery import ANSWER_A_NODE_S, SMALL_MAX
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX
 from tests.sim.test_engine import SimNode, beating, engine_running
 from tests.simloop import simulate
 

@@ -30,8 +30,8 @@ from rendezvousd.core.model import (
     WorkerGroupStatus,
 )
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.engine import Engine
-from rendezvousd.node_leases import NodeLease
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.join import JoinStream, Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb

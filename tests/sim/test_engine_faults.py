@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rendezvousd import engine as engine_module
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core import machine
 from rendezvousd.core.errors import NotLeader, NotServed
@@ -22,8 +21,9 @@ from rendezvousd.core.model import (
     NodeUid,
 )
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.delivery import JobEntry
-from rendezvousd.engine import Engine
+from rendezvousd.engine import actor as engine_module
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc import views
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.join import JoinStream, Renderer

@@ -23,9 +23,9 @@ from rendezvousd.core.model import (
     WorkerGroupPhase,
     WorkerGroupStatus,
 )
-from rendezvousd.delivery import ABSENT
-from rendezvousd.engine import Engine
-from rendezvousd.node_leases import NodeLease, NodeLeases
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import ABSENT
+from rendezvousd.engine.node_leases import NodeLease, NodeLeases
 from tests.sim.test_engine import (
     TIMING,
     SimNode,

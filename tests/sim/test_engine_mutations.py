@@ -14,10 +14,10 @@ import pytest
 
 from rendezvousd.core import lease_math
 from rendezvousd.core.rules import admit, lost, recover, slow_write, worker_lease
-from rendezvousd.delivery import Delivery
-from rendezvousd.engine import Engine
-from rendezvousd.namespaces import Lifetimes
-from rendezvousd.node_leases import NodeLease, NodeLeases
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import Delivery
+from rendezvousd.engine.namespaces import Lifetimes
+from rendezvousd.engine.node_leases import NodeLease, NodeLeases
 from tests.sim import (
     test_answers,
     test_engine,

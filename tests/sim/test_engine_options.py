@@ -8,7 +8,7 @@ import asyncio
 import pytest
 
 from rendezvousd.backends.memory import MemoryBackend
-from rendezvousd.config import OPTIONS, ConfigError, load
+from rendezvousd.config.load import OPTIONS, ConfigError, load
 from rendezvousd.core.events import CloseRequested, RestartRequested
 from rendezvousd.core.model import (
     JobSpec,
@@ -21,7 +21,7 @@ from rendezvousd.core.model import (
     WorkerGroupStatus,
 )
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.convert import read_spec
 from rendezvousd.rpc.join import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb

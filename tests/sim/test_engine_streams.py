@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from rendezvousd.core.model import JobSpec
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from tests.sim.test_engine import SimNode, beating, engine_running
 from tests.simloop import simulate
 

@@ -13,7 +13,7 @@ from rendezvousd.core.machine import step
 from rendezvousd.core.model import Job, RoundUid, WorkerGroupPhase, WorkerGroupStatus
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from tests.sim.test_engine import LIMITS, TIMING, SimNode, beating, engine_running
 from tests.simloop import simulate
 

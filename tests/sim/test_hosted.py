@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from rendezvousd import hosted
+from rendezvousd.app import hosted
 from rendezvousd.core.model import JobSpec, WorkerGroupPhase, WorkerGroupStatus
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.leader_gate import LeaderGate
 from tests.sim.test_engine import TIMING, SimNode, beating, engine_running
 from tests.simloop import simulate
 

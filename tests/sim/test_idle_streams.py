@@ -11,8 +11,8 @@ import grpc
 
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.engine import Engine
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import IDLE_S, SWEEP_S, RendezvousStreams
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.simloop import simulate

@@ -7,7 +7,7 @@ import asyncio
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.events import CloseRequested, NodeRemoved
 from rendezvousd.core.model import Job, WorkerGroupPhase, WorkerGroupStatus
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from tests.sim.test_engine import LIMITS, TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate
 

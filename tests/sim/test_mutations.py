@@ -18,7 +18,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from rendezvousd.core import counts, machine, ranks
-from rendezvousd.core.rules import admit, ending, growth, hangs, report, root_cause, sealing, suspects
+from rendezvousd.core.rules import admit, ending, growth, hangs, node_loss, report, root_cause, sealing, suspects
 from tests.sim.test_invariants import JobHistory
 from tests.unit import (
     test_rules_admit,
@@ -105,7 +105,7 @@ BY_HISTORIES: dict[str, Mutation] = {
     ),
     "the budget has no end": (root_cause._charge, "watermark.restarts_used >= job.spec.max_restarts", "False"),
     "a loss breaks nothing": (
-        root_cause.remove_lost,
+        node_loss.remove_lost,
         "return add_cause(job, cause, now) if missed else job",
         "return job",
     ),
@@ -123,7 +123,7 @@ BY_HISTORIES: dict[str, Mutation] = {
     ),
     "a full round grows": (growth.has_room, "len(round_.seats) < job.spec.wanted_nodes", "True"),
     "too few nodes wait for ever": (machine.settle, "job = ending.fail_if_hopeless(job, now)", "pass"),
-    "no deadline ends a wait": (machine.settle, "job = root_cause.give_up_overdue(job, now)", "pass"),
+    "no deadline ends a wait": (machine.settle, "job = node_loss.give_up_overdue(job, now)", "pass"),
     "the first failure of a node is free": (
         suspects._again,
         "suspect.rounds >= ROUNDS_IN_A_ROW",
@@ -140,8 +140,8 @@ BY_STORIES: dict[str, Mutation] = {
     "grow=never grows": (growth.growth_due_at, "spec.grow is Grow.NEVER or ", ""),
     "a node with live workers is not busy": (counts.offer_state, "node.alive or ", ""),
     "sealing does not wait for old workers": (sealing.blocked, "or counts.busy > 0", ""),
-    "a late node is waited for again": (root_cause._give_up, ", offer_state=offer_state(job, node)", ""),
-    "the loss of a done node breaks the round": (root_cause.remove_lost, "if missed else job", ""),
+    "a late node is waited for again": (node_loss._give_up, ", offer_state=offer_state(job, node)", ""),
+    "the loss of a done node breaks the round": (node_loss.remove_lost, "if missed else job", ""),
     "a node is let in though others are done": (growth.has_room, " and round_.done == 0", ""),
     "success is not noticed": (ending.succeed, "round_.done < len(round_.seats)", "True"),
     "the join timeout runs while the root cause is open": (ending.too_few_due_at, " or job.cause_open", ""),

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from rendezvousd.rpc.permissions import Permissions
-from rendezvousd.tokens import Tokens
+from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.simloop import simulate
 

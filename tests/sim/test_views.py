@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from rendezvousd.core.events import CloseRequested
 from rendezvousd.core.model import JobSpec
-from rendezvousd.delivery import JobEntry
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating, engine_running, pair

@@ -10,8 +10,8 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.events import CloseRequested
 from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec
 from rendezvousd.core.settings import Timing
-from rendezvousd.engine import Engine
-from rendezvousd.node_leases import Clock
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.node_leases import Clock
 from rendezvousd.rpc.join import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating, engine_running

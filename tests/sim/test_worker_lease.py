@@ -18,7 +18,7 @@ import pytest
 from rdzv.agent.lease import WorkerLease
 from rendezvousd.core import lease_math, record_reader
 from rendezvousd.core.rules import sealing, worker_lease
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.join import Renderer
 from tests.sim.test_mutations import Mutation, mutated
 from tests.sim.worker_lease.node import LeasedNode

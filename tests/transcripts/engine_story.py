@@ -17,8 +17,8 @@ from rendezvousd.core.model import Job, NodeReport, NodeSpec, NodeUid, WorkerGro
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.engine import Engine
-from rendezvousd.node_leases import NodeLease
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.node_leases import NodeLease
 from tests.job_sim import DaemonMessage, FakeNode, job_spec
 from tests.transcripts.transcript import Transcript, desired_text, report_text
 

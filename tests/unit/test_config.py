@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rendezvousd import logging_setup
-from rendezvousd.config import OPTIONS, Address, Config, ConfigError, EtcdOptions, load
+from rendezvousd.config.load import OPTIONS, Address, Config, ConfigError, EtcdOptions, load
+from rendezvousd.config.options import WORKER_VARIABLES, Option
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.options import WORKER_VARIABLES, Option
 
 REFERENCE = Path(__file__).parents[2] / "deploy" / "rendezvousd.toml"
 

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from rendezvousd import event_log
-from rendezvousd.config import ConfigError
+from rendezvousd.app import event_log
+from rendezvousd.app.event_log import EventLog, logging_events
+from rendezvousd.config.load import ConfigError
 from rendezvousd.core.history import JobEvent, JobEventKind
 from rendezvousd.core.model import CauseKind, JobUid
-from rendezvousd.event_log import EventLog, logging_events
-from rendezvousd.history import Recorded
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.history import Recorded
+from rendezvousd.engine.leader_gate import LeaderGate
 from tests.e2e.harness import until
 
 

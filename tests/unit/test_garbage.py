@@ -6,7 +6,8 @@ import weakref
 
 import pytest
 
-from rendezvousd import aio, garbage
+from rendezvousd import aio
+from rendezvousd.app import garbage
 
 
 class Call:

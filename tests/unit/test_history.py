@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from rendezvousd import history as histories
 from rendezvousd.core.events import Event
 from rendezvousd.core.history import Activity, JobEventKind, activity
 from rendezvousd.core.model import CauseKind
-from rendezvousd.history import History, Recorded
+from rendezvousd.engine import history as histories
+from rendezvousd.engine.history import History, Recorded
 from tests.job_sim import JobSim, failure
 
 

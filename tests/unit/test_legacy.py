@@ -11,9 +11,10 @@ import pytest
 
 from rdzv.cli import options
 from rdzv.cli.rdzv_conf import parse_rdzv_conf
-from rendezvousd import aio, config, legacy
+from rendezvousd import aio, legacy
+from rendezvousd.config import load as config
 from rendezvousd.rpc import permissions
-from rendezvousd.tokens import parse
+from rendezvousd.rpc.tokens import parse
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.releases import HERE, etcd_keys
 

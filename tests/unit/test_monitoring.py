@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http.metrics import Metrics
-from rendezvousd.leader_gate import LeaderGate
 from tests import needs
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

@@ -8,8 +8,8 @@ from typing import cast
 from rendezvousd.core.lease_math import pace
 from rendezvousd.core.model import NodeUid
 from rendezvousd.core.settings import Timing
-from rendezvousd.delivery import ABSENT
-from rendezvousd.node_leases import ANSWER_MAX_S, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.delivery import ABSENT
+from rendezvousd.engine.node_leases import ANSWER_MAX_S, NodeLease, NodeLeases, Stream
 
 TIMING = Timing()
 HEARTBEAT_S = TIMING.heartbeat_s

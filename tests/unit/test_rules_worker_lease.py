@@ -13,7 +13,7 @@ from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.election import takeover_s
+from rendezvousd.leader.election import takeover_s
 from rendezvousd.rpc.convert import read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import FakeNode, JobSim, job_spec

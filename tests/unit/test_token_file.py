@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from rdzv.net import credentials
-from rendezvousd import config
-from rendezvousd.tokens import Tokens, owner, parse
+from rendezvousd.config import load as config
+from rendezvousd.rpc.tokens import Tokens, owner, parse
 
 SECRET = "0123456789abcdef"
 
@@ -78,7 +78,7 @@ def test_an_empty_file_closes_the_daemon_unless_it_is_being_written(tmp_path, mo
     tokens = Tokens(str(file))
     file.write_text("")
     for look_s, is_valid in ((1000.0, True), (0.0, False)):
-        monkeypatch.setattr("rendezvousd.tokens.LOOK_S", look_s)
+        monkeypatch.setattr("rendezvousd.rpc.tokens.LOOK_S", look_s)
         tokens.refresh()
         assert (tokens.find(SECRET) is not None) is is_valid
     with pytest.raises(ValueError, match="it has no token"):

@@ -13,7 +13,7 @@ import pytest
 from rdzv.agent.model import Assignment
 from rdzv.cli.options import parse
 from rdzv.launcher.worker_env import script_missing, worker_argv, worker_environment
-from rendezvousd.config import Config, load
+from rendezvousd.config.load import Config, load
 
 PROBE = """
 import json, os, sys

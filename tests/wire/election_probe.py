@@ -14,7 +14,7 @@ import sys
 from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.election import Election, Term, boottime
+from rendezvousd.leader.election import Election, Term, boottime
 
 
 async def main(endpoint: str, address: str) -> None:

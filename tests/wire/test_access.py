@@ -10,7 +10,7 @@ import urllib.request
 from rdzv.cli.options import parse
 from rdzv.net import credentials
 from rdzv.net.own_certificate import CERT
-from rendezvousd.tls_files import ca_warning
+from rendezvousd.config.tls_files import ca_warning
 from tests.daemon import ROOT, daemon
 from tests.ports import free_port
 from tests.wire.calls import status

@@ -16,8 +16,8 @@ from rendezvousd import aio
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.election import TTL_S, Election, Term, boottime
 from rendezvousd.etcd_pb import etcd_pb2 as pb
+from rendezvousd.leader.election import TTL_S, Election, Term, boottime
 from tests import needs
 from tests.etcd import EtcdCluster, EtcdProxy, connected, etcd, until
 

@@ -15,9 +15,9 @@ import pytest
 from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
-from rendezvousd.config import ConfigError, load
-from rendezvousd.leadership import access
-from rendezvousd.options import EtcdOptions
+from rendezvousd.config.load import ConfigError, load
+from rendezvousd.config.options import EtcdOptions
+from rendezvousd.leader.leadership import access
 from tests import needs
 from tests.daemon import DaemonProcess, daemon
 from tests.etcd import (

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd import kept_history
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.core.model import Job
-from rendezvousd.history import History
-from rendezvousd.kept_history import KeptHistories
+from rendezvousd.engine.history import History
+from rendezvousd.leader import kept_history
+from rendezvousd.leader.kept_history import KeptHistories
 from tests.etcd import connected, etcd
 from tests.wire.etcd_records import gone, job, keys, lead
 

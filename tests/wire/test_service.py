@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd.service_manager import READY, STOPPING
+from rendezvousd.app.service_manager import READY, STOPPING
 from tests import needs
 from tests.daemon import ROOT
 

@@ -78,7 +78,7 @@ def metadata(environ: Mapping[str, str] = os.environ) -> tuple[tuple[str, str], 
 
 def worker_token(run_id: str, environ: Mapping[str, str] = os.environ) -> str:
     """Return a token that opens the store of this job and nothing else; empty: there is no token. Raises
-    CredentialsError. The daemon's side is rendezvousd/tokens.py."""
+    CredentialsError. The daemon's side is rendezvousd/rpc/tokens.py."""
     secret = token(environ)
     if not secret or secret.startswith(f"{WORKER}."):
         return secret

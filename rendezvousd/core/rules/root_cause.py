@@ -1,4 +1,4 @@
-"""Why a round broke, and what follows from it (Root cause, Charge, Success is kept, Unreachable peers, Bounded waits).
+"""Why a round broke, and what follows from it (Root cause, Charge, Success is kept, Unreachable peers).
 
 A round breaks at the first failure that is reported. Its cause may change until the end of every member is known. Then
 it is fixed once and uses a restart at most once.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.core import exit_codes
-from rendezvousd.core.counts import drop_node, offer_state, recompute, sooner, update_node
+from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import PRELOAD
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
@@ -28,7 +28,6 @@ from rendezvousd.core.model import (
 )
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
-from rendezvousd.core.rules.worker_lease import wait_for_node
 
 # Nodes that the cause of a round names because they sit out.
 NAMES_MAX = 3
@@ -90,17 +89,6 @@ def is_missed(job: Job, uid: NodeUid) -> bool:
     return not has_succeeded(job, uid)
 
 
-def remove_lost(job: Job, uid: NodeUid, end: MembershipEnd, cause: Cause, now: float) -> Job:
-    """Return the job without the node, whose membership in the last round ended like this. `cause` breaks the round."""
-    member = job.round is not None and uid in job.round.index and uid not in job.round.given_up
-    missed = is_missed(job, uid)
-    job = drop_node(job, uid)
-    if not member:
-        return end_membership(job, uid, end)
-    job = end_membership(give_up_seat(job, uid, end), uid, end)
-    return add_cause(job, cause, now) if missed else job
-
-
 def fix_root_cause(job: Job, now: float) -> Job:
     """Return the job with the root cause of its broken round fixed, if the end of every member is known."""
     round_ = job.round
@@ -132,31 +120,6 @@ def _apart_at(job: Job, round_: Round) -> float | None:
         return job.apart_at if job.apart_at is not None else round_.sealed_at
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.short_round_s
     return None if lasted else job.apart_at  # a short round may have broken before a node noticed it
-
-
-def give_up_overdue(job: Job, now: float) -> Job:
-    """Return the job after giving up every wait that has expired. Looks at every node, but only when one is due."""
-    if job.scan_at is None or now < job.scan_at:
-        return job
-    for node in list(job.nodes.values()):
-        if node.cooling_until_at is not None and now >= node.cooling_until_at:
-            job = update_node(job, replace(node, cooling_until_at=None), now)
-            node = job.nodes[node.uid]
-        if node.due_at is not None and now >= node.due_at and not node.overdue:
-            job = _give_up(job, node, now)
-    scan_at = None
-    for node in job.nodes.values():
-        scan_at = sooner(scan_at, node)
-    return replace(job, scan_at=scan_at)
-
-
-def _give_up(job: Job, node: Node, now: float) -> Job:
-    if job.ending is None:
-        job = wait_for_node(job, node, now)
-    if job.ending is None and job.running is None:
-        job = end_membership(give_up_seat(job, node.uid, MembershipEnd.OVERRUN), node.uid, MembershipEnd.OVERRUN)
-    # the offer state must be the one in which the node is overdue, or update_node would treat it as a change
-    return update_node(job, replace(node, overdue=True, member=False, offer_state=offer_state(job, node)), now)
 
 
 def _order(cause: Cause) -> tuple[bool, bool, float]:

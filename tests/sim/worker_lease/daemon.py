@@ -17,9 +17,9 @@ from rendezvousd.core.model import Job, NodeReport, RoundUid
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import Record, dump
 from rendezvousd.core.settings import Limits
-from rendezvousd.engine import Engine
-from rendezvousd.leader_gate import LeaderGate
-from rendezvousd.node_leases import NodeLease
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.worker_lease.plan import HEARTBEAT_S, JOB, NEVER, ROUND, SIM, Clock, Message, other_reports, over, sent

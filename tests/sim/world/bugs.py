@@ -18,12 +18,12 @@ from rdzv.inprocess import newest
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
-from rendezvousd.core import counts, lease_math, machine, ranks
+from rendezvousd.core import counts, lease_math, ranks
 from rendezvousd.core.kv import Namespace
-from rendezvousd.core.rules import admit, agreed_stop, lost, recover, report, root_cause, sealing
-from rendezvousd.election import Election
-from rendezvousd.engine import Engine
-from rendezvousd.node_leases import Clock, NodeLease, NodeLeases
+from rendezvousd.core.rules import admit, agreed_stop, lost, node_loss, recover, report, root_cause, sealing
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases
+from rendezvousd.leader.election import Election
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.join import Renderer
 from tests.sim.test_mutations import Mutation, mutated
@@ -89,7 +89,7 @@ BUGS: dict[str, Bug] = {
     "a node that left because of a late answer counts as dead": _bug(
         23855, NodeLease.record_stream_ended, "not was_late", "True"
     ),
-    "a dead joiner is sealed in": _bug(50, machine._stream_broke, "node is None or node.offer is None", "True"),
+    "a dead joiner is sealed in": _bug(50, node_loss.stream_broke, "node is None or node.offer is None", "True"),
     "nodes receive a change before it is durable": _bug(
         0,
         Engine._commit,
@@ -163,7 +163,7 @@ BUGS: dict[str, Bug] = {
     ),
     "a drained node that was lost returns": Bug(
         (
-            (machine._lost, "if node.drain is not None:", "if False:"),
+            (node_loss.lose, "if node.drain is not None:", "if False:"),
             (node_agreed_stop.adopt_drain, "if wanted is None:", "if True:"),
         ),
         first=767,

@@ -10,16 +10,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rendezvousd import node_leases  # noqa: F401  # named, so that a mutation finds it
 from rendezvousd.backends.memory import MemoryBackend
-from rendezvousd.config import Config
+from rendezvousd.config.load import Config
+from rendezvousd.config.options import EtcdOptions
 from rendezvousd.core.errors import Refusal
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.model import Job
 from rendezvousd.core.settings import Timing
-from rendezvousd.leader_gate import LeaderGate
-from rendezvousd.leadership import Services, serve_terms
-from rendezvousd.options import EtcdOptions
+from rendezvousd.engine import node_leases  # noqa: F401  # named, so that a mutation finds it
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.leader.leadership import Services, serve_terms
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.operator import OperatorService
@@ -218,8 +218,10 @@ def _world() -> Any:
 
 def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine, and for constants: (where, name, what)."""
-    from rendezvousd import delivery, election, engine, leadership
     from rendezvousd.backends import etcd, etcd_client
+    from rendezvousd.engine import actor as engine
+    from rendezvousd.engine import delivery
+    from rendezvousd.leader import election, leadership
 
     def token_hex(size: int) -> str:
         return f"{_world().current.chance.getrandbits(8 * size):0{2 * size}x}"

@@ -11,9 +11,9 @@ from typing import Any
 from rdzv.hosting.own_daemon import NotServing, OwnDaemon
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.listener import Listener
-from rendezvousd.config import load
-from rendezvousd.hosted import no_longer_needed
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.app.hosted import no_longer_needed
+from rendezvousd.config.load import load
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams
 from tests.sim.world.daemons import SimDaemon
 from tests.sim.world.nodes import current_node, run_blocking
@@ -125,7 +125,7 @@ def _getaddrinfo(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.hosting import host_rule, hosting
-    from rendezvousd import hosted
+    from rendezvousd.app import hosted
 
     return [
         (host_rule, "run_blocking", run_blocking),

@@ -87,7 +87,7 @@ class Config:
     secure: bool = False  # make a token file if there is none
     insecure: bool = False  # accept every client
     token: str = field(default="", repr=False)  # of the environment
-    token_file: str = ""  # see tokens.py
+    token_file: str = ""  # see rpc/tokens.py
     tls_cert: str = ""
     tls_key: str = ""
     tls_client_ca: str = ""

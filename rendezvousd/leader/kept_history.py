@@ -24,9 +24,9 @@ from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.history import Activity, JobEvent
 from rendezvousd.core.model import Job, JobUid
-from rendezvousd.history import NO_STEP, Doing, History, JobHistory, Recorded
+from rendezvousd.engine.history import NO_STEP, Doing, History, JobHistory, Recorded
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.kept_history")
 
 INTERVAL_S = 1.0
 LOAD_S = 2.0  # all histories together have about 10 MB at most

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.engine import Engine
+from rendezvousd.engine.actor import Engine
 
 # jobs that are not served and whose reasons are shown
 REASONS_MAX = 3

@@ -26,7 +26,7 @@ from rendezvousd.backends.etcd_errors import EtcdCompacted, EtcdError, EtcdRefus
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.election")
 
 # Time until another daemon takes over from a dead leader, plus up to a second. This is etcd's minimum with its default
 # settings.

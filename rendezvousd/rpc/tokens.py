@@ -23,7 +23,7 @@ from fnmatch import fnmatchcase
 from rendezvousd.text_files import read_text
 from rendezvousd.token_lines import COMMON_NAME, fields_of, has_header, names_certificates
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.tokens")
 
 ROLES = ("node", "operator", "reader")
 WORKER = "worker"  # the role of derived tokens

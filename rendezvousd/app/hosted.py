@@ -8,11 +8,11 @@ import os
 
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.model import Job, WorkerGroupPhase
-from rendezvousd.engine import Engine
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.join import RendezvousStreams
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.hosted")
 
 LOOK_S = 0.05
 

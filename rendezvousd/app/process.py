@@ -19,15 +19,17 @@ import grpc
 
 import rendezvousd
 from rendezvousd import aio
-from rendezvousd.config import Address, CannotListen, Config, ConfigError
+from rendezvousd.app.event_log import logging_events
+from rendezvousd.app.garbage import keep_collector_away
+from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
+from rendezvousd.app.service_manager import READY, STOPPING, notify
+from rendezvousd.app.traces import tracing
+from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
-from rendezvousd.event_log import logging_events
-from rendezvousd.garbage import keep_collector_away
-from rendezvousd.hosted import bootstrap_store, no_longer_needed, starts
-from rendezvousd.leader_gate import LeaderGate
-from rendezvousd.leadership import Services, advertised, serve_terms
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.leader.leadership import Services, advertised, serve_terms
 from rendezvousd.rpc import shared_port
 from rendezvousd.rpc.admission import Admission, Shares
 from rendezvousd.rpc.call_times import CallTimes
@@ -40,14 +42,12 @@ from rendezvousd.rpc.permissions import LocalOperators, Permissions
 from rendezvousd.rpc.server import Health, add_reflection, handlers, server_options
 from rendezvousd.rpc.store import StoreService
 from rendezvousd.rpc.tls import page_context, server_credentials
-from rendezvousd.service_manager import READY, STOPPING, notify
-from rendezvousd.tokens import Tokens, owner
-from rendezvousd.traces import tracing
+from rendezvousd.rpc.tokens import Tokens, owner
 
 if TYPE_CHECKING:
     from rendezvousd.http.metrics import Metrics
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.app")
 
 # Time for calls in progress when the daemon ends. Streams have been ended before.
 STOP_GRACE_S = 0.3

@@ -11,7 +11,7 @@ from rendezvousd.backends.base import Stores
 from rendezvousd.core.errors import LimitExceeded, NotServed
 from rendezvousd.core.model import JobUid
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.cordons")
 
 VERSION = b"1"  # of the records; without a stored version, it is 1
 RECORDS = JobUid("cordons")  # where the hosts are stored, beside the stores of jobs

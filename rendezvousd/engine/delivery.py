@@ -11,7 +11,7 @@ from rendezvousd.core.lease_math import Pace, pace
 from rendezvousd.core.model import Job
 from rendezvousd.core.rules import worker_lease
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.node_leases import Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases, Stream
 
 # How long an explanation, which has a countdown, is used again (s).
 EXPLAIN_FRESH_S = 0.5

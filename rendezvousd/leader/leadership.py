@@ -20,21 +20,21 @@ from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.backends.memory import MemoryBackend
-from rendezvousd.config import Address, Config, ConfigError, EtcdOptions
-from rendezvousd.cordons import RECORDS, Cordons
+from rendezvousd.config.load import Address, Config, ConfigError, EtcdOptions
+from rendezvousd.config.tls_files import ca_warning
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.lease_math import leader_overlap_s
-from rendezvousd.election import Election, takeover_s
-from rendezvousd.engine import Engine
-from rendezvousd.kept_history import KeptHistories
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.cordons import RECORDS, Cordons
+from rendezvousd.engine.leader_gate import LeaderGate
+from rendezvousd.leader.election import Election, takeover_s
+from rendezvousd.leader.kept_history import KeptHistories
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.server import Health
 from rendezvousd.rpc.store import StoreService
 from rendezvousd.text_files import read_ascii, read_text
-from rendezvousd.tls_files import ca_warning
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.leadership")
 
 WILDCARDS = ("::", "0.0.0.0")
 CLOSING = "the daemon is shutting down"

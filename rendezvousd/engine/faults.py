@@ -7,11 +7,11 @@ from collections.abc import Iterable
 
 from rendezvousd.core.errors import NotServed
 from rendezvousd.core.events import Event
-from rendezvousd.delivery import Envelope, JobEntry
-from rendezvousd.node_leases import NodeLeases
-from rendezvousd.waiting import WaitingNodes
+from rendezvousd.engine.delivery import Envelope, JobEntry
+from rendezvousd.engine.node_leases import NodeLeases
+from rendezvousd.engine.waiting import WaitingNodes
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.faults")
 
 # characters of an error that explanations show
 TEXT_MAX = 300

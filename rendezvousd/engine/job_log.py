@@ -9,10 +9,10 @@ from collections.abc import Iterable
 from rendezvousd.core.history import JobEvent, JobEventKind
 from rendezvousd.core.model import Job, NodeReport
 from rendezvousd.core.rules.admit import overlap
-from rendezvousd.delivery import JobEntry
+from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.logging_setup import LineLimit
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.job_log")
 # Clients with a token could otherwise fill the disk by joining again and again.
 log.addFilter(LineLimit(200))
 

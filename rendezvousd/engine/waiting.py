@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core.model import Job, NodeReport, NodeUid
 from rendezvousd.core.rules.admit import in_the_way, why_it_waits
-from rendezvousd.node_leases import Stream
+from rendezvousd.engine.node_leases import Stream
 
 SHOWN_MAX = 3  # nodes that are named
 

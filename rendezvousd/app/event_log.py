@@ -16,11 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from rendezvousd.config import ConfigError
-from rendezvousd.history import Recorded
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.config.load import ConfigError
+from rendezvousd.engine.history import Recorded
+from rendezvousd.engine.leader_gate import LeaderGate
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.event_log")
 
 VERSION = 1  # in each line; a line without one has version 1. New keys and kinds do not raise it.
 WAITING_MAX = 10_000  # events that wait for the disk; newer ones are dropped

@@ -9,10 +9,10 @@ from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.machine import wakes_at
 from rendezvousd.core.model import Job
 from rendezvousd.core.rules.ending import forgettable_at, outcome_was_read_at
-from rendezvousd.delivery import JobEntry
+from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.logging_setup import LineLimit
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.job_limit")
 log.addFilter(LineLimit(10))
 
 # Refused launchers retry every second, and the search for a job to drop looks at all jobs.

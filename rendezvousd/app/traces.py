@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING
 
 import rendezvousd
 from rendezvousd.core.history import JobEventKind
-from rendezvousd.history import Recovery
-from rendezvousd.leader_gate import LeaderGate
+from rendezvousd.engine.history import Recovery
+from rendezvousd.engine.leader_gate import LeaderGate
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.trace import Tracer
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.traces")
 
 ENDPOINTS = ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 CLOSE_S = 0.5  # for the last traces when the daemon ends

@@ -19,8 +19,6 @@ from msgspec.structs import replace
 
 from rendezvousd import aio
 from rendezvousd.backends.base import Backend, Shared
-from rendezvousd.cordons import Cordons
-from rendezvousd.cordons import explain as explain_cordons
 from rendezvousd.core.assignment import active_round_uid, urgent
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
@@ -37,16 +35,18 @@ from rendezvousd.core.progress import Progress
 from rendezvousd.core.rules import restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.delivery import ABSENT, Delivery, Envelope, JobEntry
-from rendezvousd.faults import Faults
-from rendezvousd.history import History
-from rendezvousd.job_limit import JobLimit, next_look_at
-from rendezvousd.job_log import log_changes, log_overlap
-from rendezvousd.namespaces import Lifetimes, Namespaces
-from rendezvousd.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
-from rendezvousd.waiting import Waiter, WaitingNodes, gave_up
+from rendezvousd.engine.cordons import Cordons
+from rendezvousd.engine.cordons import explain as explain_cordons
+from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry
+from rendezvousd.engine.faults import Faults
+from rendezvousd.engine.history import History
+from rendezvousd.engine.job_limit import JobLimit, next_look_at
+from rendezvousd.engine.job_log import log_changes, log_overlap
+from rendezvousd.engine.namespaces import Lifetimes, Namespaces
+from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("rendezvousd.engine")
 
 # The least time between two folds. One fold and one answer serve all nodes that report within this time.
 WINDOW_S = 0.003

@@ -1,0 +1,1 @@
+"""The daemon's options, and the files that they name."""

@@ -1,0 +1,79 @@
+"""Nodes that stop taking part without leaving (Bounded waits).
+
+A *lost* node has no lease, and may return. An *overdue* node is attached, but has missed the limit of a wait. A node
+that is *gone* has left for good: report.py keeps its tombstone. docs/design.md has the transitions.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.core.counts import drop_node, offer_state, sooner, update_node
+from rendezvousd.core.events import NodeLost, StreamBroke
+from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
+from rendezvousd.core.rules import agreed_stop, report, worker_lease
+from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
+from rendezvousd.core.settings import Limits
+
+
+def stream_broke(job: Job, event: StreamBroke, now: float) -> Job:
+    """Remove the offer of a node whose stream broke: no round may be sealed with a node that may be dead.
+
+    A node that has read the outcome of its job closes its stream because it exits. It is dropped at once.
+    """
+    node = job.nodes.get(event.uid)
+    if node is not None and job.ending is not None and node.outcome_seen and node.offer_state is not OfferState.BUSY:
+        return drop_node(job, event.uid)
+    return job if node is None or node.offer is None else update_node(job, replace(node, offer=None), now)
+
+
+def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
+    """Return the job without a node whose lease has expired."""
+    node = job.nodes.get(event.uid)
+    if node is None:
+        return job
+    job = worker_lease.wait_for_lost(job, event, now)
+    if node.leaving is not None and node.drain is None:  # it does not return
+        return report.depart(job, event.uid, MembershipEnd.LOST, limits)
+    text = f"node {node.name} was lost: {event.why}"
+    at = now - event.silent_s
+    cause = Cause(kind=CauseKind.NODE_LOST, at=at, text=text, uid=event.uid, name=node.name)
+    if node.drain is not None:
+        return agreed_stop.lose(job, node, cause, limits, now)
+    return remove_lost(job, event.uid, MembershipEnd.LOST, cause, now)
+
+
+def remove_lost(job: Job, uid: NodeUid, end: MembershipEnd, cause: Cause, now: float) -> Job:
+    """Return the job without the node, whose membership in the last round ended like this. `cause` breaks the round."""
+    member = job.round is not None and uid in job.round.index and uid not in job.round.given_up
+    missed = is_missed(job, uid)
+    job = drop_node(job, uid)
+    if not member:
+        return end_membership(job, uid, end)
+    job = end_membership(give_up_seat(job, uid, end), uid, end)
+    return add_cause(job, cause, now) if missed else job
+
+
+def give_up_overdue(job: Job, now: float) -> Job:
+    """Return the job after giving up every wait that has expired. Looks at every node, but only when one is due."""
+    if job.scan_at is None or now < job.scan_at:
+        return job
+    for node in list(job.nodes.values()):
+        if node.cooling_until_at is not None and now >= node.cooling_until_at:
+            job = update_node(job, replace(node, cooling_until_at=None), now)
+            node = job.nodes[node.uid]
+        if node.due_at is not None and now >= node.due_at and not node.overdue:
+            job = _give_up(job, node, now)
+    scan_at = None
+    for node in job.nodes.values():
+        scan_at = sooner(scan_at, node)
+    return replace(job, scan_at=scan_at)
+
+
+def _give_up(job: Job, node: Node, now: float) -> Job:
+    if job.ending is None:
+        job = worker_lease.wait_for_node(job, node, now)
+    if job.ending is None and job.running is None:
+        job = end_membership(give_up_seat(job, node.uid, MembershipEnd.OVERRUN), node.uid, MembershipEnd.OVERRUN)
+    # the offer state must be the one in which the node is overdue, or update_node would treat it as a change
+    return update_node(job, replace(node, overdue=True, member=False, offer_state=offer_state(job, node)), now)

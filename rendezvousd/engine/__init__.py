@@ -1,0 +1,1 @@
+"""The actor that owns all jobs, and its parts."""

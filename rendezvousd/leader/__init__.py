@@ -1,0 +1,1 @@
+"""Which daemon leads, and what it does during its term."""
