@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-system test-platforms test-kept-wrappers test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -50,7 +50,7 @@ test-system: $(VENV)/.installed  ## run the tests that need root or the programs
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
 test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
-test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers  ## run all tests, also the slow ones; chaos needs root
+test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers test-cuda  ## run all tests, also the slow ones; chaos needs root
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
@@ -65,6 +65,11 @@ test-kept-wrappers: $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a
 	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
 KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
 test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
+
+test-cuda: $(NEW_TORCH)/.installed  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
+	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
+CUDA_CASES = not slow
+test-all: CUDA_CASES =
 
 # nohup, background jobs of a shell and some CI runners start programs with these signals ignored.
 test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT and SIGHUP ignored

@@ -1,0 +1,340 @@
+// The CUDA runtime, for LD_PRELOAD. Device memory is host memory. Copies are real and asynchronous, and kernels do
+// nothing. Sources: the comments in NVIDIA's cuda_runtime_api.h and driver_types.h.
+#include <dlfcn.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+
+#include <atomic>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "host.h"
+#include "stream.h"
+
+namespace {
+
+struct Allocation {
+  size_t size;
+  int device;
+};
+
+// Never destroyed, because threads use it while the process exits.
+struct Process {
+  std::mutex mutex;
+  std::vector<CUstream_st *> streams{new CUstream_st};  // the first is the default stream
+  CUstream_st *default_stream = streams[0];
+  std::map<char *, Allocation> allocations;
+  std::map<int, std::pair<int, long long>> accounts;  // the file and the bytes, by GPU
+  std::atomic<cudaError_t> sticky_error{cudaSuccess};
+} &process = *new Process;
+
+thread_local int device;
+
+template <typename... Arguments>
+cudaError_t driver(const char *name, Arguments... arguments) {
+  static void *library = dlopen("libcuda.so.1", RTLD_NOW);
+  return reinterpret_cast<cudaError_t (*)(Arguments...)>(dlsym(library, name))(arguments...);
+}
+
+// The runtime initialises the driver in the first call that needs it.
+cudaError_t initialise() { return driver("cuInit", 0u); }
+
+// After errors like cudaErrorECCUncorrectable, "any further CUDA work will return the same error".
+cudaError_t status() { return process.sticky_error; }
+
+int gpu_of(int ordinal) {
+  int gpu = -1;
+  driver("cuDeviceGet", &gpu, ordinal);
+  return gpu;
+}
+
+// Record memory for NVML. The kernel drops the lock with the last descriptor, as the driver frees the memory.
+void account(int gpu, long long bytes) {
+  if (!process.accounts.count(gpu)) {
+    char path[PATH_BYTES];
+    host_path(path, gpu, ("pid-" + std::to_string(getpid())).c_str());
+    process.accounts[gpu] = {open(path, O_WRONLY | O_CREAT | O_CLOEXEC, 0644), 0};
+    flock(process.accounts[gpu].first, LOCK_EX);
+  }
+  auto &[file, total] = process.accounts[gpu];
+  char text[32];
+  if (pwrite(file, text, snprintf(text, sizeof text, "%20lld", total += bytes), 0) < 0) abort();
+}
+
+cudaError_t wait_for(CUstream_st &stream, long ticket) {
+  stream.wait(ticket);
+  return status();
+}
+
+}  // namespace
+
+struct CUevent_st {
+  CUstream_st *stream = nullptr;  // null: it was never recorded, and counts as complete
+  long ticket = 0;
+};
+
+CUstream_st &stream_of(cudaStream_t handle) {
+  return !handle || handle == cudaStreamLegacy || handle == cudaStreamPerThread ? *process.default_stream : *handle;
+}
+
+bool device_has_failed() { return status() != cudaSuccess; }
+
+int current_gpu() { return gpu_of(device); }
+
+#define INITIALISE \
+  if (cudaError_t error = initialise()) return error
+
+extern "C" {
+
+// ---------------------------------------------------------------------------------------------- faults
+
+void stand_in_long_kernel(int milliseconds) {
+  process.default_stream->issue([=] {
+    for (int waited = 0; waited < milliseconds && !device_has_failed(); waited += 10) usleep(10000);
+  });
+}
+
+void stand_in_device_error(cudaError_t error) { process.sticky_error = error; }
+
+// ---------------------------------------------------------------------------------------------- devices
+
+cudaError_t cudaGetDeviceCount(int *count) {
+  *count = 0;
+  INITIALISE;
+  return driver("cuDeviceGetCount", count);
+}
+
+cudaError_t cudaGetDevice(int *ordinal) {
+  INITIALISE;
+  *ordinal = device;
+  return cudaSuccess;
+}
+
+// The device belongs to the calling thread.
+cudaError_t cudaSetDevice(int ordinal) {
+  INITIALISE;
+  if (gpu_of(ordinal) < 0) return cudaErrorInvalidDevice;
+  device = ordinal;
+  return cudaSuccess;
+}
+
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp *properties, int ordinal) {
+  INITIALISE;
+  *properties = {};
+  strcpy(properties->name, "Stand-in");
+  properties->uuid.bytes[3] = properties->pciBusID = gpu_of(ordinal);
+  properties->major = 8;
+  properties->totalGlobalMem = 80UL << 30;
+  properties->sharedMemPerBlock = 48 << 10;
+  properties->multiProcessorCount = 108;
+  properties->warpSize = 32;
+  properties->maxThreadsPerBlock = 1024;
+  properties->maxThreadsPerMultiProcessor = 2048;
+  for (int axis = 0; axis < 3; axis++) {
+    properties->maxGridSize[axis] = 65535;
+    properties->maxThreadsDim[axis] = 1024;
+  }
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceGetAttribute(int *value, cudaDeviceAttr, int) {
+  *value = 0;
+  return initialise();
+}
+
+cudaError_t cudaDeviceCanAccessPeer(int *can, int, int) {
+  *can = 0;
+  return cudaSuccess;
+}
+
+cudaError_t cudaDriverGetVersion(int *version) { return driver("cuDriverGetVersion", version); }
+
+cudaError_t cudaRuntimeGetVersion(int *version) {
+  *version = CUDART_VERSION;
+  return cudaSuccess;
+}
+
+cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **function, unsigned version,
+                                             unsigned long long flags, cudaDriverEntryPointQueryResult *result) {
+  initialise();
+  return driver("cuGetProcAddress_v2", name, function, version, flags, result);
+}
+
+cudaError_t cudaGetLastError() { return status(); }
+
+cudaError_t cudaPeekAtLastError() { return status(); }
+
+// "Blocks until the device has completed all preceding requested tasks", of all streams.
+cudaError_t cudaDeviceSynchronize() {
+  std::unique_lock lock(process.mutex);
+  auto streams = process.streams;
+  lock.unlock();
+  for (auto *stream : streams) stream->wait(stream->last_ticket());
+  return status();
+}
+
+// ---------------------------------------------------------------------------------------------- memory
+
+cudaError_t cudaMalloc(void **pointer, size_t size) {
+  INITIALISE;
+  *pointer = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+  if (*pointer == MAP_FAILED) return cudaErrorMemoryAllocation;
+  std::lock_guard lock(process.mutex);
+  process.allocations[static_cast<char *>(*pointer)] = {size, device};
+  account(current_gpu(), size);
+  return status();
+}
+
+// For memory from cudaMalloc it "may perform implicit synchronization".
+cudaError_t cudaFree(void *pointer) {
+  INITIALISE;
+  if (!pointer) return cudaSuccess;
+  cudaDeviceSynchronize();
+  std::lock_guard lock(process.mutex);
+  auto [size, ordinal] = process.allocations.extract(static_cast<char *>(pointer)).mapped();
+  munmap(pointer, size);
+  account(gpu_of(ordinal), -static_cast<long long>(size));
+  return status();
+}
+
+cudaError_t cudaHostAlloc(void **pointer, size_t size, unsigned) {
+  *pointer = calloc(1, size);
+  return initialise();
+}
+
+cudaError_t cudaFreeHost(void *pointer) {
+  cudaDeviceSynchronize();
+  free(pointer);
+  return cudaSuccess;
+}
+
+cudaError_t cudaMemGetInfo(size_t *free, size_t *total) {
+  *free = *total = 80UL << 30;
+  return initialise();
+}
+
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const void *pointer) {
+  *attributes = {};
+  std::lock_guard lock(process.mutex);
+  auto after = process.allocations.upper_bound(static_cast<char *>(const_cast<void *>(pointer)));
+  if (after != process.allocations.begin() && pointer < std::prev(after)->first + std::prev(after)->second.size) {
+    attributes->type = cudaMemoryTypeDevice;
+    attributes->device = std::prev(after)->second.device;
+  }
+  return cudaSuccess;
+}
+
+// The call "may return before the copy is complete". The stand-in takes all host memory as pageable: it copies data for
+// the device into a buffer first, and waits for data from the device.
+cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyKind kind, cudaStream_t handle) {
+  auto &stream = stream_of(handle);
+  if (kind == cudaMemcpyHostToDevice) {
+    std::string data(static_cast<const char *>(from), size);
+    stream.issue([=] { memcpy(to, data.data(), size); });
+    return status();
+  }
+  long ticket = stream.issue([=] { memmove(to, from, size); });
+  return kind == cudaMemcpyDeviceToDevice ? status() : wait_for(stream, ticket);
+}
+
+cudaError_t cudaMemcpy(void *to, const void *from, size_t size, cudaMemcpyKind kind) {
+  return cudaMemcpyAsync(to, from, size, kind, nullptr);
+}
+
+cudaError_t cudaMemcpyPeerAsync(void *to, int, const void *from, int, size_t size, cudaStream_t handle) {
+  return cudaMemcpyAsync(to, from, size, cudaMemcpyDeviceToDevice, handle);
+}
+
+cudaError_t cudaMemsetAsync(void *to, int value, size_t size, cudaStream_t handle) {
+  stream_of(handle).issue([=] { memset(to, value, size); });
+  return status();
+}
+
+// ---------------------------------------------------------------------------------------------- streams and events
+
+// torch creates its streams with cudaStreamNonBlocking, so they "perform no implicit synchronization with stream 0".
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t *handle, unsigned, int) {
+  std::lock_guard lock(process.mutex);
+  process.streams.push_back(*handle = new CUstream_st);
+  return cudaSuccess;
+}
+
+cudaError_t cudaDeviceGetStreamPriorityRange(int *least, int *greatest) {
+  *least = 0;
+  *greatest = -3;
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamSynchronize(cudaStream_t handle) {
+  return wait_for(stream_of(handle), stream_of(handle).last_ticket());
+}
+
+cudaError_t cudaStreamQuery(cudaStream_t handle) {
+  if (device_has_failed()) return status();
+  return stream_of(handle).is_done(stream_of(handle).last_ticket()) ? cudaSuccess : cudaErrorNotReady;
+}
+
+cudaError_t cudaEventCreateWithFlags(cudaEvent_t *event, unsigned) {
+  *event = new CUevent_st;
+  return cudaSuccess;
+}
+
+cudaError_t cudaEventDestroy(cudaEvent_t event) {
+  delete event;
+  return cudaSuccess;
+}
+
+// An event captures "the contents of stream at the time of this call".
+cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t handle) {
+  *event = {&stream_of(handle), stream_of(handle).last_ticket()};
+  return status();
+}
+
+cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t handle, unsigned) {
+  return cudaEventRecord(event, handle);
+}
+
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  if (device_has_failed()) return status();
+  return !event->stream || event->stream->is_done(event->ticket) ? cudaSuccess : cudaErrorNotReady;
+}
+
+cudaError_t cudaEventSynchronize(cudaEvent_t event) {
+  return event->stream ? wait_for(*event->stream, event->ticket) : status();
+}
+
+// The stream waits for the work that the event has captured by now. A later record does not change this.
+cudaError_t cudaStreamWaitEvent(cudaStream_t handle, cudaEvent_t event, unsigned) {
+  if (event->stream) stream_of(handle).issue([captured = *event] { captured.stream->wait(captured.ticket); });
+  return status();
+}
+
+cudaError_t cudaEventElapsedTime(float *milliseconds, cudaEvent_t, cudaEvent_t) {
+  *milliseconds = 1;
+  return cudaSuccess;
+}
+
+// ---------------------------------------------------------------------------------------------- graphs and kernels
+
+cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus *capture) {
+  *capture = cudaStreamCaptureStatusNone;
+  return cudaSuccess;
+}
+
+cudaError_t cudaStreamGetCaptureInfo(cudaStream_t handle, cudaStreamCaptureStatus *capture, unsigned long long *,
+                                     cudaGraph_t *, const cudaGraphNode_t **, const cudaGraphEdgeData **, size_t *) {
+  return cudaStreamIsCapturing(handle, capture);
+}
+
+cudaError_t cudaThreadExchangeStreamCaptureMode(cudaStreamCaptureMode *) { return cudaSuccess; }
+
+// nvcc compiles kernel<<<...>>>() to a call of this function, and skips the launch if the result is not 0.
+unsigned __cudaPushCallConfiguration(dim3, dim3, size_t, void *) { return 1; }
+
+cudaError_t cudaLaunchKernel(const void *, dim3, dim3, void **, size_t, cudaStream_t) { return status(); }
+
+cudaError_t cudaLaunchKernelExC(const cudaLaunchConfig_t *, const void *, void **) { return status(); }
+
+cudaError_t cudaFuncSetAttribute(const void *, cudaFuncAttribute, int) { return cudaSuccess; }
+}

@@ -1,0 +1,65 @@
+// A CUDA stream: work that runs in order, while the thread that has issued it goes on.
+#pragma once
+
+#include <cuda_runtime_api.h>
+
+#include <condition_variable>
+#include <deque>
+#include <functional>
+#include <mutex>
+#include <thread>
+
+struct CUstream_st {
+  // Return a ticket for `is_done` and `wait`.
+  long issue(std::function<void()> work) {
+    std::lock_guard lock(mutex);
+    if (!issued) std::thread([this] { run(); }).detach();  // torch creates many streams that it never uses
+    queue.push_back(std::move(work));
+    changed.notify_all();
+    return ++issued;
+  }
+
+  long last_ticket() {
+    std::lock_guard lock(mutex);
+    return issued;
+  }
+
+  bool is_done(long ticket) {
+    std::lock_guard lock(mutex);
+    return done >= ticket;
+  }
+
+  void wait(long ticket) {
+    std::unique_lock lock(mutex);
+    changed.wait(lock, [&] { return done >= ticket; });
+  }
+
+ private:
+  void run() {
+    std::unique_lock lock(mutex);
+    for (;;) {
+      changed.wait(lock, [&] { return !queue.empty(); });
+      auto work = std::move(queue.front());
+      queue.pop_front();
+      lock.unlock();
+      work();
+      lock.lock();
+      done++;
+      changed.notify_all();
+    }
+  }
+
+  std::mutex mutex;
+  std::condition_variable changed;
+  std::deque<std::function<void()>> queue;
+  long issued = 0, done = 0;
+};
+
+// Return the stream of a handle, which may stand for the default stream.
+CUstream_st &stream_of(cudaStream_t handle);
+
+// Return whether an error has ended all work of this process on the device.
+bool device_has_failed();
+
+// Return the number of the GPU that this thread uses.
+int current_gpu();
