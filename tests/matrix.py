@@ -35,6 +35,7 @@ OF_THE_DAEMON = (
 WITH_TORCH = (
     *OF_THE_DAEMON,
     "tests/unit/test_kept_group.py",
+    "tests/unit/test_torch_private.py",
     "tests/wire/test_store_torch.py",
     "tests/e2e/test_scenarios_basic.py",
     "tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers",

@@ -27,6 +27,7 @@ inprocess/    recovery inside the process
 checkpoints/  which checkpoints are complete
 net/          addresses, connections, blocking calls
 page/         the memory that a worker shares with its launcher
+secondary.py  which errors follow from the failure of another worker
 """
 
 from __future__ import annotations
@@ -40,13 +41,14 @@ from rdzv.page import sigterm as _sigterm
 if TYPE_CHECKING:
     from rdzv.checkpoints.latest import latest_checkpoint
     from rdzv.current import DaemonUnreachableError, is_current
+    from rdzv.inprocess.errors import RoundBroken
     from rdzv.inprocess.join import join
-    from rdzv.inprocess.rounds import RoundBroken, World, rounds
+    from rdzv.inprocess.rounds import World, rounds
     from rdzv.inprocess.state import State
     from rdzv.reporting import phase, progress
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
-    from rdzv.worker import NotAWorkerError, Round
+    from rdzv.worker import NotAWorkerError, Round, StateLostError
     from rdzv.worker import current_round as round  # noqa: A004  # rdzv.round() reads best
 
 __all__ = [
@@ -56,6 +58,7 @@ __all__ = [
     "RoundBroken",
     "RoundOverError",
     "State",
+    "StateLostError",
     "Store",
     "StoreError",
     "StoreLostError",
@@ -82,10 +85,11 @@ _HOMES = {
     "should_stop": ("rdzv.stopping", "should_stop"),
     "NotAWorkerError": ("rdzv.worker", "NotAWorkerError"),
     "Round": ("rdzv.worker", "Round"),
-    "RoundBroken": ("rdzv.inprocess.rounds", "RoundBroken"),
+    "RoundBroken": ("rdzv.inprocess.errors", "RoundBroken"),
     "World": ("rdzv.inprocess.rounds", "World"),
     "rounds": ("rdzv.inprocess.rounds", "rounds"),
     "State": ("rdzv.inprocess.state", "State"),
+    "StateLostError": ("rdzv.worker", "StateLostError"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),

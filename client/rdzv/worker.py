@@ -14,6 +14,11 @@ ROUND_UID = "RENDEZVOUSD_ROUND_UID"
 STORE_GENERATION = "RENDEZVOUSD_STORE_GENERATION"
 
 
+class StateLostError(Exception):
+    """No worker has the newest state of the training. It does not derive from RuntimeError, because a RuntimeError of
+    one worker can follow from the end of another one. This error ends all workers."""
+
+
 class NotAWorkerError(RuntimeError):
     """This process was not started by rdzvrun, so a variable is missing from its environment."""
 

@@ -15,10 +15,10 @@ from rdzv.output.failure_report import (
     READ_BYTES_MAX,
     TRACEBACK_BYTES_MAX,
     ErrorReport,
-    looks_like_victim,
     read_error_file,
 )
 from rdzv.processes.exits import describe_exit
+from rdzv.secondary import looks_like_victim
 
 # As torch's @record writes it.
 RECORDED = {

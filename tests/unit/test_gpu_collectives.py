@@ -13,8 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import group
-from rdzv.inprocess import state as states
+from rdzv.inprocess import group, torch_private
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.rounds import Loop, RoundBroken, World
@@ -30,7 +29,7 @@ class Gpu:
     def __init__(self, link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
         self.breaks = False
         self._link = link
-        monkeypatch.setattr(states, "wait_for_gpu", self._work)
+        monkeypatch.setattr(group, "wait_for_gpu", self._work)
 
     def _work(self) -> bool:
         if self.breaks:
@@ -56,13 +55,13 @@ def test_no_step_counts_whose_gradients_are_incomplete(skips: bool, monkeypatch:
     weight, gpu.breaks = model.weight.clone(), True
     with pytest.raises(RoundBroken):
         train()
-    assert (state.step, state._is_whole, model.weight.grad) == (1, True, None)
+    assert (state.step, state._commit.is_whole, model.weight.grad) == (1, True, None)
     assert torch.equal(model.weight, weight)
 
 
 def test_a_state_that_has_not_arrived_completely_is_not_sent_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = iter(range(4))
-    monkeypatch.setattr(states, "wait_for_gpu", lambda: True)
+    monkeypatch.setattr(group, "wait_for_gpu", lambda: True)
 
     def check() -> None:
         if next(calls) == 2:  # after the first messages of both, the state of the new worker
@@ -71,7 +70,7 @@ def test_a_state_that_has_not_arrived_completely_is_not_sent_to_others(monkeypat
     old, new = (State(step=step, seen=torch.full((50,), step)) for step in (1, 0))
     with pytest.raises(RoundBroken):
         Threads(2, monkeypatch).run([(old, True), (new, False)], check)
-    assert (old._is_whole, new._is_whole) == (True, False)
+    assert (old._commit.is_whole, new._commit.is_whole) == (True, False)
 
 
 class Communicator:
@@ -93,7 +92,7 @@ def test_all_communicators_are_aborted_at_the_same_time_and_then_their_groups_en
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     communicators, ended = [Communicator() for _ in range(3)], []
-    monkeypatch.setattr(group, "_all", lambda: communicators)
+    monkeypatch.setattr(torch_private, "all_groups", lambda: communicators)
     monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
     abort = "_abort_process_group"
     monkeypatch.setattr(dist.distributed_c10d, abort, lambda: ended.append(len(Communicator.aborted)))

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.inprocess import group, kept_group
+from rdzv.inprocess import group, torch_private
 from rdzv.inprocess.rounds import Loop, World
 from tests.e2e.inprocess_jobs import needs_reconfigure
 from tests.e2e.torch_version import TORCH
@@ -56,7 +56,7 @@ def test_a_wrapper_that_was_reset_sends_the_messages_of_a_new_one(world: World, 
         ddp.register_comm_hook(sizes, record_size)
         of_a_new_one = messages()
         ddp(torch.ones(64))  # the round breaks before the backward pass
-        kept_group.reset(ddp)
+        torch_private.reset_wrapper(ddp)
         assert messages() == of_a_new_one
 
 

@@ -6,8 +6,9 @@ import json
 
 import pytest
 
-from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, headline, last_words, looks_like_victim, read_error_file
+from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, headline, last_words, read_error_file
 from rdzv.output.tail import Tail
+from rdzv.secondary import looks_like_victim
 
 RECORD = '  File "/lib/torch/distributed/elastic/multiprocessing/errors/__init__.py", line 3, in wrapper\n    f()\n'
 PLACE = '  File "/home/nccl-tests/train.py", line 7, in load\n    read(gloo_group)\n'

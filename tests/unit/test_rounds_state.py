@@ -12,9 +12,9 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rdzv.inprocess.errors import StateLostError
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
-from rdzv.inprocess.remade import StateLostError
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.rounds import Loop, World
 from rdzv.inprocess.state import Shared, State
@@ -98,10 +98,10 @@ def test_objects_with_a_state_must_have_names() -> None:
 def test_a_half_changed_state_is_replaced_and_never_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     threads = Threads(2, monkeypatch)
     broken, whole = trained(9, 0), trained(3, 1)
-    broken._is_whole = False
+    broken._commit.is_whole = False
     threads.run([(broken, True), (whole, True)])
     assert (broken.step, weights(broken), broken._is_whole) == (3, weights(whole), True)
-    broken._is_whole = whole._is_whole = False
+    broken._commit.is_whole = whole._commit.is_whole = False
     with pytest.raises(StateLostError, match="go on from a checkpoint"):
         threads.run([(broken, True), (whole, True)])
 
@@ -232,7 +232,7 @@ def test_a_step_can_break_while_its_optimizer_computes_the_loss(
         state.optimizer.step(breaks)
     with pytest.raises(RuntimeError), step(state):
         state.optimizer.step(closure=breaks)
-    assert (state.step, state._begun - state._ended, state._is_whole) == (1, 0 if is_whole else 2, is_whole)
+    assert (state.step, state._is_whole) == (1, is_whole)
 
 
 class Average(torch.nn.Module):  # type: ignore[misc]  # torch is not typed here

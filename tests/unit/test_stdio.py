@@ -9,9 +9,10 @@ import pytest
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, LogsDest, Std
 
 from rdzv.cli.options import Options, parse
-from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, last_words, looks_like_victim
+from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, last_words
 from rdzv.output.log_files import ERR, OUT, LogDir, last_bytes, streams_of
 from rdzv.output.stdio import routings
+from rdzv.secondary import looks_like_victim
 
 SLOTS = 3
 CHOICES = ["0", "1", "2", "3", "0:1,2:3", "1:2"]

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
-import rdzv
+import rendezvousd
 from rdzv.cli.argument_parser import ArgumentParser
 from rdzv.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
 from rdzv.cli.rdzv_conf import KEYS
@@ -135,7 +135,7 @@ class _Parser(ArgumentParser):
 
 class _Version(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        sys.stdout.write(f"rdzvrun {rdzv.__version__}\n")
+        sys.stdout.write(f"rdzvrun {rendezvousd.__version__}\n")
         parser.exit()
 
 

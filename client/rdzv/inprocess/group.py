@@ -14,15 +14,14 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import gloo_sockets, kept_group
+from rdzv.inprocess import gloo_sockets, kept_group, torch_private
 
 log = logging.getLogger("rdzv")
 
@@ -92,8 +91,8 @@ class Groups:
         if not dist.is_initialized():
             # It names the group. torch does not reset it if a group breaks while it is made, and then this process and
             # a new one would wait for each other.
-            dist.distributed_c10d._world.group_count = 0
-        forget_meshes()
+            torch_private.set_group_count(0)
+        torch_private.forget_meshes()
         # torch adds a function that prints the rank before each line of a traceback. One is enough.
         if sys.excepthook is self._torchs_hook:
             sys.excepthook = self._scripts_hook
@@ -104,14 +103,14 @@ class Groups:
         else:
             dist.init_process_group(backend, **options)
         self._torchs_hook = sys.excepthook
-        self._formed_at, self._present = time.monotonic(), _all()
+        self._formed_at, self._present = time.monotonic(), torch_private.all_groups()
         if "gloo" in dist.get_backend() and not gloo_sockets.are_visible():
             self._sockets = gloo_sockets.open_sockets() - before
             log.warning(_HIDDEN)
 
     def end_collectives(self) -> None:
         """End all collectives, from another thread than theirs. One call may miss some of gloo's."""
-        self._present = _all() or self._present
+        self._present = torch_private.all_groups() or self._present
         gloo_sockets.shut_down(self._sockets)
         self._abort_nccl()
 
@@ -119,20 +118,22 @@ class Groups:
         """Begin to abort the communicators of all groups at the same time. The end of one waits for the GPU, and so for
         the collectives of the others."""
         if torch.cuda.is_initialized():
-            for group in [group for group in _all() if group not in self._aborts]:
-                thread = self._aborts[group] = threading.Thread(target=_abort_nccl, args=(group,), daemon=True)
+            for group in [group for group in torch_private.all_groups() if group not in self._aborts]:
+                thread = self._aborts[group] = threading.Thread(
+                    target=torch_private.abort_nccl, args=(group,), daemon=True
+                )
                 thread.start()
 
     def destroy(self, round_: int, *, failed: bool = False) -> None:
         """Destroy the default process group and all others. `failed`: some workers may have left their collectives."""
-        groups, self._present, self._formed_at = _all() or self._present, [], math.inf
+        groups, self._present, self._formed_at = torch_private.all_groups() or self._present, [], math.inf
         if self.kept is not None and self.kept.group in groups:
             groups.remove(self.kept.group)
             if failed:  # the next round needs its threads, which may still be in collectives that nothing waits for
                 gloo_sockets.shut_down(self._sockets)
         if groups:
             self._earlier.append(_Used(groups, self._store, round_))
-        if failed and _all() and torch.cuda.is_initialized():
+        if failed and torch_private.all_groups() and torch.cuda.is_initialized():
             self._abort()
         if dist.is_initialized():
             dist.destroy_process_group()
@@ -144,13 +145,12 @@ class Groups:
         self._abort_nccl()
         for thread in list(self._aborts.values()):
             thread.join()
-        with suppress(AttributeError, RuntimeError):  # of old versions
-            dist.distributed_c10d._abort_process_group()
+        torch_private.abort_all_groups()
 
     def tidy(self) -> None:
         """Release groups that nothing uses any more, and warn of those that the script keeps."""
         now = time.monotonic()
-        self._present = _all() or self._present
+        self._present = torch_private.all_groups() or self._present
         for used in list(self._earlier):
             if used.is_held:
                 used.idle_since = None
@@ -189,23 +189,6 @@ def _references(groups: list[Any]) -> int:
 _REFERENCES = _references([object()])  # of an object that only such a list refers to
 
 
-def _all() -> list[Any]:
-    """Return all process groups of this process."""
-    return list(dist.distributed_c10d._world.pg_map) if dist.is_initialized() else []
-
-
-def _abort_nccl(group: Any) -> None:
-    """Abort the NCCL communicators of a group, if it has any."""
-    try:
-        backend = group._get_backend(torch.device("cuda"))
-    except RuntimeError:  # it has no backend for this device
-        return
-    abort = getattr(backend, "abort", None) or getattr(backend, "_shutdown", None)  # before torch 2.6
-    if abort is not None:
-        with suppress(RuntimeError):  # it is gloo's, which some versions cannot abort
-            abort()
-
-
 def wait_for_gpu() -> bool:
     """Wait until the GPU has done all collectives so far. Return False if this process uses none."""
     if torch.cuda.is_initialized():
@@ -214,13 +197,11 @@ def wait_for_gpu() -> bool:
     return False
 
 
-def forget_meshes() -> None:
-    """Let torch forget the meshes of its operations on sharded tensors (DTensors). Otherwise, the result of an
-    operation can belong to the mesh of an earlier round, if that had an equal one."""
-    with suppress(KeyError, AttributeError):  # most scripts do not need this, so a new torch must not end them here
-        propagator = sys.modules["torch.distributed.tensor"].DTensor._op_dispatcher.sharding_propagator
-        propagator.propagate_op_sharding.cache.cache_clear()
-        torch._C._clear_DTensor_sharding_propagator_cache()  # in newer versions
+def settle(check: Callable[[], None]) -> None:
+    """Wait until the GPU has done all collectives so far. If some may have been aborted, `check` raises an
+    exception."""
+    if wait_for_gpu():
+        check()
 
 
 def device_of(backend: Iterable[str] | str) -> torch.device:

@@ -14,8 +14,9 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed import distributed_c10d as c10d
 from torch.nn.parallel import DistributedDataParallel
+
+from rdzv.inprocess import torch_private
 
 OPTION = "enable_reconfigure"  # of init_process_group
 _SYNCS = (
@@ -32,7 +33,7 @@ def check_options(backend: str | None, options: dict[str, Any]) -> None:
         problem = f"needs the backend 'gloo', not {backend!r}"
     elif "init_method" in options:
         problem = "does not work with init_method"
-    elif not hasattr(c10d, "_reconfigure"):
+    elif not torch_private.can_reconfigure():
         problem = f"needs torch 2.14 or newer, not {torch.__version__}"
     else:
         return
@@ -62,14 +63,14 @@ class KeptGroup:
             raise ValueError("there is a default process group already: leave out dist.init_process_group()")
         store = self._store.store = options["store"]
         group = self._make(options) if self.group is None else self.group
-        store.set(f"handle/{options['rank']}", c10d._get_reconfigure_handle(group))
+        store.set(f"handle/{options['rank']}", torch_private.reconfigure_handle(group))
         handles = [it.decode() for it in store.multi_get([f"handle/{rank}" for rank in range(options["world_size"])])]
         uuid = int(store.compare_set("uuid", "", str(secrets.randbits(63))))
         timeout = options.get("timeout") or dist.default_pg_timeout
-        c10d._reconfigure(uuid, handles, group, timeout).wait()
+        torch_private.reconfigure(group, uuid, handles, timeout)
         group.set_timeout(timeout)
         self.group = group  # not before: its handle has no uuid then, and can equal that of a new worker
-        _make_default(group, store)
+        torch_private.make_default(group, store)
 
     def _make(self, options: dict[str, Any]) -> Any:
         """Return a group that has no connections, and that torch has forgotten, as after the end of a round."""
@@ -82,35 +83,7 @@ class KeptGroup:
         """Reset the wrappers of this group, if it is the default one."""
         if self.group is dist.group.WORLD:
             for wrapper in list(self._wrappers):
-                reset(wrapper)
-
-
-def reset(wrapper: Any) -> None:
-    """Make a DDP wrapper of the default group communicate like a new one.
-
-    DDP puts its gradients into other buckets after its first step. Its messages would not fit those of a new worker,
-    and gloo aborts the process then.
-    """
-    wrapper._remove_autograd_hooks()
-    wrapper.__setstate__({"require_forward_param_sync": True, "_has_rebuilt_buckets": False})  # makes a new reducer
-    wrapper._static_graph_delay_allreduce_enqueued = False
-    for hook, state in wrapper._comm_hooks:
-        dist._register_comm_hook(wrapper.reducer, state, hook)
-
-
-def _make_default(group: Any, store: Any) -> None:
-    """Register a group as `init_process_group` does. `new_group` will use this store."""
-    c10d._register_pg_in_world(
-        group,
-        backend_name="gloo",
-        store=store,
-        group_name=group.group_name,
-        backend_config=str(dist.BackendConfig("gloo")),
-        rank_mapping={rank: rank for rank in range(group.size())},
-        add_to_default_tag=True,
-    )
-    c10d._update_default_pg(group)
-    c10d._world.group_count = 1  # it names the next group
+                torch_private.reset_wrapper(wrapper)
 
 
 def _forward(method: str) -> Callable[..., Any]:

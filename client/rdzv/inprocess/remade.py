@@ -17,17 +17,13 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess import shards, transfer
-from rdzv.inprocess.group import device_of, forget_meshes
+from rdzv.inprocess.errors import StateLostError
+from rdzv.inprocess.group import device_of, settle
+from rdzv.inprocess.torch_private import forget_meshes
 
 if TYPE_CHECKING:
     from rdzv.inprocess.shards import Parts
-    from rdzv.inprocess.state import State
     from rdzv.inprocess.transfer import Tensors
-
-
-class StateLostError(Exception):
-    """No worker has the state of the training any more. (It is no RuntimeError, because such an error of one worker
-    can follow from the end of another one. This one ends all workers.)"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +64,7 @@ class Remade:
 
     def before_change(self, finish: Callable[[], None]) -> None:
         """Wait until all workers are about to change their parameters. Called before each step of an optimizer.
-        For `finish` see State._finish."""
+        For `finish` see group.settle."""
         if self._must_agree:
             self._must_agree, self.has_gradients = False, True
             _agree()
@@ -78,12 +74,12 @@ class Remade:
     def end_step(self) -> None:
         self._must_agree = False
 
-    def set_aside(self, state: State, committed: int) -> None:
-        """Take the values out of the state after their round. `committed`: the greatest step of all workers."""
-        values, self.names = {name: vars(state).pop(name) for name in self.names}, ()
-        if not values or not state._is_whole:
+    def set_aside(self, values: dict[str, Any], step: int, committed: int) -> None:
+        """Keep the contents of the values after their round. `step`: theirs, or -1 if they are torn. `committed`: the
+        greatest step of all workers."""
+        self.names = ()
+        if not values or step < 0:
             return
-        step = state.step
         is_behind, self.has_gradients = self.has_gradients and step == committed - 1, False
         if is_behind:
             for optimizer in _optimizers(values):
@@ -93,31 +89,36 @@ class Remade:
         # A scheduler may have changed the learning rate after the step of the others.
         self._records.append(_record(values, self._load, step, has_rest=not is_behind))
 
-    def load(self, state: State, values: dict[str, Any], checkpoint: Callable[..., int] | None) -> None:
-        """See State.load."""
+    def load(
+        self, values: dict[str, Any], step: int, checkpoint: Callable[..., int] | None, check: Callable[[], None]
+    ) -> int:
+        """Fill the values, and return their step. See State.load. `check` raises an exception if the round is over."""
         if self.names:
             raise RuntimeError("state.load() was called before in this round: give it all values at once")
         for name, value in values.items():
             if not hasattr(value, "load_state_dict"):
                 raise TypeError(f"state.load() takes objects with load_state_dict(): set state.{name} instead")
-        self._records = [it for it in self._records if it.step == state.step]
+        self._records = [it for it in self._records if it.step == step]
         records = {it.offer.load: it for it in self._records}
         offers: list[dict[int, _Offer]] = [{} for _ in range(dist.get_world_size())]
         dist.all_gather_object(offers, {load: it.offer for load, it in records.items()})
         loads = sorted({load for offer in offers for load in offer}, reverse=True)
         source = next((load for load in loads if _is_complete(_of(offers, load))), None)
         if source is not None:
-            _fill(values, records.get(source), _of(offers, source), state._check)
-            state._finish()
+            _fill(values, records.get(source), _of(offers, source), check)
+            settle(check)
         elif checkpoint is not None:
-            state.step = checkpoint(**values)
+            step = checkpoint(**values)
         elif self.were_loaded:
             raise StateLostError(_explain(_of(offers, loads[0]) if loads else []))
-        for name, value in values.items():
-            setattr(state, name, value)
-        self.names, self._load = tuple(values), max(loads, default=0) + 1
+        self._load = max(loads, default=0) + 1
+        return step
+
+    def confirm(self, names: tuple[str, ...], check: Callable[[], None]) -> None:
+        """Release the values of earlier rounds when all workers have the new ones."""
+        self.names = names
         _agree()
-        state._finish()
+        settle(check)
         if self._records:
             self._records.clear()
             gc.collect()  # modules refer to themselves, and the old ones hold the threads and sockets of their round

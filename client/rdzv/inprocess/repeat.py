@@ -10,7 +10,10 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from rdzv.inprocess.state import Modes, put, values
+from rdzv.inprocess import torch_private
+from rdzv.inprocess.commit import Outcome
+from rdzv.inprocess.group import settle
+from rdzv.inprocess.state import parts, put, remember_modes, values
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -30,19 +33,22 @@ class Step:
         self, state: State, check: Callable[[], None], as_break: Callable[[BaseException], BaseException]
     ) -> None:
         self._state = state
+        self._commit, self._remade = parts(state)
         self._check = check
         self._as_break = as_break
 
     def __enter__(self) -> None:
         self._check()
         state = self._state
-        state._remade.begin_step()
-        self._begun, self._ended = state._begun, state._ended
+        self._remade.begin_step()
+        self._commit.begin_step(name for name, it in values(state).items() if isinstance(it, torch.optim.Optimizer))
         self._random = _random_states()
         self._modules = [it for it in values(state).values() if isinstance(it, torch.nn.Module)]
-        parts = [part for module in self._modules for part in module.modules()]
-        self._buffers = [(part, name, it, _copy(it)) for part in parts for name, it in part._buffers.items()]
-        state._modes = Modes(parts)
+        modules = [part for module in self._modules for part in module.modules()]
+        self._buffers = [
+            (part, name, it, _copy(it)) for part in modules for name, it in torch_private.buffers(part).items()
+        ]
+        remember_modes(state, modules)
         optimizers = [it for it in values(state).values() if isinstance(it, torch.optim.Optimizer)]
         self._settings = [(group, _settings(group)) for it in optimizers for group in it.param_groups]
         self._others = [(it, copy.deepcopy(it.state_dict())) for it in values(state).values() if _is_small(it)]
@@ -52,24 +58,22 @@ class Step:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         state = self._state
-        state._remade.end_step()
-        begun, ended = state._begun - self._begun, state._ended - self._ended
-        if error is None and begun == 0:
+        self._remade.end_step()
+        if error is None and not self._commit.has_changed:
             try:
-                state._finish()  # a GradScaler leaves out a step if its gradients are not finite
+                settle(self._check)  # a GradScaler leaves out a step if its gradients are not finite
             except BaseException:
                 self._put_back()
                 raise
         if error is None:
             state.step += 1
-            state._steps_each = ended or state._steps_each  # a GradScaler may skip a step
+            self._commit.finish_step()
             return
-        if begun == 0:
+        outcome = self._commit.break_step()
+        if outcome is Outcome.REPEATED:
             self._put_back()
-        elif begun == ended == state._steps_each:
+        elif outcome is Outcome.COUNTS:
             state.step += 1
-        else:
-            state._is_whole = False
         if (broken := self._as_break(error)) is not error:
             try:
                 raise broken from error
@@ -88,12 +92,12 @@ class Step:
             for group, settings in self._settings:
                 for name, value in settings.items():
                     group[name] = group[name].copy_(value) if isinstance(value, torch.Tensor) else value
-        if not self._state._remade.has_gradients:
+        if not self._remade.has_gradients:
             for module in self._modules:
                 module.zero_grad(set_to_none=True)
         for other, value in self._others:
             other.load_state_dict(value)
-            getattr(other, "_per_optimizer_states", {}).clear()  # of a GradScaler: that gradients are unscaled already
+            torch_private.forget_unscaling(other)
         put(self._state, self._plain)
 
 

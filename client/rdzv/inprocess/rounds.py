@@ -12,6 +12,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from rdzv.inprocess import launcher_link
+from rdzv.inprocess.errors import RoundBroken
+from rdzv.secondary import looks_like_victim
 
 if TYPE_CHECKING:
     from types import CodeType, FrameType, TracebackType
@@ -39,13 +41,6 @@ _WAITS = "waiting for the other workers"  # the phase that the daemon shows
 def word_limit_s(rank: int) -> float:
     """Return how long this rank waits for the launcher's word after an error that another worker may have caused."""
     return WORD_S + NEXT_S * min(rank, 2)
-
-
-class RoundBroken(BaseException):
-    """This round is over, because a worker or node has failed, joined or left. The next one follows.
-
-    It is no Exception: a script that catches all errors of a step, and tries the next one, must not catch this.
-    """
 
 
 class Loop:
@@ -97,8 +92,6 @@ class Loop:
             self.groups.end_collectives()
 
     def _tidy(self) -> None:
-        import rdzv.output.failure_report  # noqa: F401  # the end of a round must not wait for this import
-
         if self.groups is not None:
             self.groups.tidy()
 
@@ -373,8 +366,6 @@ def _store(loop: Loop) -> Any:
 
 def _may_be_secondary(error: BaseException | None) -> bool:
     """Return whether an exception, or one before it, looks as if another worker has caused it."""
-    from rdzv.output.failure_report import looks_like_victim  # it takes a millisecond of each new worker
-
     found: list[BaseException] = []
     while error is not None and error not in found:  # scripts can chain them in a circle
         found.append(error)

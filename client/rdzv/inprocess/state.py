@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import transfer
-from rdzv.inprocess.group import wait_for_gpu
+from rdzv.inprocess import torch_private, transfer
+from rdzv.inprocess.commit import Commit
+from rdzv.inprocess.errors import StateLostError
+from rdzv.inprocess.group import settle
 from rdzv.inprocess.newest import newest
-from rdzv.inprocess.remade import Remade, StateLostError
+from rdzv.inprocess.remade import Remade
 
 
 class State:
@@ -26,10 +29,8 @@ class State:
 
     def __init__(self, *, step: int = 0, **values: Any) -> None:
         self._remade = Remade()
-        self._is_whole = True  # False: a change was interrupted, so the state must come from another worker
+        self._commit = Commit()
         self._check = _nothing  # see share()
-        self._begun = self._ended = 0  # steps of optimizers ...
-        self._steps_each = 0  # ... in one step of the training
         self._modes = Modes([])  # before the last step
         self.step = step
         for name, value in values.items():
@@ -41,9 +42,8 @@ class State:
         is_new = _is_optimizer(value) and value is not getattr(self, name, None)
         super().__setattr__(name, value)
         if is_new:
-            self._steps_each = sum(map(_is_optimizer, vars(self).values()))
             value.register_step_pre_hook(self._begin_step)
-            value.register_step_post_hook(self._end_step)
+            value.register_step_post_hook(partial(self._end_step, name))
 
     def load(self, checkpoint: Callable[..., int] | None = None, /, **values: Any) -> None:
         """Add values that must be made again in each round, like a model that is sharded over its workers (DTensors),
@@ -58,7 +58,14 @@ class State:
         trained yet, or if shards were lost with their workers. It loads a checkpoint, if there is one, and returns its
         step. Without this function, lost shards end all workers with an error.
         """
-        self._remade.load(self, values, checkpoint)
+        self.step = self._remade.load(values, self.step, checkpoint, self._check)
+        for name, value in values.items():
+            setattr(self, name, value)
+        self._remade.confirm(tuple(values), self._check)
+
+    @property
+    def _is_whole(self) -> bool:
+        return self._commit.is_whole
 
     if TYPE_CHECKING:  # for scripts that are checked
 
@@ -75,19 +82,18 @@ class State:
 
     def _finish(self) -> None:
         """Wait until the GPU has done all collectives so far. Raise an exception if some may have been aborted."""
-        if wait_for_gpu():
-            self._check()
+        settle(self._check)
 
     def _begin_change(self) -> None:
         self._finish()
         self._remade.before_change(self._finish)
-        self._begun += 1
+        self._commit.begin_change()
 
-    def _end_step(self, _: torch.optim.Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> None:
+    def _end_step(self, name: str, _: torch.optim.Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> None:
         for closure in (*args, *options.values()):
             if isinstance(closure, _Closure):
                 closure.begin_change()  # the optimizer may not have called it
-        self._ended += 1
+        self._commit.end_change(name)
 
 
 class Modes:
@@ -137,7 +143,7 @@ class _Closure:
             self._begin_change()
 
     def _present_versions(self) -> list[int]:
-        return [parameter._version for parameter in self._parameters]
+        return [torch_private.version(parameter) for parameter in self._parameters]
 
 
 def _is_optimizer(value: object) -> bool:
@@ -150,6 +156,16 @@ def _has_objects(value: Any) -> bool:
     if isinstance(value, dict | list | tuple):
         return any(map(_has_objects, value.values() if isinstance(value, dict) else value))
     return hasattr(value, "load_state_dict")
+
+
+def parts(state: State) -> tuple[Commit, Remade]:
+    """Return the objects that follow the steps of a state."""
+    return state._commit, state._remade
+
+
+def remember_modes(state: State, modules: Iterable[torch.nn.Module]) -> None:
+    """Record the modes with which the next round begins."""
+    state._modes = Modes(modules)
 
 
 def values(state: State) -> dict[str, Any]:
@@ -174,13 +190,12 @@ def share(
     `has_state`: this worker has shared a state before. `device`: where the group's tensors must be. `check` raises
     an exception if the round is over. Raises StateLostError if no survivor has a whole state.
     """
-    step = -1 if state is None or not state._is_whole else state.step
+    step = -1 if state is None or not state._commit.is_whole else state.step
     were_loaded = state is not None and state._remade.were_loaded
     mine = torch.tensor([step, has_state, were_loaded], dtype=torch.int64, device=device)
     all_of_them = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
     dist.all_gather(all_of_them, mine)
-    if wait_for_gpu():
-        check()
+    settle(check)
     found = [(int(step), bool(old)) for step, old, _ in (it.tolist() for it in all_of_them)]
     survivors = tuple(rank for rank, (_, old) in enumerate(found) if old)
     newcomers = tuple(rank for rank, (_, old) in enumerate(found) if not old)
@@ -193,7 +208,7 @@ def share(
     greatest = found[source][0]
     state._remade.were_loaded = any(bool(it[2]) for it in all_of_them)
     state._check = _nothing  # a step that is made up for has had its collectives
-    state._remade.set_aside(state, greatest)
+    state._remade.set_aside({name: vars(state).pop(name) for name in state._remade.names}, step, greatest)
     state._check = check
     behind = [rank for rank, (step, old) in enumerate(found) if rank != source and (not old or step < greatest)]
     if behind:
@@ -207,12 +222,12 @@ def _send(state: State, route: transfer.Route, *, is_behind: bool) -> None:
     structure = transfer.split({name: _content(value) for name, value in values(state).items()}, own)
     structure = transfer.send_structure(structure, route)
     if is_behind:
-        state._is_whole = False  # until everything has arrived
+        state._commit.is_whole = False  # until everything has arrived
     tensors = transfer.send_tensors(structure, own, route, keeps=is_behind)
     if is_behind:
         put(state, transfer.fill(structure, tensors))
         state._finish()
-        state._is_whole = True
+        state._commit.is_whole = True
 
 
 def _content(value: Any) -> Any:

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess.rounds import RoundBroken
+from rdzv.inprocess.errors import RoundBroken
 
 PENDING_BYTES = 64 << 20  # sent at the same time; workers that keep their own state need as much memory
 # Smaller tensors are sent together in messages of this size, because a model can have tens of thousands.

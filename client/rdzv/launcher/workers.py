@@ -25,7 +25,6 @@ from rdzv.output.failure_report import (
     exception_at,
     last_output,
     last_words,
-    looks_like_victim,
     no_space,
     read_error_file,
     shortened,
@@ -36,6 +35,7 @@ from rdzv.output.writer import Writer
 from rdzv.processes.facts import WorkerCommand, WorkerExited
 from rdzv.processes.interpreter import is_recent
 from rdzv.processes.scratch import Scratch, location
+from rdzv.secondary import looks_like_victim
 
 _WAS_CUT = " bytes cut] ...\n"
 _RAISED = 1  # Python's exit code after an exception

@@ -1,4 +1,4 @@
-"""Read a failed worker's error file and stderr, and recognise failures that follow from another one."""
+"""Read a failed worker's error file and stderr."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rdzv.agent.text import cut
+from rdzv.secondary import ESCAPE, RANK_PREFIX, TRACEBACK, looks_like_victim
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
 # searched for the fields.
@@ -127,10 +128,7 @@ def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
 
 
 _LAST_LINES = 30  # of a worker without a report; a traceback at its end is kept whole
-_ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\-_])")
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
-_RANK = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback
-_TRACEBACK = "Traceback (most recent call last)"
 _CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
 _UNINDENTED = re.compile(r"\n(?=\S)")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
@@ -144,10 +142,10 @@ def last_words(tail: bytes) -> str:
 def last_output(tail: bytes) -> str:
     """Return the end of a worker's stderr: its last traceback and the lines after it, or else its last lines. It has no
     colours, and progress bars have their last state."""
-    text = _ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
+    text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
     lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
-    lines = [line[found.end() :] if (found := _RANK.match(line)) else line for line in lines]
-    starts = [i for i, line in enumerate(lines) if _TRACEBACK in line]
+    lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
+    starts = [i for i, line in enumerate(lines) if TRACEBACK in line]
     start = max(0, len(lines) - _LAST_LINES)
     if starts:
         start = starts.pop()
@@ -169,7 +167,7 @@ def shortened(text: str) -> str:
 
 def exception_at(text: str) -> int | None:
     """Return where the line with the type of the last exception begins. None: the text has no traceback."""
-    start = text.rfind(_TRACEBACK)
+    start = text.rfind(TRACEBACK)
     found = _UNINDENTED.search(text, start) if start >= 0 else None
     return None if found is None else found.end()
 
@@ -178,71 +176,3 @@ def headline(text: str) -> str:
     """Return the one line that describes a failure best: its exception, or else the last line."""
     at = exception_at(text)
     return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()
-
-
-# If a worker dies, the others fail too, in a collective or at the store. Their failures are often known first. These
-# texts identify such secondary failures, by source. They only order the causes: a secondary failure is chosen last.
-_VICTIM = re.compile(
-    "|".join(
-        (
-            # gloo
-            r"Connection closed by peer \[",
-            r"Application timeout caused pair closure",
-            r"Timed out waiting \d+ms for (?:recv|send) operation",
-            r"Gloo connectFullMesh failed",
-            # NCCL, through ProcessGroupNCCL
-            r"remote process exited or there was a network error",
-            r"ncclRemoteError",
-            r"Connection closed by remote peer",
-            r"NCCL communicator (?:was aborted|encountered error)",
-            # the watchdog, and its effects on other ranks
-            r"Watchdog caught collective operation timeout",
-            r"collective operation timeout: WorkNCCL",
-            r"Some NCCL operations have failed or timed out",
-            r"due to (?:a )?collective timeout or exception",
-            r"exception/timeout from (?:local )?rank",
-            r"dump signal (?:due to|from)",
-            r"ProcessGroupNCCL's watchdog",
-            r"HeartbeatMonitor",
-            # monitored_barrier
-            r"failed to pass monitoredBarrier",
-            # TCPStore
-            r"Failed to recv, got 0 bytes",
-            r"Did the remote server shutdown or crash",
-            r"DistNetworkError",
-            r"DistStoreError",
-        )
-    ),
-    re.IGNORECASE,
-)
-# The operating system's texts for the same. A data loader that talks to a server can fail with them too, so they count
-# only if the message names torch.distributed or a transport, or if it was raised there. Outer frames show nothing:
-# `@record` and FSDP are around the script's own code.
-_BROKEN = re.compile(r"Connection (?:closed by peer|reset|refused)|Broken pipe|Socket Timeout", re.IGNORECASE)
-_DISTRIBUTED = re.compile(r"gloo|nccl|c10d|ProcessGroup|TCPStore|torch[./]distributed|DistBackendError", re.IGNORECASE)
-_SEARCHED_BYTES = 64 << 10  # of a message; a megabyte would take a second
-_FRAME = re.compile(r'\s*File "(.*)", line \d+')
-_IN_DISTRIBUTED = re.compile(r"torch/(?:distributed/(?!elastic/|checkpoint/filesystem)|nn/parallel/)")
-
-
-def looks_like_victim(text: str) -> bool:
-    """Return whether a worker's message or traceback looks like a collective that broke because another worker
-    ended."""
-    return any(map(_is_secondary, _ESCAPE.sub("", text).split(_TRACEBACK)))
-
-
-def _is_secondary(text: str) -> bool:
-    """Classify one exception of a chain by its message and its innermost frame."""
-    innermost, in_frame, lines = "", False, []
-    for line in _RANK.sub("", text).split("\n"):
-        if frame := _FRAME.match(line):
-            innermost, in_frame = frame[1], True
-        elif not (in_frame and line.startswith("    ")):  # otherwise it is source code
-            in_frame = False
-            lines.append(line)
-    message = cut("\n".join(lines), _SEARCHED_BYTES)
-    if _VICTIM.search(message):
-        return True
-    # A warning of NCCL at the exit may follow any error, so both must be in one line.
-    broken = [line for line in message.split("\n") if _BROKEN.search(line)]
-    return any(_DISTRIBUTED.search(line) or _IN_DISTRIBUTED.search(innermost) for line in broken)

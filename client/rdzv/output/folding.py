@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from rdzv.output.failure_report import looks_like_victim
+from rdzv.secondary import looks_like_victim
 
 HELD_MAX = 256 << 10  # bytes; longer output is not a traceback, and is shown
 UNDECIDED_S = 0.5  # for a traceback to be complete

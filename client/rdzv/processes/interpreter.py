@@ -8,10 +8,7 @@ import os
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from rdzv.cli.options import Options
+from typing import NamedTuple, Protocol
 
 QUERY_S = 20.0  # an interpreter starts in some hundredths of a second, or in seconds from a slow shared file system
 RECENT = (3, 10)  # the oldest version for the zygote
@@ -43,12 +40,27 @@ else:
 """
 
 
+class Workload(Protocol):
+    """What the workers run, and how they start."""
+
+    @property
+    def training_script(self) -> str: ...
+    @property
+    def module(self) -> bool: ...
+    @property
+    def no_python(self) -> bool: ...
+    @property
+    def start_method(self) -> str: ...
+    @property
+    def reports_steps(self) -> bool: ...
+
+
 def workers_python(environ: Mapping[str, str]) -> str:
     """Return the interpreter that runs the workers, unless they are other programs."""
     return environ.get("PYTHON_EXEC") or sys.executable
 
 
-def problem(options: Options, environ: Mapping[str, str]) -> str:
+def problem(options: Workload, environ: Mapping[str, str]) -> str:
     """Return why workers cannot run; empty: no problem was found. This does not import torch."""
     if options.no_python:
         return ""  # other programs are not checked
@@ -61,7 +73,7 @@ def problem(options: Options, environ: Mapping[str, str]) -> str:
     return ""
 
 
-def notes(options: Options, environ: Mapping[str, str]) -> list[str]:
+def notes(options: Workload, environ: Mapping[str, str]) -> list[str]:
     """Return a line for each reason why workers start in an unusual way."""
     python = workers_python(environ)
     if not has_torch(options, environ):
@@ -77,7 +89,7 @@ def notes(options: Options, environ: Mapping[str, str]) -> list[str]:
     return found
 
 
-def has_torch(options: Options, environ: Mapping[str, str]) -> bool:
+def has_torch(options: Workload, environ: Mapping[str, str]) -> bool:
     """Return whether workers and the store server can import torch, as far as known."""
     return _about(workers_python(environ), environ).has_torch or (not options.no_python and _beside(options))
 
@@ -92,7 +104,7 @@ def is_recent(environ: Mapping[str, str]) -> bool:
     return _about(workers_python(environ), environ).version >= RECENT
 
 
-def _beside(options: Options) -> bool:
+def _beside(options: Workload) -> bool:
     """Return whether torch is in the script's own folder, which is searched first."""
     first = "" if options.module else os.path.dirname(os.path.realpath(options.training_script))
     return importlib.machinery.PathFinder.find_spec("torch", [first]) is not None

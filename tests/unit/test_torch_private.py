@@ -1,0 +1,94 @@
+"""The private names of torch that the client uses exist in the installed version. `make matrix` runs this for each."""
+
+import ast
+import pkgutil
+from functools import reduce
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import rdzv
+from tests.e2e.torch_version import TORCH
+
+C10D = "torch.distributed.distributed_c10d"
+# The first version that has the name. Names without a colon are attributes of the objects in `made`.
+NAMES = {
+    f"{C10D}:_world.pg_map": (2, 4),
+    f"{C10D}:_world.group_count": (2, 4),
+    f"{C10D}:_update_default_pg": (2, 4),
+    f"{C10D}:_abort_process_group": (2, 6),
+    f"{C10D}:_reconfigure": (2, 14),
+    f"{C10D}:_get_reconfigure_handle": (2, 14),
+    f"{C10D}:_register_pg_in_world": (2, 14),
+    "torch.distributed:_register_comm_hook": (2, 4),
+    "torch.distributed.tensor:DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache": (2, 9),
+    "torch:_C._clear_DTensor_sharding_propagator_cache": (2, 13),
+    "tensor._version": (2, 4),
+    "module._buffers": (2, 4),
+    "scaler._per_optimizer_states": (2, 4),
+    "group._get_backend": (2, 4),
+    "wrapper._remove_autograd_hooks": (2, 4),
+    "wrapper._has_rebuilt_buckets": (2, 4),
+    "wrapper._comm_hooks": (2, 4),
+    "static_wrapper._static_graph_delay_allreduce_enqueued": (2, 4),
+    # outside of inprocess/
+    "torch.numa.binding:_get_logical_cpus_to_bind_to": (2, 9),
+    "torch:_C._get_privateuse1_backend_name": (2, 4),
+    "torch:_C._c10d_init": (2, 4),
+    "torch:_C._distributed_c10d.TCPStore": (2, 4),
+    "torch:_C._distributed_c10d._WorkerServer": (2, 4),
+    "torch:_logging._init_logs": (2, 4),
+    "torch._dynamo.package:DiskDynamoCache": (2, 9),
+    "torch._dynamo.package:DynamoCache": (2, 9),
+    "torch._dynamo.package:cache_dir": (2, 13),
+    "torch.distributed.rendezvous:_create_c10d_store": (2, 4),
+    "agent._remaining_restarts": (2, 4),
+    "disabled._torchdynamo_disable": (2, 4),
+}
+
+
+@pytest.fixture(scope="module")
+def made():
+    from torch.distributed.elastic.agent.server.api import WorkerSpec
+    from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+    from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs
+    from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCPRendezvous
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    spec = WorkerSpec("role", 1, StaticTCPRendezvous("localhost", 1, 0, 1, "job", 1), entrypoint="true")
+    found = {
+        "tensor": torch.ones(1),
+        "module": torch.nn.Linear(1, 1),
+        "scaler": torch.amp.GradScaler("cpu"),
+        "group": dist.group.WORLD,
+        "wrapper": torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1)),
+        "static_wrapper": torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1), static_graph=True),
+        "agent": LocalElasticAgent(spec, DefaultLogsSpecs(log_dir="/dev/null")),
+        "disabled": torch.compiler.disable(lambda: None),
+    }
+    yield found
+    found.clear()
+    dist.destroy_process_group()
+
+
+def test_the_installed_torch_has_every_private_name(made):
+    missing = []
+    for name in (name for name, since in NAMES.items() if since <= TORCH):
+        try:
+            if ":" in name:
+                pkgutil.resolve_name(name)
+            else:
+                first, *rest = name.split(".")
+                reduce(getattr, rest, made[first])
+        except (AttributeError, ImportError):
+            missing.append(name)
+    assert missing == []
+
+
+def test_the_list_has_every_private_name_of_torch_private():
+    tree = ast.parse((Path(rdzv.__file__).parent / "inprocess/torch_private.py").read_text())
+    used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+    listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
+    assert {name for name in used if name.startswith("_") and not name.endswith("__")} <= listed
