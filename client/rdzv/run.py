@@ -23,11 +23,12 @@ STOPPED_BY = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 def main() -> int:
-    """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only after a usage error."""
+    """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only if it cannot start."""
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
     from rdzv.cli import nesting
+    from rdzv.cli.devices import BrokenHost
     from rdzv.cli.options import UsageError, parse
 
     outer = nesting.leave_outer_job(os.environ)
@@ -37,6 +38,9 @@ def main() -> int:
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         return USAGE
+    except BrokenHost as error:  # the same command may work on another host
+        print(f"rdzvrun: error: {error}", file=sys.stderr)
+        return RUN_AGAIN
     if outer:
         from dataclasses import replace
 

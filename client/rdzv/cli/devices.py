@@ -17,6 +17,18 @@ _OTHER_NODES = ("/dev/dri/renderD*", "/dev/accel*", "/dev/davinci*")
 # Importing torch takes 2 s from a local disk, and up to a minute from a cold network file system.
 _TIMEOUT_S = 180
 
+_NVML = "libnvidia-ml.so.1"
+
+# torch counts GPUs with NVML, which also works if CUDA does not. Workers would then train on their CPUs.
+_CHECK_CUDA = """
+import torch
+if torch.cuda.device_count():
+    try:
+        torch.cuda.init()
+    except RuntimeError as error:
+        print("\\nanswer", "broken", str(error).partition("\\n")[0])
+        raise SystemExit
+"""
 _COUNT = {
     "gpu": "torch.cuda.device_count()",
     "xpu": "torch.xpu.device_count() if hasattr(torch, 'xpu') and torch.xpu.is_available() else 0",
@@ -31,6 +43,19 @@ class DeviceError(Exception):
     """The devices cannot be counted. The text is one line with the reason."""
 
 
+class BrokenHost(Exception):
+    """This host has GPUs that cannot be used. The text is one line with the reason."""
+
+
+def has_nvidia_driver(environ: Mapping[str, str]) -> bool:
+    """Return whether NVIDIA's driver may be installed. On a host without a display, its device files may not exist
+    before its first use."""
+    folders = filter(None, environ.get("LD_LIBRARY_PATH", "").split(":"))
+    if _has_node(("/dev/nvidiactl", "/dev/dxg", "/proc/driver/nvidia")):
+        return True
+    return any(os.path.exists(os.path.join(folder, _NVML)) for folder in folders)
+
+
 def cpu_count() -> int:
     """Return how many CPUs this process may use, as torchrun counts them."""
     return len(os.sched_getaffinity(0))
@@ -41,11 +66,18 @@ def count_devices(kind: str, environ: Mapping[str, str]) -> int:
     backend.
 
     `environ` is the workers' environment, because CUDA_VISIBLE_DEVICES and similar variables count. Raises DeviceError
-    if torch cannot answer.
+    if torch cannot answer, and BrokenHost.
     """
-    if kind in _COUNT and not _has_node(_GPU_NODES if kind == "gpu" else (*_GPU_NODES, *_OTHER_NODES)):
+    nodes = _GPU_NODES if kind == "gpu" else (*_GPU_NODES, *_OTHER_NODES)
+    if kind in _COUNT and not _has_node(nodes) and not has_nvidia_driver(environ):
         return 0
-    return _query_torch(_COUNT.get(kind) or _plugin_count(kind), environ)
+    first = _CHECK_CUDA if kind in ("gpu", "auto") else "import torch\n"
+    answer = ask_torch(f"{first}print('\\nanswer', {_COUNT.get(kind) or _plugin_count(kind)})", environ)
+    if answer.startswith("broken "):
+        raise BrokenHost(f"this host has GPUs, but CUDA cannot be initialised: {answer.removeprefix('broken ')}")
+    if not answer.isdecimal():
+        raise DeviceError(f"expected a number from torch, not {answer}")
+    return int(answer)
 
 
 def has_plugin_backends() -> bool:
@@ -64,13 +96,6 @@ def _plugin_count(name: str) -> str:
 
 def _has_node(patterns: tuple[str, ...]) -> bool:
     return any(glob.glob(pattern) for pattern in patterns)
-
-
-def _query_torch(expression: str, environ: Mapping[str, str]) -> int:
-    answer = ask_torch(f"import torch; print('\\nanswer', {expression})", environ)
-    if not answer.isdecimal():
-        raise DeviceError(f"expected a number from torch, not {answer}")
-    return int(answer)
 
 
 def ask_torch(code: str, environ: Mapping[str, str], *arguments: str) -> str:

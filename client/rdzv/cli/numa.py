@@ -12,14 +12,16 @@ NODES = "/sys/devices/system/node/online"
 WHOLE_NODES = ("node", "socket")  # the modes that do not divide a NUMA node
 
 _CODE = """
-import json, sys
+import inspect, json, sys
 import torch
 try:
     from torch.numa.binding import AffinityMode, NumaOptions, _get_logical_cpus_to_bind_to as cpus
 except ImportError:
     sys.exit(f"torch {torch.__version__} does not support it; use a newer torch")
 options = NumaOptions(affinity_mode=AffinityMode(sys.argv[1]))
-print("\\nanswer", json.dumps([sorted(cpus(gpu_index=rank, numa_options=options)) for rank in range(int(sys.argv[2]))]))
+index = "gpu_index" if "gpu_index" in inspect.signature(cpus).parameters else "device_index"  # since torch 2.14
+found = [sorted(cpus(**{index: rank}, numa_options=options)) for rank in range(int(sys.argv[2]))]
+print("\\nanswer", json.dumps(found))
 """
 
 

@@ -28,6 +28,7 @@ else:  # run by path: sys.path[0] is this directory
 _TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
 _OPENBLAS_THREADS = ("OPENBLAS_NUM_THREADS", "GOTO_NUM_THREADS", "OMP_NUM_THREADS")
 _THREADS = frozenset((*_TORCH_THREADS, *_OPENBLAS_THREADS))
+_KNOBS = frozenset(("TRITON_DEBUG", "TRITON_INSTRUMENTATION_MODE"))  # Triton can read these again
 _OPENBLAS_SETTERS = tuple(
     f"{prefix}openblas_set_num_threads{suffix}" for prefix in ("", "scipy_") for suffix in ("", "64_")
 )
@@ -47,7 +48,13 @@ _BY_LIBRARIES = {
         PYTORCH_API_USAGE_STDERR TORCH_ALLOW_TF32_CUBLAS_OVERRIDE TORCH_BLAS_PREFER_CUBLASLT
         TORCH_BLAS_PREFER_HIPBLASLT TORCH_CPP_LOG_LEVEL TORCH_CUSTOM_TERMINATE TORCH_DISTRIBUTED_DEBUG
         TORCH_LINALG_PREFER_CUSOLVER TORCH_LINALG_PREFER_HIPSOLVER TORCH_ROCM_FA_PREFER_CK TORCH_SHOW_CPP_STACKTRACES
-        TORCH_VITAL""",
+        TORCH_VITAL
+        CUBLASLT_DISABLE_CPU_INSTRUCTIONS_MASK NVRTC_DISABLE_CONCURRENT_NVVM NVRTC_DISABLE_PCH NVRTC_PCH_HEAP_SIZE
+        TORCH_SYMMMEM""",
+    # torch._dynamo imports it. It reads its settings with C's getenv.
+    "triton": """
+        PTXAS_OPTIONS TRITON_DEBUG TRITON_ENABLE_PYTHON_STACKTRACE TRITON_INSTRUMENTATION_MODE TRITON_INTERPRET
+        TRITON_PLUGIN_PATHS""",
 }
 
 
@@ -112,6 +119,9 @@ class Late:
                 effects.update(set_by_script.intersection(outdated))
         for name in modules.keys() & _BY_LIBRARIES.keys() if set_by_script else ():
             effects.update(set_by_script.intersection(_BY_LIBRARIES[name].split()))
+        if effects & _KNOBS and (refresh := getattr(modules.get("triton.knobs"), "refresh_knobs", None)):
+            refresh()
+            effects -= _KNOBS
         torch = modules.get("torch")
         if torch is not None:
             for effect in dict.fromkeys(_EFFECTS[name] for name in sorted(effects) if name in _EFFECTS):
@@ -176,7 +186,7 @@ def too_late(variables: Mapping[str, str], environment: ImportEnvironment, modul
     read = {name for names in _BY_LIBRARIES.values() for name in names.split()}
     read.update(*(environment.reads(name) for name in modules if is_final(name, sys.modules[name])))
     found = read.intersection(variables) | _read_by_loaded_libraries(variables)
-    return sorted(found.difference(_EFFECTS, _THREADS))
+    return sorted(found.difference(_EFFECTS, _THREADS, _KNOBS))
 
 
 def _read_by_loaded_libraries(variables: Mapping[str, str]) -> set[str]:

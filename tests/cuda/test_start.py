@@ -1,0 +1,111 @@
+"""How a node with GPUs starts its workers."""
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from rdzv.agent.exit_codes import RUN_AGAIN
+from rendezvousd.v1 import rendezvous_pb2 as pb
+from tests.e2e.harness import ask
+
+SYSTEM_NOT_READY = 802  # of cuInit, while the fabric manager is not running
+
+
+def script(jobs, text, name="train.py"):
+    (jobs.directory / name).write_text(text)
+    return str(jobs.directory / name)
+
+
+def test_each_gpu_gets_a_worker(jobs, gpus):
+    worker = script(jobs, "import os, torch; print('worker', os.environ['WORLD_SIZE'], torch.cuda.is_available())")
+    node = jobs.run("a", "--nproc-per-node=gpu", "--start-method=zygote", worker, env=gpus("a", 2))
+    assert node.ends() == 0
+    assert node.text().count("worker 2 True") == 2
+
+
+@pytest.mark.parametrize("count", ["gpu", "auto"])
+def test_a_host_whose_cuda_cannot_be_initialised_is_refused(jobs, stand_ins, count):
+    host = stand_ins()
+    host.set(cuda_error=SYSTEM_NOT_READY)
+    node = jobs.run("a", f"--nproc-per-node={count}", script(jobs, "print('trains')"), env=host.env)
+    assert node.ends() == RUN_AGAIN
+    assert "this host has GPUs, but CUDA cannot be initialised" in node.text()
+    assert "Error 802" in node.text()
+    assert "trains" not in node.text()
+
+
+def test_workers_are_bound_to_the_cpus_near_their_gpus(jobs, gpus):
+    if not Path("/sys/bus/pci/devices/0000:00:00.0/numa_node").exists():
+        pytest.skip("the first stand-in GPU has the address of a PCI device that this machine lacks")
+    worker = script(jobs, "import os; print('cpus', sorted(os.sched_getaffinity(0)))")
+    node = jobs.run("a", "--numa-binding=core-complex", worker, env=gpus("a", 1))
+    assert node.ends() == 0
+    assert set() < set(json.loads(node.text().partition("cpus ")[2].partition("\n")[0])) <= os.sched_getaffinity(0)
+
+
+def test_the_script_chooses_the_backend_of_symmetric_memory(jobs, gpus):
+    worker = script(
+        jobs,
+        "import os\nos.environ['TORCH_SYMMMEM'] = 'NCCL'\nimport torch\n"
+        "print('backend', torch._C._distributed_c10d._SymmetricMemory.get_backend(torch.device('cuda')))",
+    )
+    node = jobs.run("a", "--start-method=zygote", worker, env=gpus("a", 1))
+    assert node.ends() == 0
+    assert "backend NCCL" in node.text()
+
+
+TRITON = """
+import os, sys
+os.environ.update([sys.argv[1].split("=")])
+import torch._dynamo, triton, triton.language
+print("debug", triton.knobs.runtime.debug, type(triton.language.cdiv).__name__)
+"""
+
+
+def test_a_forked_worker_has_the_triton_settings_of_its_script(jobs, gpus):
+    options = ("--start-method=zygote", "--preload=torch._dynamo", "--preload-later=")
+    node = jobs.run("a", *options, script(jobs, TRITON), "TRITON_DEBUG=1", env=gpus("a", 1))
+    assert node.ends() == 0
+    assert "debug True JITFunction" in node.text()
+    assert not node.printed("warning")
+
+
+def test_a_script_that_needs_tritons_interpreter_is_not_forked(jobs, gpus):
+    worker = script(jobs, TRITON.replace('.update([sys.argv[1].split("=")])', '["TRITON_INTERPRET"] = "1"'))
+    node = jobs.run("a", "--start-method=zygote", "--preload=torch._dynamo", worker, env=gpus("a", 1))
+    assert node.ends() == 0
+    assert "InterpretedFunction" in node.text()
+
+
+AFTER_LEARNING = """
+import os, pathlib, sys, time
+import torch
+import raw_init
+if os.environ["RENDEZVOUSD_ROUND"] == "1":
+    while not pathlib.Path(os.environ["HARNESS_DIR"], "orders", "finish").exists():
+        time.sleep(0.05)
+    sys.exit(1)
+print("sum", torch.tensor([2.0]).cuda().item())
+"""
+
+
+@pytest.mark.parametrize("options", [["--preload=raw_init"], []], ids=["named", "learned"])
+def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, options):
+    (site := jobs.directory / "site-packages").mkdir()
+    (site / "raw_init.py").write_text("import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0\n")
+    env = {**gpus("a", 1), "PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}
+    jobs.daemon()
+    options = ["--start-method=zygote", "--preload-later=", *options]
+    node = jobs.launch("a", restarts=1, options=options, worker=[script(jobs, AFTER_LEARNING)], env=env)
+
+    def is_left_out():
+        reply = ask(jobs.daemons[0].endpoint, "GetStartups", pb.GetJobRequest(run_id="job"), pb.GetStartupsReply)
+        return any("initialises CUDA" in it.reason for at in reply.nodes for it in at.startup.not_preloaded)
+
+    node.prints("round 1")
+    jobs.until(lambda: node.printed("initialises CUDA") or is_left_out(), "the module is left out")
+    jobs.order("finish")
+    assert node.ends() == 0
+    assert "sum 2.0" in node.text()
