@@ -36,6 +36,7 @@ from rendezvousd.core.model import (
     WorkerGroupPhase,
     WorkerGroupStatus,
 )
+from rendezvousd.core.work import Work
 
 LIVE = (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING)
 
@@ -81,6 +82,7 @@ class FakeNode:
     entry: str = ""
     command: Command | None = None
     reached: Map[str, bool] | None = None
+    work: Work | None = None
     host: str = ""
     does: dict[str, Any] = field(default_factory=dict)  # what its workers do: fields of WorkerEvidence
     outbox: list[NodeReport] = field(default_factory=list)
@@ -289,6 +291,7 @@ class FakeNode:
             entry=self.entry,
             command=self.command,
             reached=self.reached,
+            work=self.work,
             host=self.host,
             uptime_s=now - self.started_at,
             watermark=self.watermark,

@@ -61,6 +61,7 @@ class InvariantChecker(ReportRecords):
         """Check one step of the job. Raises AssertionError if it broke an invariant."""
         self.content = False
         self._receive(before, event, now)
+        self._resized(before, after, now)
         self._agreed_stop(before, after, now)
         self._refused(before, event, after)
         self._depart(before, after, now)
@@ -426,6 +427,7 @@ def _count(job: Job) -> NodeCounts:
         training=sum(_runs(n) for n in nodes if n.offer_state is OfferState.RUNNING),
         promised=sum(seated(n) and bool(n.promise.call or n.promise.refusal) for n in nodes),
         refused=sum(seated(n) and bool(n.promise.refusal) for n in nodes),
+        holders=sum(seated(n) and n.work is not None and n.work.holds_state for n in nodes),
     )
 
 

@@ -146,9 +146,26 @@ class ReportRecords:
         """Note that the daemon itself wants an agreed stop, to let nodes in."""
         wanted = after.running.stop if after.running is not None else None
         if wanted is not None and self.stop is None:
-            assert before.spec.grow is Grow.POLITE or after.spec.scale_grace_s
-            assert before.counts.newcomers_ready or after.counts.newcomers_ready
-            self.stop = AgreedStop(CauseKind.GROWTH, NodeUid(""), wanted.until_at)
+            all_save = all(it.work is not None and it.work.saves for it in after.nodes.values() if it.member)
+            assert before.spec.grow is Grow.POLITE or after.spec.scale_grace_s or all_save
+            assert before.counts.newcomers_ready or after.counts.newcomers_ready or self._surplus(after.spec)
+            self.stop = AgreedStop(wanted.cause.kind, NodeUid(""), wanted.until_at)
+
+    def _resized(self, before: Job, after: Job, now: float) -> None:
+        """Check that no change of size stops a busy worker, and note a smaller size that had to wait."""
+        if before.running is None or before.running.stop is not None or self.record is None or after.ending is not None:
+            return
+        cause = after.running.stop.cause if after.running is not None and after.running.stop else after.round.cause
+        if cause is not None and cause.kind in (CauseKind.GROWTH, CauseKind.OPERATOR):
+            answers = [it.work for uid, it in self.words.items() if uid in self.record.members - self.record.out]
+            assert not any(it is not None and it.answers and it.busy for it in answers), "Busy workers"
+        if after.running is None and self._asks_first() and (surplus := self._surplus(after.spec)):
+            self.record.out.update(surplus)
+            if cause.kind is CauseKind.OPERATOR:
+                self._evidence(before, Evidence(False, now, cause.kind, NodeUid("")))
+
+    def _asks_first(self) -> bool:
+        return any(it.work is not None for it in self.words.values())
 
     def _agreed_stop(self, before: Job, after: Job, now: float) -> None:
         """Note what follows from an agreed stop: the round breaks, and the drained nodes leave."""
@@ -181,7 +198,7 @@ class ReportRecords:
     def _steered(self, before: Job, event: RestartRequested | OptionsChanged, now: float) -> None:
         if isinstance(event, OptionsChanged):
             kind, surplus, grace_s = CauseKind.OPERATOR, self._surplus(event), event.scale_grace_s
-            if not surplus:
+            if not surplus or (before.running is not None and self._asks_first()):
                 return
         else:
             kind, surplus, grace_s = CauseKind.RESTART_REQUESTED, [], event.grace_s

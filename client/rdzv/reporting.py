@@ -17,18 +17,25 @@ import math
 import os
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
-from rdzv.page import mine
-from rdzv.page.layout import FACTS, FACTS_BYTES, PHASE_NAME, PHASE_NAME_BYTES, STEPS, Word
+from rdzv.page import compiling, mine
+from rdzv.page.layout import FACTS, FACTS_BYTES, NO_STEP, PACED, PHASE_NAME, PHASE_NAME_BYTES, STEPS, WAITS, Stage, Word
 from rdzv.page.mine import Page
+from rdzv.worker import StateLostError
+
+__all__ = ["WAITS", "enter_round", "note_check", "note_state", "paced_phase", "phase", "progress"]
 
 FACTS_NS = 1_000_000_000  # facts are written at most this often
+FIRST_STEPS = 3  # of each round; DDP and torch.compile still change their plans in the second one
+COMPILE_S = 3600.0
+GATE_NAP_S = 0.02
 
 # plain numbers, because an enum's members take longer to use as an index
 _CHANGED_AT: Final = int(Word.CHANGED_AT)
 _STEP: Final = int(Word.STEP)
+_BEGAN: Final = int(Word.BEGAN)
 _TIMED: Final = int(Word.TIMED)
 _TIMES: Final = int(Word.STEP_TIMES)
 
@@ -42,8 +49,10 @@ class _Reporter:
         self.called = False  # the script reports its progress itself
         self.facts_at = 0  # when facts were last written (ns)
         self.step_at = 0  # when the last step ended (ns); 0: there was none, or a phase since then
-        self.phase: tuple[str, int] | None = None  # name, and limit in ms
+        self.phases: dict[object, tuple[str, int]] = {}  # the open ones, outermost first: name, and limit in ms
         self.done = False
+        self.reports = 0  # in this round, as long as the number matters
+        self.follows_compiler = False
 
     def open(self) -> Page | None:
         if not self.opened:
@@ -57,6 +66,20 @@ class _Reporter:
     def call(self) -> Page | None:
         self.called, self.step_at = True, 0  # steps that were reported for the script end here
         return self.open()
+
+    def set_done(self, words: memoryview[int], done: bool) -> None:
+        words[Word.DONE] = self.done = done
+        if not done:  # the script trains again
+            self.reports = 0
+
+    def early_report(self, words: memoryview[int], step: int | None) -> None:
+        """Count one of the first reports of a round. If steps have numbers, only new steps count."""
+        if step is not None and words[_STEP] == NO_STEP:
+            self.reports = 1
+        elif words[_STEP] == NO_STEP or step not in (None, words[_STEP]) or not self.reports:
+            self.reports += 1
+        words[Word.STAGE] = Stage.FIRST_STEPS if self.reports < FIRST_STEPS else Stage.STEPS
+        self.follows_compiler = self.follows_compiler or compiling.follow(lambda: phase("compile", timeout=COMPILE_S))
 
     def step(self, words: memoryview[int], step: int, seconds: float | None, now: int) -> None:
         try:
@@ -72,15 +95,31 @@ class _Reporter:
             words[Word.FIRST_STEP_AT] = now
         self.step_at = now
 
-    def enter(self, page: Page, phase: tuple[str, int] | None) -> None:
-        """Enter a phase. None: go on with the steps."""
-        words = page.words
+    def enter(self, page: Page, key: object, phase: tuple[str, int]) -> None:
+        """Begin a phase, unless the launcher is about to stop this worker: its signal then comes during the wait."""
+        while True:
+            self.phases[key] = phase
+            self.show_phase(page)
+            if len(self.phases) > 1 or page.words[Word.PHASE_GATE] <= time.monotonic_ns():
+                return
+            self.leave(page, key)
+            while time.monotonic_ns() < page.words[Word.PHASE_GATE]:
+                time.sleep(GATE_NAP_S)
+
+    def leave(self, page: Page, key: object) -> None:
+        self.phases.pop(key, None)
+        self.show_phase(page)
+
+    def show_phase(self, page: Page) -> None:
+        words, phase = page.words, next(reversed(self.phases.values()), None)
+        if not self.reports:
+            words[Word.STAGE] = Stage.STARTING
         if phase is not None:
             page.write_text(PHASE_NAME, phase[0], PHASE_NAME_BYTES)
             words[Word.PHASE_LIMIT] = phase[1]
         words[Word.PHASE] = (words[Word.PHASE] | 1) + (2 if phase is not None else 1)
         words[_CHANGED_AT] = time.monotonic_ns()
-        self.phase, self.step_at = phase, 0
+        self.step_at = 0
 
 
 _reporter = _Reporter()
@@ -97,29 +136,60 @@ os.register_at_fork(after_in_child=_forget)
 
 def enter_round() -> None:
     """Follow this process to its next round, for which the launcher has cleared the page. See `rdzv.rounds()`."""
-    _reporter.step_at, _reporter.done = 0, False
+    _reporter.step_at, _reporter.done, _reporter.reports = 0, False, 0
 
 
-def progress(step: int | None = None, seconds: float | None = None, *, done: bool = False, **facts: object) -> None:
+def note_check() -> None:
+    """Note that this worker is at a place where it can leave its round."""
+    if (page := mine.page()) is not None:
+        page.words[Word.CHECKS] += 1
+
+
+def note_state(step: int) -> None:
+    """Note the step of this worker's `rdzv.State`, before and after each step. Raises StateLostError as `progress`."""
+    if (page := mine.page()) is not None:
+        is_first, page.words[Word.STATE] = not page.words[Word.STATE], step + 1
+        if is_first:
+            _begin(page.words, step)
+
+
+def _begin(words: memoryview[int], after_step: int) -> None:
+    after_step = max(0, after_step)
+    words[Word.BEGAN] = after_step + 1
+    if after_step < words[Word.STEP_MIN]:
+        raise StateLostError(
+            f"this round begins after step {after_step}, and the job was further (--on-step-loss=fail)"
+        )
+
+
+def progress(
+    step: int | None = None, seconds: float | None = None, *, done: bool | None = None, **facts: object
+) -> None:
     """Report that this worker has made progress. Takes about a microsecond.
 
     `step`: the number of the last finished step. `seconds`: how long this worker itself has worked on it, without the
     time that it waited for others (default: the time since the last call). `done`: this worker will report no more
-    steps, for example because it waits for the others. `facts`: short values to show, like `loss`. They are read at
-    most once a second, so a tensor may be passed. `total`, the number of all steps, is also for Kubeflow Trainer.
+    steps, for example because it waits for the others; this holds until another step, or `done=False`. `facts`:
+    short values to show, like `loss`. They are read at most once a second, so a tensor may be passed. `total`, the
+    number of all steps, is also for Kubeflow Trainer.
 
-    Raises TypeError if `step` is no integer.
+    Raises TypeError if `step` is not an integer. With `--on-step-loss=fail`, raises StateLostError if the first step of
+    a round repeats earlier ones.
     """
     reporter = _reporter
     page = reporter.page if reporter.called else reporter.call()
     if page is None:
         return
     words, now = page.words, time.monotonic_ns()
+    if done or reporter.done:
+        reporter.set_done(words, step in (None, words[_STEP]) if done is None else bool(done))
+    if reporter.reports < FIRST_STEPS or words[_STEP] == NO_STEP:
+        reporter.early_report(words, step)
+    words[_CHANGED_AT] = now
     if step is not None:
         reporter.step(words, step, seconds, now)
-    words[_CHANGED_AT] = now
-    if done is not reporter.done:  # a script may train again
-        words[Word.DONE] = reporter.done = done
+        if not words[_BEGAN]:
+            _begin(words, words[_STEP] - 1)
     if facts and now - reporter.facts_at >= FACTS_NS:
         reporter.facts_at = now
         page.write_text(FACTS, "\n".join(f"{name}={_short(value)}" for name, value in facts.items()), FACTS_BYTES)
@@ -134,6 +204,8 @@ def report_optimizer_step() -> None:
     page = None if reporter.called else reporter.open()
     if page is not None:
         words, now = page.words, time.monotonic_ns()
+        if reporter.reports < FIRST_STEPS:
+            reporter.early_report(words, None)
         reporter.step(words, words[_STEP], None, now)
         words[_CHANGED_AT] = now
 
@@ -147,17 +219,27 @@ def phase(name: str, *, timeout: float | None = None) -> Iterator[None]:
     """
     if timeout is not None and not 0 < timeout < math.inf:
         raise ValueError(f"timeout: need a number of seconds above 0, got {timeout!r}")
-    reporter = _reporter
+    with _phase(name, 0 if timeout is None else max(1, round(timeout * 1000))):
+        yield
+
+
+def paced_phase(name: str) -> AbstractContextManager[None]:
+    """Return a phase in which the worker calls `progress()` at least once within the limit of a step."""
+    return _phase(name, PACED)
+
+
+@contextmanager
+def _phase(name: str, limit_ms: int) -> Iterator[None]:
+    reporter, key = _reporter, object()
     page = reporter.open()
     if page is None:
         yield
         return
-    outer = reporter.phase
-    reporter.enter(page, (name, 0 if timeout is None else max(1, round(timeout * 1000))))
     try:
+        reporter.enter(page, key, (name, limit_ms))
         yield
     finally:
-        reporter.enter(page, outer)
+        reporter.leave(page, key)
 
 
 def _short(value: object) -> str:

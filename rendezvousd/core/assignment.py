@@ -96,6 +96,7 @@ def urgent(job: Job) -> object:
         job.watermark.round_uid,
         hang_check(job),
         peers.wanted(job),
+        job.work.change is not None,
         failure is not None and failure.likely_secondary,  # nodes delay their stop until a better cause is known
         job.ending,
         None if job.running is None or job.running.stop is None else job.running.stop.call,

@@ -102,6 +102,11 @@ def recount(job: Job) -> NodeCounts:
     return counts
 
 
+def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
+    """Return when the workers of this node must be gone if their stop begins now. `silence_s`: as in `recompute`."""
+    return now + node.spec.stop_grace_s + max(pace(job.spec.timing, len(job.nodes)).lease_s, silence_s)
+
+
 def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_s: float = 0.0) -> Node:
     """Return the node with its derived fields. `restart` starts its deadline again even if its offer state is the same.
     A silent node is lost before its deadline, because its loss may be the root cause."""
@@ -110,8 +115,7 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
         return node if member == node.member else replace(node, member=member)
     due_at = None
     if new is OfferState.BUSY:
-        lease_s = pace(job.spec.timing, len(job.nodes)).lease_s
-        due_at = now + node.spec.stop_grace_s + max(lease_s, silence_s)
+        due_at = stop_due_at(job, node, now, silence_s)
     elif new is OfferState.UNREADY and job.gathering:
         due_at = now + job.spec.timing.offer_s
     state_at = node.state_at if node.uid in job.nodes and new is node.offer_state else now
@@ -144,6 +148,7 @@ def _add(counts: NodeCounts, node: Node, sign: int) -> NodeCounts:
         training=counts.training + sign * trains,
         promised=counts.promised + sign * promised,
         refused=counts.refused + sign * (promised and bool(node.promise.refusal)),
+        holders=counts.holders + sign * (member and node.work is not None and node.work.holds_state),
     )
 
 

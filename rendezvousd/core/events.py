@@ -31,6 +31,7 @@ class NodeLost(Struct, frozen=True, kw_only=True):
     uid: NodeUid
     silent_s: float  # since its last message
     why: str  # "silent for 5 s", "its connection broke"
+    step: int | None = None  # in its last heartbeat
 
 
 class NodeRemoved(Struct, frozen=True, kw_only=True):

@@ -30,7 +30,15 @@ SPAWN = "spawn"
 NO_RETRY = "no-retry"
 # Kind of a failure after several rounds in a row without a greater step. It ends the job in the same way.
 NO_PROGRESS = "no-progress"
-OPTIONS = {NO_RETRY: " (--no-retry-exit-codes)", NO_PROGRESS: ", again without progress (--no-progress-restarts)"}
+# Kind of a failure whose worker began at an earlier step than the job had reached. It ends the job too.
+WENT_BACK = "went-back"
+OPTIONS = {
+    NO_RETRY: " (--no-retry-exit-codes)",
+    NO_PROGRESS: ", again without progress (--no-progress-restarts)",
+    WENT_BACK: " (--on-step-loss=fail)",
+}
+# Kind of a failure whose worker lives, but cannot finish a collective.
+COLLECTIVE = "collective"
 # Kind of a failure whose worker lost its peers because they had finished. Nothing is wrong with them or the network.
 ALONE = "alone"
 # Kind of a failure for which learned imports may be the reason. The nodes do without them, and no restart is used.
@@ -47,6 +55,10 @@ def describe_end(failure: Failure) -> str:
         why = failure.text.strip().partition("\n")[0]
         return "could not be started" + (f": {why[:TEXT_MAX]}" if why else "")
     why = OPTIONS.get(failure.kind, "")
+    if failure.kind == WENT_BACK:
+        return f"began at an earlier step than the job had reached{why}"
+    if failure.kind == COLLECTIVE:
+        return "could not finish a collective"
     if failure.kind == ALONE:
         why = ": a peer had finished"
     if not failure.signal:

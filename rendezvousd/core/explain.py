@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from heapq import nsmallest
 
 from rendezvousd.core.model import Job, Node, OfferState, Outcome, Recovery, Round
-from rendezvousd.core.rules import ending, growth, recover, sealing, worker_lease
+from rendezvousd.core.rules import ending, growth, recover, resize, sealing, work, worker_lease
 
 # names that are shown before "and N more"
 NAMES_MAX = 3
@@ -78,6 +78,15 @@ def explain_spare(job: Job, now: float) -> str:
     )
 
 
+def busy_worker(job: Job) -> str:
+    """Return the worker that a change of size or the next round waits for. Empty: none."""
+    if job.running is not None:
+        node = resize.waits_for(job)
+    else:
+        node = next((it for it in job.nodes.values() if work.is_waited_for(job, it)), None) if job.counts.busy else None
+    return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy}"
+
+
 def _ended(job: Job) -> str:
     assert job.ending is not None
     match job.ending.outcome:
@@ -104,7 +113,10 @@ def _running(job: Job, round_: Round, now: float) -> str:
         text += f"; {round_.done} of {len(round_.seats)} nodes have finished"
     if round_.notice:
         text += f"; {'; '.join(round_.notice.splitlines())}"
-    if (waiting := job.counts.newcomers_ready) > 0:
+    if busy := busy_worker(job):
+        change = "it gets smaller" if resize.has_surplus(job) else f"{job.counts.newcomers_ready} more will join"
+        text += f"; {change} when the workers can leave: {busy}"
+    elif (waiting := job.counts.newcomers_ready) > 0:
         due_at = growth.growth_due_at(job)
         if due_at is None:
             text += f"; {waiting} spare"
@@ -156,6 +168,8 @@ def _waiting(job: Job, now: float) -> str:
     spec, counts = job.spec, job.counts
     match waits_for(job):
         case WaitsFor.STOPPING:
+            if worker := busy_worker(job):
+                return f"waiting for a worker with the state: {worker}"
             busy = _names(n for n in job.nodes.values() if n.offer_state is OfferState.BUSY and not n.overdue)
             return f"waiting for workers to stop on {busy}"
         case WaitsFor.LOST_NODES:

@@ -52,6 +52,8 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     collectives: tuple[Collective, ...] = ()
     answers: bool = False  # `collectives` is known
     no_stack: str = ""  # why `stack` is empty
+    is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
+    steps: int = 0  # grows with its steps
 
     @property
     def waits(self) -> bool:

@@ -35,6 +35,7 @@ class JobEventKind(enum.Enum):
     JOB_ENDED = "job ended"
     DAEMON_LEADS = "daemon leads"
     OPERATOR = "operator"
+    WENT_BACK = "went back"
 
 
 class JobEvent(Struct, frozen=True, kw_only=True):
@@ -83,7 +84,7 @@ def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list
     """Return what these events have changed, in the order of its effects."""
     if before is not None and before.uid != job.uid:
         before = None
-    found = [*_requests(events), *_nodes(before, job, events), *_rounds(before, job)]
+    found = [*_requests(events), *_nodes(before, job, events), *_steps(before, job), *_rounds(before, job)]
     number, used = job.watermark.round, job.watermark.restarts_used
     return [replace(it, round=it.round or number, restarts_used=used) for it in found]
 
@@ -138,6 +139,11 @@ def _departed(name: str, departure: Departure) -> JobEvent:
         text = f"node {name} is removed by {departure.by}{why}"
         return JobEvent(kind=JobEventKind.NODE_REMOVED, text=text, node=name, by=departure.by)
     return JobEvent(kind=JobEventKind.NODE_LEFT, text=f"node {name} has left{why}", node=name)
+
+
+def _steps(before: Job | None, job: Job) -> Iterator[JobEvent]:
+    if before is not None and before.work.went_back_round != job.work.went_back_round:
+        yield JobEvent(kind=JobEventKind.WENT_BACK, text=job.work.went_back, round=job.work.went_back_round)
 
 
 _OUTCOMES = {

@@ -25,7 +25,6 @@ from rendezvousd.core.model import (
     CauseKind,
     Departure,
     Ending,
-    Grow,
     Job,
     NodeReport,
     Outcome,
@@ -40,6 +39,7 @@ from rendezvousd.core.rules import (
     peers,
     recover,
     report,
+    resize,
     root_cause,
     sealing,
     steering,
@@ -94,7 +94,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = ending.note_short(job, now)
     job = ending.fail_if_hopeless(job, now)
     job = growth.note_waiting(job, now)
-    job = _grow(job, now)
+    job = resize.settle(job, now)
     job = worker_lease.drop_expired(job, now)
     job = sealing.note_enough(job, now)
     job = sealing.seal_if_due(job, now)
@@ -109,7 +109,7 @@ def wakes_at(job: Job) -> float | None:
         agreed_stop.due_at(job),
         ending.too_few_due_at(job),
         ending.apart_due_at(job),
-        growth.growth_due_at(job),
+        resize.due_at(job),
         sealing.seal_due_at(job),
         worker_lease.due_at(job),
         hangs.due_at(job),
@@ -164,16 +164,3 @@ def _recover(job: Job, limits: Limits, now: float) -> Job:
     for node in sorted(members, key=lambda n: n.worker_group is None or not n.worker_group.failures):
         job = report.reapply(job, node, now)
     return agreed_stop.resume(job, limits, now)
-
-
-def _grow(job: Job, now: float) -> Job:
-    """Break the running round to let waiting nodes in, if it is time."""
-    due_at = growth.growth_due_at(job)
-    if due_at is None or now < due_at:
-        return job
-    count = job.counts.newcomers_ready
-    text = f"{count} more node{'s join' if count > 1 else ' joins'}"
-    job = growth.admit_waiting(job, now)
-    cause = Cause(kind=CauseKind.GROWTH, at=now, text=text)
-    grace_s = agreed_stop.GRACE_S if job.spec.grow is Grow.POLITE else job.spec.scale_grace_s
-    return agreed_stop.want_or_break(job, cause, grace_s, now)

@@ -13,8 +13,10 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.core.command import Command
+from rendezvousd.core.excuses import Seen
 from rendezvousd.core.hang import Hang
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.work import JobWork, Work
 
 NodeUid = NewType("NodeUid", str)
 RoundUid = NewType("RoundUid", str)
@@ -192,6 +194,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     drain: Drain | None = None
     promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
     reached: Map[str, bool] | None = None  # replies to a PeerCheck, by offer id; None: it gives none
+    work: Work | None = None  # None: it reports none
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
@@ -265,6 +268,7 @@ class Node(Struct, frozen=True, kw_only=True):
     host: str = ""
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
+    work: Work | None = None  # the same
     cooling_until_at: float | None = None  # the end of its pause
     sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
     unreachables: int = 0  # rounds in a row in which it could not reach the bootstrap store
@@ -354,6 +358,7 @@ class HangCheck(Struct, frozen=True, kw_only=True):
     replies: Map[NodeUid, None] = Map()
     next_at: float | None = None  # when the next one begins, if workers may still hang
     is_second: bool = False  # the one before had too little evidence
+    awaited: Map[int, Seen] = Map()  # by rank: what the one before has found
 
 
 class PeerCheck(Struct, frozen=True, kw_only=True):
@@ -443,6 +448,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     training: int = 0  # members whose workers run
     promised: int = 0  # members with a StopPromise about the running round
     refused: int = 0  # of these, whose workers cannot stop by themselves
+    holders: int = 0  # members with a worker that keeps the state for the next round
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
@@ -508,6 +514,7 @@ class Job(Struct, frozen=True, kw_only=True):
     expects_until_at: float = 0.0  # until then, its first round waits for nodes of such an older job. Not stored
     notice: str = ""  # a warning for the next round. Not stored
     peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
+    work: JobWork = JobWork()
     counts: NodeCounts = NodeCounts()
     # When each condition began. None: it does not hold.
     last_arrival_at: float = 0.0  # when the last newcomer arrived

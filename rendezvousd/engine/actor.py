@@ -285,7 +285,8 @@ class Engine:
             for row in self._leases.expire(now):
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
-                lost = NodeLost(uid=row.uid, silent_s=now - row.reported_at, why=row.why(now))
+                step_no = None if row.progress is None else row.progress.step
+                lost = NodeLost(uid=row.uid, silent_s=now - row.reported_at, why=row.why(now), step=step_no)
                 self._post(row.run_id, Envelope(lost))
             for run_id, job_entry in list(self.job_entries.items()):
                 if job_entry.wakes_at is not None and now >= job_entry.wakes_at:

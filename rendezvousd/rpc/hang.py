@@ -38,6 +38,8 @@ def _worker(it: pb.WorkerEvidence) -> WorkerEvidence:
         collectives=tuple(_collective(call) for call in islice(it.collectives, COLLECTIVES_MAX)),
         answers=it.answers,
         no_stack=_text(it.no_stack),
+        is_awaited=it.is_awaited,
+        steps=min(it.steps, COLLECTIVE_MAX),
     )
 
 

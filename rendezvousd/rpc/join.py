@@ -40,6 +40,7 @@ from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_n
 from rendezvousd.rpc.progress import read_end
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.status import refusals, status_text
+from rendezvousd.rpc.work import add_work, read_work
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -159,6 +160,7 @@ class Renderer:
         message.active_round_uid = active_round_uid(job)
         message.hang_check = hang_check(job)
         add_check(message, job)
+        add_work(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:
             stop = job.running.stop
@@ -298,7 +300,8 @@ class JoinStream:
             raise BadRequest("the first message of a stream must have a spec")
         report = read_report(state, self._specs, engine.limits, self._host)
         reached = read_replies(state) if state.HasField("peers") else None
-        report = replace(report, reached=reached, hosts_daemon=report.name == self._renderer.hosting.node)
+        work = read_work(state.work) if state.HasField("work") else None
+        report = replace(report, reached=reached, work=work, hosts_daemon=report.name == self._renderer.hosting.node)
         if log.isEnabledFor(logging.DEBUG):
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")

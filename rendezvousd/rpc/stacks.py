@@ -48,4 +48,6 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         ],
         answers=it.answers,
         no_stack=it.no_stack,
+        is_awaited=it.is_awaited,
+        steps=it.steps,
     )

@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from immutables import Map
 
 from rendezvousd.core.assignment import next_decision
-from rendezvousd.core.explain import WaitsFor, explain_spare, waits_for
+from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.progress import Progress, Straggler, straggler
 from rendezvousd.core.rules import growth
@@ -167,6 +167,8 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         # The instants of a job begin again with each daemon, and its history does not.
         age_ms=int(max(now - job.began_at, sum(spent.values())) * 1000),
         node_count=len(job.nodes),
+        busy=busy_worker(job),
+        went_back=job.work.went_back,
     )
     if round_ is not None:
         view.world_size = round_.world_size

@@ -386,6 +386,8 @@ class _JobEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._E
     """another daemon, or a restarted one, serves the job from now on"""
     JOB_EVENT_OPERATOR: _JobEventKind.ValueType  # 10
     """an operator asked for something"""
+    JOB_EVENT_WENT_BACK: _JobEventKind.ValueType  # 11
+    """a round began at an earlier step than the job had reached"""
 
 class JobEventKind(_JobEventKind, metaclass=_JobEventKindEnumTypeWrapper): ...
 
@@ -402,6 +404,8 @@ JOB_EVENT_DAEMON_LEADS: JobEventKind.ValueType  # 9
 """another daemon, or a restarted one, serves the job from now on"""
 JOB_EVENT_OPERATOR: JobEventKind.ValueType  # 10
 """an operator asked for something"""
+JOB_EVENT_WENT_BACK: JobEventKind.ValueType  # 11
+"""a round began at an earlier step than the job had reached"""
 global___JobEventKind = JobEventKind
 
 @typing.final
@@ -432,6 +436,7 @@ class NodeReport(google.protobuf.message.Message):
     DRAIN_FIELD_NUMBER: builtins.int
     STOP_PROMISE_FIELD_NUMBER: builtins.int
     PEERS_FIELD_NUMBER: builtins.int
+    WORK_FIELD_NUMBER: builtins.int
     STARTUP_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     SEQ_FIELD_NUMBER: builtins.int
@@ -501,6 +506,10 @@ class NodeReport(google.protobuf.message.Message):
         """absent: this node does not answer a PeerCheck, and no daemon waits for it"""
 
     @property
+    def work(self) -> global___Work:
+        """absent: this node does not answer `JobWork.asks`, and no daemon waits for it"""
+
+    @property
     def startup(self) -> global___Startup:
         """Only for people. A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes."""
 
@@ -530,12 +539,13 @@ class NodeReport(google.protobuf.message.Message):
         drain: global___Drain | None = ...,
         stop_promise: global___StopPromise | None = ...,
         peers: global___PeerReplies | None = ...,
+        work: global___Work | None = ...,
         startup: global___Startup | None = ...,
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
 
@@ -687,6 +697,88 @@ class NotPreloaded(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["cost_ms", b"cost_ms", "package", b"package", "reason", b"reason"]) -> None: ...
 
 global___NotPreloaded = NotPreloaded
+
+@typing.final
+class Work(google.protobuf.message.Message):
+    """What the workers of a node would lose if they were stopped now, and what they have lost."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ANSWERS_FIELD_NUMBER: builtins.int
+    BUSY_FIELD_NUMBER: builtins.int
+    SAVES_FIELD_NUMBER: builtins.int
+    HOLDS_STATE_FIELD_NUMBER: builtins.int
+    REACHED_FIELD_NUMBER: builtins.int
+    WENT_BACK_FIELD_NUMBER: builtins.int
+    answers: builtins.bool
+    """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
+    busy: builtins.str
+    """Why a worker cannot leave its round now, for people. Empty: all can. After the round has broken, the next one waits
+    for the node for as long as this is set.
+    """
+    saves: builtins.bool
+    """all workers ask should_stop() in a loop, so an agreed stop keeps their work"""
+    holds_state: builtins.bool
+    """a worker waits for the next round, and can give the others the whole state"""
+    @property
+    def reached(self) -> global___Reached:
+        """in the node's last round that has made steps"""
+
+    @property
+    def went_back(self) -> global___WentBack:
+        """the workers of `worker_group` began at an earlier step than the job had reached"""
+
+    def __init__(
+        self,
+        *,
+        answers: builtins.bool = ...,
+        busy: builtins.str = ...,
+        saves: builtins.bool = ...,
+        holds_state: builtins.bool = ...,
+        reached: global___Reached | None = ...,
+        went_back: global___WentBack | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "went_back", b"went_back"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "saves", b"saves", "went_back", b"went_back"]) -> None: ...
+
+global___Work = Work
+
+@typing.final
+class Reached(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROUND_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    round: builtins.int
+    step: builtins.int
+    """the last finished one"""
+    def __init__(
+        self,
+        *,
+        round: builtins.int = ...,
+        step: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["round", b"round", "step", b"step"]) -> None: ...
+
+global___Reached = Reached
+
+@typing.final
+class WentBack(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FROM_STEP_FIELD_NUMBER: builtins.int
+    TO_STEP_FIELD_NUMBER: builtins.int
+    from_step: builtins.int
+    to_step: builtins.int
+    def __init__(
+        self,
+        *,
+        from_step: builtins.int = ...,
+        to_step: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["from_step", b"from_step", "to_step", b"to_step"]) -> None: ...
+
+global___WentBack = WentBack
 
 @typing.final
 class Drain(google.protobuf.message.Message):
@@ -1120,6 +1212,8 @@ class WorkerEvidence(google.protobuf.message.Message):
     COLLECTIVES_FIELD_NUMBER: builtins.int
     ANSWERS_FIELD_NUMBER: builtins.int
     NO_STACK_FIELD_NUMBER: builtins.int
+    IS_AWAITED_FIELD_NUMBER: builtins.int
+    STEPS_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -1136,6 +1230,10 @@ class WorkerEvidence(google.protobuf.message.Message):
     """its collectives are known, even if there are none"""
     no_stack: builtins.str
     """why `stack` is empty, for people"""
+    is_awaited: builtins.bool
+    """Other workers may wait for it until its own limit: it is in a phase, has just left one, or makes its first steps."""
+    steps: builtins.int
+    """grows with the steps that it makes in this round"""
     @property
     def stack(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """the Python frames of its main thread, innermost first: "load (/home/me/data.py:12)" """
@@ -1158,8 +1256,10 @@ class WorkerEvidence(google.protobuf.message.Message):
         collectives: collections.abc.Iterable[global___Collective] | None = ...,
         answers: builtins.bool = ...,
         no_stack: builtins.str = ...,
+        is_awaited: builtins.bool = ...,
+        steps: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "limit_ms", b"limit_ms", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
 
@@ -1223,7 +1323,8 @@ class Failure(google.protobuf.message.Message):
     """Empty, or one of: "oom": the kernel killed the process for lack of memory; "spawn": the process could not be
     started; "hung": it made no progress, and `text` is its stack; "alone": it lost its peers, because they had finished;
     "no-retry": another start would fail too, so the job ends even if it has restarts left; "no-progress": the same,
-    because several rounds in a row have ended without a greater step.
+    because several rounds in a row have ended without a greater step; "went-back": the same, because it began at an
+    earlier step; "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
     """
     pid: builtins.int
@@ -1321,6 +1422,7 @@ class DesiredState(google.protobuf.message.Message):
     AGREED_STOP_FIELD_NUMBER: builtins.int
     DRAIN_FIELD_NUMBER: builtins.int
     PEER_CHECK_FIELD_NUMBER: builtins.int
+    WORK_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -1383,6 +1485,8 @@ class DesiredState(google.protobuf.message.Message):
 
     @property
     def peer_check(self) -> global___PeerCheck: ...
+    @property
+    def work(self) -> global___JobWork: ...
     def __init__(
         self,
         *,
@@ -1408,13 +1512,45 @@ class DesiredState(google.protobuf.message.Message):
         agreed_stop: global___AgreedStop | None = ...,
         drain: global___Drain | None = ...,
         peer_check: global___PeerCheck | None = ...,
+        work: global___JobWork | None = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
+
+@typing.final
+class JobWork(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ASKS_FIELD_NUMBER: builtins.int
+    STATE_IS_HELD_FIELD_NUMBER: builtins.int
+    REACHED_FIELD_NUMBER: builtins.int
+    WENT_BACK_FIELD_NUMBER: builtins.int
+    asks: builtins.bool
+    """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
+    state_is_held: builtins.bool
+    """a member reports `Work.holds_state`"""
+    went_back: builtins.str
+    """one line for people, if the last round began at an earlier step"""
+    @property
+    def reached(self) -> global___Reached:
+        """in the last round that has made steps"""
+
+    def __init__(
+        self,
+        *,
+        asks: builtins.bool = ...,
+        state_is_held: builtins.bool = ...,
+        reached: global___Reached | None = ...,
+        went_back: builtins.str = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["asks", b"asks", "reached", b"reached", "state_is_held", b"state_is_held", "went_back", b"went_back"]) -> None: ...
+
+global___JobWork = JobWork
 
 @typing.final
 class AgreedStop(google.protobuf.message.Message):
@@ -2193,6 +2329,8 @@ class JobView(google.protobuf.message.Message):
     TARGET_NODES_FIELD_NUMBER: builtins.int
     STRAGGLER_FIELD_NUMBER: builtins.int
     CORDONED_HOSTS_FIELD_NUMBER: builtins.int
+    BUSY_FIELD_NUMBER: builtins.int
+    WENT_BACK_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -2218,6 +2356,10 @@ class JobView(google.protobuf.message.Message):
     """nodes of the job, with those that have no seat"""
     target_nodes: builtins.int
     """as an operator has set it; 0: none"""
+    busy: builtins.str
+    """the worker that a change of size or the next round waits for, for people; empty: none"""
+    went_back: builtins.str
+    """the last time that a round began at an earlier step, for people; empty: none did"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -2278,9 +2420,11 @@ class JobView(google.protobuf.message.Message):
         target_nodes: builtins.int = ...,
         straggler: global___Straggler | None = ...,
         cordoned_hosts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        busy: builtins.str = ...,
+        went_back: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

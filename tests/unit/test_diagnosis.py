@@ -82,6 +82,7 @@ CASES: dict[Topic, list[Facts]] = {
     Topic.STORE: [facts(waits_for="nodes", last_break=cause("store-lost"))],
     Topic.SITS_OUT: [facts(state="running", nodes=[node("a", "running"), node("b", "cooling down")])],
     Topic.JOINS: [facts(state="running", nodes=[node("a", "running"), node("b", "spare")])],
+    Topic.BUSY: [facts(state="running", busy="on b, rank 1"), facts(waits_for="stopping", busy="on b, rank 1")],
     Topic.STOPPING: [facts(waits_for="stopping", nodes=[node("b", "stopping")])],
     Topic.NOT_READY: [facts(waits_for="ready")],
     Topic.LEASE: [facts(waits_for="worker-lease")],

@@ -48,7 +48,7 @@ def test_the_console_names_the_variables_that_were_set() -> None:
 
 HOST = """
 import json, sys
-from rdzv.interfaces import interface_variables
+from rdzv.net.interfaces import interface_variables
 print(json.dumps([interface_variables(environ, address) for environ, address in json.loads(sys.argv[1])]))
 """
 SETUP = (
@@ -68,6 +68,7 @@ def on_a_host(tmp_path: Path, hosts: str, cases: str) -> str:
         text=True,
         check=False,
     )
+    assert "Traceback" not in done.stderr, done.stderr
     if done.returncode:
         pytest.skip(f"no namespaces of one's own here: {done.stderr.strip()}")
     return done.stdout.strip()

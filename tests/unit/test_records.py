@@ -59,6 +59,7 @@ from rendezvousd.core.record_writer import PART_BYTES, PER_PART, Record, dump
 from rendezvousd.core.records import RecordError, find_unknown
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.work import JobWork
 from tests.job_sim import JobSim, failure
 from tests.slow import HUNT
 
@@ -72,6 +73,8 @@ INSTANTS = st.integers(0, 4000).map(lambda eighths: eighths / 8)  # differences 
 BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Command | None": st.none(),
     "Map[str, bool] | None": st.none(),
+    "Work | None": st.none(),
+    "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
     "str": TEXT,

@@ -13,7 +13,6 @@ import pytest
 
 import rdzv
 from rdzv import stopping
-from rdzv.launcher.hang_guard import _read
 from rdzv.launcher.pages import Pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Word
@@ -135,8 +134,8 @@ def test_a_worker_that_saves_its_state_does_not_hang(pages: Pages, monkeypatch: 
     monkeypatch.setenv(PATH, path)
     mine.forget()
     assert not rdzv.should_stop()
-    assert not _read(pages.of_workers[0]).done
+    assert not pages.of_workers[0].reading().done
     call, _ = asyncio.run(pages.promise())
     pages.stop_at(call)
     assert rdzv.should_stop()
-    assert _read(pages.of_workers[0]).done, "it has the grace, and no limit of --hang-timeout"
+    assert pages.of_workers[0].reading().done, "it has the grace, and no limit of --hang-timeout"

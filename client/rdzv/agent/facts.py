@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from rdzv.agent.model import DesiredState, LoopPhase, WorkerEvidence
+from rdzv.agent.model import DesiredState, LoopPhase, Watch, WorkerEvidence
 from rdzv.processes.facts import ForkedLife
 
 
@@ -117,6 +117,35 @@ class WorkersGone:
 
     round_uid: str
     step: int | None = None  # as in WorkerEnded
+    reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkersSeen:
+    """Which workers are busy. See rdzv.agent.busy."""
+
+    round_uid: str
+    watch: Watch
+    busy: tuple[str, ...] = ()
+    saves: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkersBegan:
+    """The first step of this worker follows `after_step`."""
+
+    round_uid: str
+    local_rank: int
+    after_step: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CollectiveFailed:
+    """A worker that can survive its round has an error like a victim, and the round has not broken."""
+
+    round_uid: str
+    local_rank: int
+    text: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -152,6 +181,7 @@ class LoopChanged:
     local_rank: int
     phase: LoopPhase
     text: str = ""
+    holds_state: bool = True  # for OUT: it can give the others the whole state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,6 +258,9 @@ RoundFact: TypeAlias = (
     | HangSuspected
     | EvidenceCollected
     | StopPromised
+    | WorkersSeen
+    | WorkersBegan
+    | CollectiveFailed
 )
 
 Fact: TypeAlias = (

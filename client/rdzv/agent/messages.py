@@ -111,6 +111,10 @@ def still_in_round(within_s: float) -> str:
     return f"its process has not left the round within {within_s:g} s"
 
 
+def waits_for_state(busy: str) -> str:
+    return f"{busy}; the next round waits for it, because it has the state"
+
+
 def unsaved(text: str, rank: int) -> str:
     return f"{text}; rank {rank} failed before it had saved its state"
 

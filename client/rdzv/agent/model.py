@@ -17,6 +17,7 @@ from typing import TypeAlias
 WORKER_FAILED = "WORKER_FAILED"
 WORKER_HUNG = "WORKER_HUNG"
 RESTART_REQUESTED = "RESTART_REQUESTED"
+CHOSEN = ("GROWTH", "OPERATOR")  # a healthy round was broken to change its size
 
 # An offer id ends with this if no store is served at its port, which is then only free. Daemons pass ids on unchanged.
 UNSERVED = "-unserved"
@@ -29,7 +30,9 @@ PRELOAD = "preload"  # see rdzv.agent.learned_imports
 # A restart would not help, so the job fails even if restarts are left.
 NO_RETRY = "no-retry"
 NO_PROGRESS = "no-progress"  # see rdzv.agent.no_progress
-HOPELESS = (NO_RETRY, NO_PROGRESS)
+WENT_BACK = "went-back"  # see rdzv.agent.work
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK)
+COLLECTIVE = "collective"  # the worker lives, but its collectives fail
 
 
 class WaitReason(enum.Enum):
@@ -100,7 +103,7 @@ class Failure:
     text: str
     ended_at: float
     victim: bool = False  # it probably failed because another worker did
-    kind: str = ""  # SPAWN, "hung", OOM, ALONE, NO_RETRY, NO_PROGRESS or empty
+    kind: str = ""  # "hung", one of the kinds above, or empty
     pid: int = 0  # on its node; 0: unknown
     ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
 
@@ -160,6 +163,16 @@ class AgreedStop:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class JobWork:
+    """What the daemon knows of the work of all nodes."""
+
+    asks: bool = False  # whether the workers can leave the active round
+    state_is_held: bool = False  # a worker waits for the next round with the whole state
+    reached: tuple[int, int] | None = None  # the last round that has made steps, and its last step
+    went_back: str = ""  # to print
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DesiredState:
     """The daemon's whole desired state of one node. `active_round_uid` names the only round whose workers may run."""
 
@@ -182,6 +195,7 @@ class DesiredState:
     checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`
     peers: tuple[Offer, ...] = ()
     drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
+    work: JobWork = JobWork()
 
 
 # ------------------------------------------------------------------------------------------------ node to daemon
@@ -208,6 +222,26 @@ class LoopPhase(enum.Enum):
     OUT = "out"  # it waits for the next round
     DONE = "done"  # it has left the loop with all others
     LEFT = "left"  # it has left the loop before the others
+
+
+class Watch(enum.Enum):
+    """Why the launcher looks whether its workers are busy."""
+
+    ANSWER = "the daemon asks"
+    END_PHASES = "they are about to be stopped, so no further phase may begin"
+    LEAVE = "they must leave their round"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Work:
+    """What the workers would lose if they were stopped now, and what they have lost. As in the protocol."""
+
+    answers: bool = False
+    busy: str = ""
+    saves: bool = False
+    holds_state: bool = False
+    reached: tuple[int, int] | None = None  # round and step
+    went_back: tuple[int, int] | None = None  # from which step, and to which
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -243,6 +277,8 @@ class WorkerEvidence:
     collectives: tuple[Collective, ...] = ()
     answers: bool = False  # `collectives` is known
     no_stack: str = ""  # why `stack` is empty
+    is_awaited: bool = False  # other workers may wait for it until its own limit
+    steps: int = 0  # grows with its steps
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -277,6 +313,11 @@ class WorkerGroup:
     stop_call: int = 0  # the agreed call, which the workers know; 0: none
     stopped: bool = False  # a worker has ended because of it
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
+    after_step: int | None = None  # that the job had reached before this round; None: unknown
+    went_back: tuple[int, int] | None = None  # as in Work
+    watched: Watch | None = None  # what `busy` and `saves` were seen for; None: they are not known
+    busy: tuple[str, ...] = ()  # what each busy worker does
+    saves: bool = False  # as in Work
 
     @property
     def round_uid(self) -> str:
@@ -346,3 +387,4 @@ class NodeReport:
     outcome_seen: str = ""
     reached: Mapping[str, bool] = field(default_factory=dict)  # whether it reaches the store of a peer, by offer id
     drain: tuple[str, float] | None = None  # it leaves after an agreed stop: the reason, and the grace in seconds
+    work: Work | None = None  # None: this node cannot look at its workers

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, messages, survivors
+from rdzv.agent import agreed_stop, messages, survivors, work
 from rdzv.agent.facts import (
+    CollectiveFailed,
     EvidenceCollected,
     HangSuspected,
     MasterReached,
@@ -14,13 +15,16 @@ from rdzv.agent.facts import (
     SpawnFailed,
     StopPromised,
     WorkerEnded,
+    WorkersBegan,
     WorkersGone,
+    WorkersSeen,
     WorkersStarted,
     WorkersStopped,
 )
 from rdzv.agent.hangs import with_hang
 from rdzv.agent.model import (
     ALONE,
+    COLLECTIVE,
     HOPELESS,
     NO_PROGRESS,
     PRELOAD,
@@ -84,21 +88,48 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
             orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
             agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
             return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
-        case HangSuspected() | EvidenceCollected() | StopPromised():
-            return replace(agent, worker_group=_replied(agent, worker_group, fact)), []
         case WorkersGone() | WorkersStopped():
             return _no_worker_left(agent, worker_group, fact, now)
+        case _:
+            return replace(agent, worker_group=_of_live_workers(agent, worker_group, fact, now)), []
+
+
+def _of_live_workers(
+    agent: Agent,
+    worker_group: WorkerGroup,
+    fact: HangSuspected | EvidenceCollected | StopPromised | WorkersSeen | WorkersBegan | CollectiveFailed,
+    now: float,
+) -> WorkerGroup:
+    """Return the worker group with what its workers have replied, or what the launcher has seen of them."""
+    match fact:
+        case HangSuspected() | EvidenceCollected():
+            return with_hang(agent, worker_group, fact)
+        case StopPromised():
+            return agreed_stop.promised(worker_group, fact)
+        case WorkersSeen():
+            return work.seen(worker_group, fact)
+        case WorkersBegan():
+            return work.began(agent, worker_group, fact, now)
+        case CollectiveFailed():
+            return _collective_failed(worker_group, fact, now)
         case _:
             assert_never(fact)
 
 
-def _replied(
-    agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | EvidenceCollected | StopPromised
-) -> WorkerGroup:
-    """Return the worker group with what its workers have replied."""
-    if isinstance(fact, StopPromised):
-        return agreed_stop.promised(worker_group, fact)
-    return with_hang(agent, worker_group, fact)
+def _collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: float) -> WorkerGroup:
+    if worker_group.stop_at is not None or worker_group.terminated:
+        return worker_group
+    failure = Failure(
+        rank=worker_group.assignment.first_rank + fact.local_rank,
+        local_rank=fact.local_rank,
+        exit_code=1,
+        signal=0,
+        text=cut(fact.text, TEXT_MAX),
+        ended_at=now,
+        victim=True,
+        kind=COLLECTIVE,
+    )
+    return _failed(worker_group, failure)
 
 
 def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone | WorkersStopped, now: float) -> Step:
@@ -111,6 +142,8 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
         step = later(worker_group.step, fact.step) if isinstance(fact, WorkersGone) else worker_group.step
         worker_group = replace(worker_group.moved({WorkerGroupPhase.STOPPING: stopped}), terminated=True, step=step)
         agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
+        if isinstance(fact, WorkersGone) and fact.reached is not None:
+            agent = replace(agent, reached_step=(worker_group.assignment.round, fact.reached))
         return _after_instant_failure(agent, worker_group, now)
     # The report that they are stopped breaks the round for all nodes, and uses no restart.
     phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPED)

@@ -9,7 +9,7 @@ import signal
 from dataclasses import replace
 from typing import TypeAlias
 
-from rdzv.agent import agreed_stop, first_failure, messages, peers, survivors
+from rdzv.agent import agreed_stop, first_failure, messages, peers, survivors, work
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.agent.hangs import collect_evidence, stop_grace_s
@@ -60,6 +60,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.open_gate,
         agreed_stop.give_up,
         first_failure.note,
+        work.follow,
         _stop_workers,
         survivors.release_stop,
         _drop_hosted,
@@ -136,7 +137,7 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and not agent.leaving_for_good
     ):
         return agent, []
-    if (due_at := first_failure.due_at(agent)) is not None and now < due_at:
+    if any(at is not None and now < at for at in (first_failure.due_at(agent), work.phases_due_at(agent))):
         return agent, []
     stopping = {
         WorkerGroupPhase.STARTING: WorkerGroupPhase.STOPPING,
@@ -148,7 +149,9 @@ def _stop_workers(agent: Agent, now: float) -> Step:
     next_round = worker_group.phase is not WorkerGroupPhase.SUCCEEDED and not agent.leaving_for_good
     agent = replace(agent, worker_group=replace(worker_group.moved(stopping), stop_at=now))
     number = (agent.leaving.signal if agent.leaving is not None else 0) or signal.SIGTERM
-    grace_s = max(0.0, stop_grace_s(agent) - first_failure.waited_s(agent, now))
+    waited_s = first_failure.waited_s(agent, now) if agent.phases_since is None else now - agent.phases_since
+    grace_s = max(0.0, stop_grace_s(agent) - waited_s)
+    agent = replace(agent, phases_since=None)
     keep = next_round and agent.break_kind != RESTART_REQUESTED
     stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round)
     return survivors.stop(agent, stop, now, keep=keep)
@@ -175,7 +178,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     # Round numbers only grow, so this seat was taken before if its number is not greater than the last one.
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
-    worker_group, offer = WorkerGroup(assignment=seat), agent.offer
+    worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
     if last is not None:
         agent = replace(agent, steps=agent.steps.after(last, desired_state.cause))
     if agent.config.has_worker_lease:
@@ -321,6 +324,7 @@ def wakes_at(agent: Agent) -> float | None:
         agreed_stop.given_up_at(agent),
         survivors.due_at(agent),
         first_failure.due_at(agent),
+        work.phases_due_at(agent),
     )
     instants = [at for at in limits if at is not None]
     if not agent.no_processes:

@@ -16,6 +16,8 @@ from rdzv.agent.model import (
     NodeReport,
     Offer,
     Removed,
+    Watch,
+    Work,
     WorkerGroup,
     WorkerGroupPhase,
 )
@@ -46,6 +48,8 @@ class Config:
     leave_round_s: float = 10.0  # how long they may take to leave it
     waits_for_first_failure: bool = False  # see rdzv.agent.first_failure
     never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
+    watches_work: bool = False  # the launcher gives the facts of rdzv.agent.work
+    fails_on_step_loss: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -71,6 +75,8 @@ class HeldStop:
     order: Stop
     due_at: float  # then it waits no longer
     kill_at: float  # the end of its grace
+    is_overdue: bool = False  # it waits for a busy worker
+    is_final: bool = False  # it waits for no busy worker
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,7 +96,11 @@ class Agent:
     # of `worker_group`, until it has terminated; only with --on-daemon-loss=stop
     worker_lease: WorkerLease | None = None
     loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
+    holders: frozenset[int] = frozenset()  # those of them that have left their last round with the whole state
     held_stop: HeldStop | None = None
+    phases_since: float | None = None  # since when the stop waits for the end of phases
+    reached_step: tuple[int, int] | None = None  # as `reached` in Work
+    went_back_printed: str = ""
     victims_since: float | None = None  # since when the stop waits for the first failure
     skips_grace: bool = False  # in all further stops
     signalled_at: float | None = None  # of the last signal
@@ -155,6 +165,11 @@ class Agent:
         return desired_state.cause.kind if desired_state.watermark.round_uid == worker_group.round_uid else ""
 
     @property
+    def holds_state(self) -> bool:
+        """Return whether a worker waits for the next round with the whole state."""
+        return any(self.loops.get(rank) is LoopPhase.OUT for rank in self.holders)
+
+    @property
     def lease_s(self) -> float:
         """Return the lease that the daemon has set; 0 before its first reply."""
         return self.desired_state.lease_s if self.desired_state is not None else 0.0
@@ -176,6 +191,22 @@ def report(agent: Agent) -> NodeReport:
         leaving=agent.leaving.reason if agent.leaving is not None else None,
         outcome_seen=desired_state.job_uid if ended and desired_state is not None else "",
         drain=None if agent.drain is None else (agent.drain.reason, agent.drain.grace_s),
+        work=_work(agent) if agent.config.watches_work else None,
+    )
+
+
+def _work(agent: Agent) -> Work:
+    group = agent.worker_group
+    if group is None:
+        return Work()
+    answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
+    return Work(
+        answers=answers,
+        busy=group.busy[0] if group.busy and (answers or waits) else "",
+        saves=group.saves,
+        holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
+        reached=agent.reached_step,
+        went_back=group.went_back,
     )
 
 

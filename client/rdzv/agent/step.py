@@ -24,6 +24,7 @@ from dataclasses import replace
 from rdzv.agent import agreed_stop, messages, peers, round_facts, survivors
 from rdzv.agent.facts import (
     CannotHost,
+    CollectiveFailed,
     DaemonAway,
     DaemonRefused,
     DesiredStateReceived,
@@ -46,7 +47,9 @@ from rdzv.agent.facts import (
     StoreOpened,
     TimePassed,
     WorkerEnded,
+    WorkersBegan,
     WorkersGone,
+    WorkersSeen,
     WorkersStarted,
     WorkersStopped,
     ZygoteLearns,
@@ -157,6 +160,9 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             | HangSuspected()
             | EvidenceCollected()
             | StopPromised()
+            | WorkersSeen()
+            | WorkersBegan()
+            | CollectiveFailed()
         ):
             group = agent.worker_group
             is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node

@@ -6,7 +6,7 @@
 A stop is held back while a worker is IN, for `Config.leave_round_s` at most. Then:
 
     OUT      is kept, and goes on in the next round. If none follows, it is dismissed
-    IN       is killed
+    IN       is killed, unless it is only busy and the job needs its state (rdzv.agent.work)
     others   are stopped, and started again
 """
 
@@ -15,11 +15,11 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import messages
+from rdzv.agent import messages, work
 from rdzv.agent.agreed_stop import echo_left_s
 from rdzv.agent.facts import LeaveRequested, LinkClosed, LoopChanged
 from rdzv.agent.model import Assignment, LoopPhase
-from rdzv.agent.orders import Dismiss, GiveUp, KillNow, LeaveRound, Order, PeerFinished, Spawn, Stop
+from rdzv.agent.orders import Dismiss, GiveUp, KillNow, LeaveRound, LogLine, Order, PeerFinished, Spawn, Stop, Topic
 from rdzv.agent.state import Agent, HeldStop
 
 
@@ -33,7 +33,7 @@ def spawn(agent: Agent, seat: Assignment) -> tuple[Agent, Spawn]:
     kept = waiting(agent)
     ranks = range(seat.slots if agent.config.in_process else 0)
     loops = {rank: LoopPhase.OUT if rank in kept else LoopPhase.STARTS for rank in ranks}
-    return replace(agent, loops=loops), Spawn(seat, kept)
+    return replace(agent, loops=loops, holders=frozenset()), Spawn(seat, kept)
 
 
 def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> tuple[Agent, list[Order]]:
@@ -48,6 +48,8 @@ def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> tuple[Agent, list[Ord
         orders.append(LeaveRound(frozenset({fact.local_rank})))
     if before is not None:  # otherwise it is being stopped
         agent = replace(agent, loops={**agent.loops, fact.local_rank: fact.phase})
+    if fact.phase is LoopPhase.OUT and fact.holds_state:
+        agent = replace(agent, holders=agent.holders | {fact.local_rank})
     return (_follow(agent, fact.text) if fact.phase is LoopPhase.LEFT else agent), orders
 
 
@@ -75,6 +77,10 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     held = agent.held_stop
     if held is None or ((stuck := _in_phase(agent, LoopPhase.IN)) and now < held.due_at):
         return agent, []
+    if stuck and not held.is_final and work.spares_busy_workers(agent):
+        assert agent.worker_group is not None
+        waits: list[Order] = [LogLine(Topic.NEWS, messages.waits_for_state(agent.worker_group.busy[0]))]
+        return (agent, []) if held.is_overdue else (replace(agent, held_stop=replace(held, is_overdue=True)), waits)
     order = replace(held.order, grace_s=max(0.0, held.kill_at - now))
     agent, orders = _stop_others(replace(agent, held_stop=None), order, now)
     if not stuck:
@@ -86,13 +92,13 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
 def hurry(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     """End the grace of the present stop."""
     if agent.held_stop is not None:
-        agent = replace(agent, held_stop=replace(agent.held_stop, due_at=now, kill_at=now))
+        agent = replace(agent, held_stop=replace(agent.held_stop, due_at=now, kill_at=now, is_final=True))
     return agent, [KillNow()]
 
 
 def due_at(agent: Agent) -> float | None:
     """Return when workers must have left their round. None: no stop waits for them."""
-    return None if agent.held_stop is None else agent.held_stop.due_at
+    return None if agent.held_stop is None or agent.held_stop.is_overdue else agent.held_stop.due_at
 
 
 def last_stop(agent: Agent) -> Stop | None:

@@ -88,7 +88,13 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "inprocess-timeout",
             "SECONDS",
-            "how long such a worker may take to leave a broken round before it is killed (10)",
+            "kill such a worker if it has not left a broken round after this long, and another has the state (10)",
+            ours=True,
+        ),
+        Argument(
+            "on-step-loss",
+            "warn|fail",
+            "fail: end the job if a round begins at an earlier step than the job had reached (warn)",
             ours=True,
         ),
         Argument(

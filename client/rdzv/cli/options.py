@@ -122,6 +122,7 @@ class Options:
     isolate: Literal["", "pid"]
     recovery: Literal["process", "inprocess"]
     inprocess_timeout_s: float  # how long a worker may take to leave a broken round
+    on_step_loss: str
     no_progress_restarts: int  # rounds in a row without a greater step, until the job fails; 0: no limit
     hang_limits: Limits  # how long workers may make no progress
     chaos: Chaos | None  # deliberate faults
@@ -199,6 +200,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         isolate=_isolate(values, environ),
         recovery=values.take("recovery", "process", as_recovery),
         inprocess_timeout_s=values.take("inprocess_timeout", 10.0, as_seconds),
+        on_step_loss=values.take("on_step_loss", "warn", as_choice("warn", "fail")),
         no_progress_restarts=values.take("no_progress_restarts", 3, as_whole(0)),
         hang_limits=_hang_limits(values, environ),
         chaos=values.take("chaos", None, reading(parse_chaos)),

@@ -21,6 +21,7 @@ from rdzv.agent.model import (
     Failure,
     Hang,
     JobWatermark,
+    JobWork,
     NodeReport,
     Offer,
     Outcome,
@@ -30,6 +31,7 @@ from rdzv.agent.model import (
     Status,
     Waiting,
     WaitReason,
+    Work,
     WorkerGroup,
     WorkerGroupPhase,
 )
@@ -180,7 +182,26 @@ def node_state(
         state.drain.CopyFrom(pb.Drain(reason=reason, grace_ms=round(grace_s * 1000)))
     if report.worker_group is not None and (promise := report.worker_group.promise) is not None:
         state.stop_promise.CopyFrom(pb.StopPromise(call=promise.call, refusal=promise.refusal))
+    if report.work is not None:
+        state.work.CopyFrom(_work_pb(report.work))
     return state
+
+
+def _work_pb(work: Work) -> pb.Work:
+    reached, back = work.reached, work.went_back
+    return pb.Work(
+        answers=work.answers,
+        busy=work.busy,
+        saves=work.saves,
+        holds_state=work.holds_state,
+        reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
+        went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
+    )
+
+
+def _job_work(work: pb.JobWork) -> JobWork:
+    reached = (work.reached.round, work.reached.step) if work.HasField("reached") else None
+    return JobWork(asks=work.asks, state_is_held=work.state_is_held, reached=reached, went_back=work.went_back)
 
 
 def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = None) -> DesiredState | None:
@@ -207,6 +228,7 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         run_id=message.run_id,
         hosted_by=message.hosted_by,
         hang_check=message.hang_check,
+        work=_job_work(message.work),
         checkers=tuple(message.peer_check.node_uids),
         peers=tuple(
             Offer(offer_id=it.offer_id, after="", address=it.address, port=it.port) for it in message.peer_check.offers
@@ -329,6 +351,8 @@ def _hang_pb(hang: Hang) -> pb.Hang:
                 ],
                 answers=it.answers,
                 no_stack=it.no_stack,
+                is_awaited=it.is_awaited,
+                steps=it.steps,
             )
             for it in hang.workers
         ],

@@ -35,4 +35,6 @@ def agent_config(
         waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
         leave_round_s=options.inprocess_timeout_s,
         never_replaced=never_replaced,
+        watches_work=True,
+        fails_on_step_loss=options.on_step_loss == "fail",
     )

@@ -12,10 +12,9 @@ from typing import TYPE_CHECKING
 from rdzv.agent import facts, messages
 from rdzv.agent.model import WorkerEvidence, WorkerGroup, WorkerGroupPhase
 from rdzv.agent.orders import CollectEvidence
-from rdzv.agent.progress_watch import LEARNT_MIN_S, TICK_S, Idle, ProgressWatch, Reading
+from rdzv.agent.progress_watch import LEARNT_MIN_S, TICK_S, Idle, ProgressWatch
 from rdzv.cli.options import Options
 from rdzv.launcher.evidence import collect, outer_pids, process_state
-from rdzv.launcher.pages import WorkerPage
 from rdzv.net.run_blocking import run_blocking
 from rdzv.page.layout import Word
 from rdzv.processes.supervisor import Supervisor
@@ -66,7 +65,7 @@ class HangGuard:
             self._watch.begin_round()
         pages = {rank: page for rank, page in self._workers.pages.of_workers.items() if rank not in group.ended}
         sleeping = self._sleeping()
-        self._idle = self._watch.look({rank: _read(page, sleeps=rank in sleeping) for rank, page in pages.items()}, now)
+        self._idle = self._watch.look({rank: it.reading(sleeps=rank in sleeping) for rank, it in pages.items()}, now)
         suspected = any(it.is_overdue for it in self._idle.values())
         if suspected != self._suspected:
             self._suspected = suspected
@@ -88,6 +87,8 @@ class HangGuard:
         if group is None or group.round_uid != order.round_uid:
             return
         first_rank = group.assignment.first_rank
+        if self._options.hang_limits.exist and group.phase is WorkerGroupPhase.RUNNING:
+            self._look(group, asyncio.get_running_loop().time())  # all nodes reply about the same moment
         found = await asyncio.gather(
             *(self._about(first_rank, rank, pid) for rank, pid in self._pids().items() if rank not in group.ended)
         )
@@ -121,6 +122,7 @@ class HangGuard:
         page, file = self._workers.pages.of_workers.get(local_rank), self._workers.stack_file(local_rank)
         if page is None or not pid:
             return known
+        known = replace(known, is_awaited=idle.is_awaited, steps=page.steps)
 
         def save(text: str) -> None:
             if file:
@@ -141,14 +143,3 @@ class HangGuard:
         if kind not in self._warned:
             self._warned.add(kind)
             self._warn(text)
-
-
-def _read(page: WorkerPage, *, sleeps: bool = False) -> Reading:
-    words = page.words
-    return Reading(
-        changed=words[Word.CHANGED_AT],
-        phase=page.phase,
-        phase_limit_s=words[Word.PHASE_LIMIT] / 1000 if words[Word.PHASE] & 1 else 0.0,
-        done=bool(words[Word.DONE] or words[Word.STOPPED]),  # a worker that saves its state has its own limit
-        sleeps=sleeps,
-    )

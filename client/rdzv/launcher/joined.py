@@ -28,7 +28,7 @@ class JoinedNode(Launcher):
         self._workers.survivors.adopt(self._sock, self._environ)
         await self._has_begun.wait()
 
-    def _survivor_fact(self, fact: facts.LoopChanged | facts.LinkClosed) -> None:
+    def _survivor_fact(self, fact: facts.Fact) -> None:
         super()._survivor_fact(fact)
         self._has_begun.set()
         if isinstance(fact, facts.LoopChanged) and fact.phase is LoopPhase.DONE:

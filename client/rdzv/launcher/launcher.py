@@ -35,6 +35,7 @@ from rdzv.launcher.own_address import given_address, take_master_port
 from rdzv.launcher.pages import BASE
 from rdzv.launcher.startup import StartupWatch
 from rdzv.launcher.train_job import report_progress
+from rdzv.launcher.work_watch import WorkWatch
 from rdzv.launcher.worker_env import zygote_plan
 from rdzv.net.address import store_address
 from rdzv.net.channels import RESOLVER
@@ -72,6 +73,7 @@ class Launcher(NodeDriver):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
     _session: Session
+    _work_watch: WorkWatch
     _never_replaced = False  # see the agent's Config
 
     def __init__(self, options: Options, environ: Mapping[str, str], console: Console, began_at: float) -> None:
@@ -193,21 +195,28 @@ class Launcher(NodeDriver):
         self._hang_guard = HangGuard(
             options, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply, self._warn
         )
+        self._work_watch = WorkWatch(options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply)
         await self._has_workers()
         self._start()
+        self._start_watching(self._workers, self._hang_guard)
+        early, self._early = self._early or [], None
+        for fact in early:
+            self._apply(fact)
+
+    def _start_watching(self, workers: Workers, hang_guard: HangGuard) -> None:
+        """Start the tasks that run beside the agent."""
+        options = self._options
         self._tasks.create_task(self._clear_up())
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._watch_for_drain())
         if options.max_nodes > 1 and not options.is_default_endpoint:
             self._tasks.create_task(self._warn_of_loopback())
-        self._tasks.create_task(self._hang_guard.watch())
-        pages, group = self._workers.pages, lambda: self._agent.worker_group
+        self._tasks.create_task(hang_guard.watch())
+        self._tasks.create_task(self._work_watch.run())
+        pages, group = workers.pages, lambda: self._agent.worker_group
         self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
         if options.chaos is not None:
             self._tasks.create_task(run_chaos(options.chaos, self._supervisor, self._warn))
-        early, self._early = self._early or [], None
-        for fact in early:
-            self._apply(fact)
 
     async def _has_workers(self) -> None:
         """Return when this node may join the job. Here workers are started for each round."""
@@ -227,6 +236,7 @@ class Launcher(NodeDriver):
 
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)
+        self._work_watch.follow()
         if self._agent.config.has_worker_lease:
             self._lease_end = agents.watchdog_ends_at(self._agent)
             self._supervisor.set_lease_end(self._lease_end)
@@ -278,7 +288,7 @@ class Launcher(NodeDriver):
     def _drain(self, reason: str) -> None:
         self._apply_soon(facts.DrainRequested(reason=reason, grace_s=self._options.drain_grace_s))
 
-    def _survivor_fact(self, fact: facts.LoopChanged | facts.LinkClosed) -> None:
+    def _survivor_fact(self, fact: facts.Fact) -> None:
         self._apply_soon(fact)
 
     async def _watch_for_drain(self) -> None:
@@ -322,6 +332,7 @@ class Launcher(NodeDriver):
         worker_group = self._agent.worker_group
         if worker_group is None or worker_group.round_uid != fact.round_uid:
             return  # it waited for the present round, and was replaced
+        self._work_watch.look_for_first_step()
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
@@ -416,6 +427,7 @@ class Launcher(NodeDriver):
                 if commands is None or not agents.may_start(self._agent, boottime()):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
+                self._work_watch.prepare_round()
                 self._workers.continue_round(seat.round_uid)
                 await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._workers.torch_events.started(seat)
@@ -445,12 +457,12 @@ class Launcher(NodeDriver):
             await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s)
             if self._reading:
                 await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
-            step, worker_group = self._workers.pages.step(), self._agent.worker_group
+            gone, worker_group = self._work_watch.end_round(order.round_uid), self._agent.worker_group
             for local_rank, stream in (await self._workers.gone(order.survivors)).items():
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
                 )
-            self._apply(facts.WorkersGone(round_uid=order.round_uid, step=step))
+            self._apply(gone)
 
     async def _stop_processes(self, order: orders.Stop, grace_s: float) -> None:
         assert self._workers is not None

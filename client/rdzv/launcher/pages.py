@@ -11,11 +11,13 @@ import time
 from collections.abc import Collection, Mapping
 
 from rdzv.agent.model import Progress
+from rdzv.agent.progress_watch import Reading
 from rdzv.page.layout import (
     BYTES,
     FACTS,
     FACTS_BYTES,
     NO_STEP,
+    PACED,
     PHASE_NAME,
     PHASE_NAME_BYTES,
     SOCKET,
@@ -23,6 +25,7 @@ from rdzv.page.layout import (
     STEPS,
     VERSION,
     Sigterm,
+    Stage,
     Word,
 )
 from rdzv.processes.scratch import Scratch
@@ -39,6 +42,12 @@ _OF_ROUND = (
     Word.GATE,
     Word.STOP_AT,
     Word.STOPPED,
+    Word.STAGE,
+    Word.BEGAN,
+    Word.STATE,
+    Word.CHECKS,
+    Word.STEP_MIN,
+    Word.PHASE_GATE,
 )
 BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the training with it
 
@@ -78,6 +87,11 @@ class WorkerPage:
         return self.words[Word.CHANGED_AT] != 0
 
     @property
+    def steps(self) -> int:
+        """Return a number that grows with each step. Some steps have no number, and some no time."""
+        return max(0, self.words[Word.STEP]) + max(0, self.words[Word.TIMED])
+
+    @property
     def idle_s(self) -> float:
         """Return the time since the last report."""
         changed_at = self.words[Word.CHANGED_AT]  # read first: the worker may write a later time at any moment
@@ -95,6 +109,22 @@ class WorkerPage:
         """Return the name of the phase that the worker is in; empty: none."""
         return self.text(PHASE_NAME, PHASE_NAME_BYTES) if self.words[Word.PHASE] & 1 else ""
 
+    def reading(self, *, sleeps: bool = False) -> Reading:
+        """Return what the page shows. `sleeps`: the worker is in uninterruptible sleep."""
+        words = self.words
+        number, stage = words[Word.PHASE], words[Word.STAGE]
+        limit_ms = words[Word.PHASE_LIMIT] if number & 1 else 0
+        return Reading(
+            changed=words[Word.CHANGED_AT],
+            phase=self.phase,
+            phase_limit_s=max(0, limit_ms) / 1000,
+            is_paced=limit_ms == PACED,
+            phase_number=number,
+            stage=Stage(stage) if stage in tuple(Stage) else Stage.STEPS,
+            done=bool(words[Word.DONE] or words[Word.STOPPED]),  # a worker that saves its state has its own limit
+            sleeps=sleeps,
+        )
+
 
 class Pages:
     """The pages of one node, round after round."""
@@ -106,13 +136,14 @@ class Pages:
         self._scratch: Scratch | None = None
         self._pages: list[WorkerPage] = []
         self._ended: set[int] = set()  # local ranks
+        self.round_uid = ""  # of the pages
 
     def open(self, round_uid: str, slots: int, keep: Collection[int] = ()) -> list[str]:
         """Make new pages for the workers of a round, and return their paths by local rank. `keep`: local ranks whose
         workers go on, each with its page. Raises OSError."""
         kept = {local_rank: page for local_rank, page in enumerate(self._pages) if local_rank in keep}
         self.drop(keep)
-        self._pages = []
+        self._pages, self.round_uid = [], round_uid
         if self._scratch is None or not os.path.isdir(self._scratch.path):  # systemd may remove it at a logout
             self._scratch = Scratch(BASE)
         for local_rank in range(slots):
@@ -193,8 +224,22 @@ class Pages:
 
     def step(self) -> int | None:
         """Return the last step that all workers of this round have finished. None: none was reported."""
-        progress = self.progress()
-        return None if progress is None else progress.step
+        return min((step for page in self._pages if (step := page.words[Word.STEP]) > NO_STEP), default=None)
+
+    def reached(self) -> int | None:
+        """Return the same, but by the `rdzv.State` of the workers if they have one."""
+        states = [page.words[Word.STATE] - 1 for page in self._pages if page.words[Word.STATE] > 0]
+        return min(states, default=self.step())
+
+    def began_after(self, round_uid: str) -> tuple[int, int] | None:
+        """Return the step after which a worker began this round, and its local rank. None: it is not known yet."""
+        began = ((page.words[Word.BEGAN] - 1, rank) for rank, page in enumerate(self._pages))
+        return max((it for it in began if it[0] >= 0), default=None) if round_uid == self.round_uid else None
+
+    def forbid_steps_before(self, step: int) -> None:
+        """Let a worker fail if it begins after a smaller step."""
+        for page in self._pages:
+            page.words[Word.STEP_MIN] = step
 
     def first_step_at(self) -> float | None:
         """Return when the last worker finished its first step of this round, by time.monotonic. None: unknown."""
@@ -204,15 +249,16 @@ class Pages:
         """Return what the workers have reported in this round. None: nothing."""
         ranks = {local_rank: page for local_rank, page in enumerate(self._pages) if page.reports}
         if not ranks:
-            return None
+            step = self.reached()
+            return None if step is None else Progress(workers=len(self._pages), step=step, idle_s=0.0, step_s=0.0)
         active = [page for page in ranks.values() if not page.words[Word.DONE]]
-        steps = [step for page in ranks.values() if (step := page.words[Word.STEP]) > NO_STEP]
+        step = self.step()
         times = {rank: step_s for rank, page in ranks.items() if (step_s := page.step_s) is not None}
         slowest = max(times, key=lambda rank: times[rank], default=0)
         first = next(iter(ranks.values()))
         return Progress(
             workers=len(ranks),
-            step=min(steps, default=None),
+            step=self.reached() if step is None else step,
             idle_s=max((page.idle_s for page in active), default=0.0),
             step_s=statistics.median(times.values()) if times else 0.0,
             slowest=slowest,

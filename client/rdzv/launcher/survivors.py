@@ -34,7 +34,7 @@ class _Worker:
 class Survivors:
     """The sockets to this node's workers, by local rank. All calls belong to one event loop."""
 
-    def __init__(self, on_fact: Callable[[facts.LoopChanged | facts.LinkClosed], None]) -> None:
+    def __init__(self, on_fact: Callable[[facts.Fact], None]) -> None:
         self._on_fact = on_fact
         self._workers: dict[int, _Worker] = {}
         self._theirs: list[socket.socket] = []
@@ -115,8 +115,14 @@ class Survivors:
             worker.link.post({"do": word, "round": worker.round_uid})
 
     def _received(self, local_rank: int, worker: _Worker, body: Body) -> None:
-        phase, text = LoopPhase(body["is"]), body.get("text", "")
-        self._on_fact(facts.LoopChanged(round_uid=worker.round_uid, local_rank=local_rank, phase=phase, text=text))
+        uid, phase = worker.round_uid, LoopPhase(body["is"])
+        if "failed" in body:
+            self._on_fact(facts.CollectiveFailed(round_uid=uid, local_rank=local_rank, text=body["failed"]))
+            return
+        text, holds = body.get("text", ""), bool(body.get("holds", True))
+        self._on_fact(
+            facts.LoopChanged(round_uid=uid, local_rank=local_rank, phase=phase, text=text, holds_state=holds)
+        )
 
     def _gone(self, local_rank: int, worker: _Worker) -> None:
         if self._workers.get(local_rank) is worker:

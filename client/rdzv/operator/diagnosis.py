@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 
+from msgspec.structs import replace
+
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
@@ -51,6 +53,7 @@ class Topic(str, enum.Enum):
     BACKEND = "trouble-with-etcd"
     NO_DAEMON = "no-daemon-serves"
     SPARE = "a-spare-that-is-not-let-in"
+    BUSY = "a-busy-worker"
     JOINS = "nodes-that-join"
     ASKED = "nodes-that-leave-or-are-removed"
     RUNNING = "a-round-that-runs"
@@ -116,7 +119,8 @@ class Facts:
 
 def why_job(facts: Facts) -> Diagnosis:
     """Return why a job is in its state."""
-    return next(found for rule in RULES if (found := rule(facts)) is not None)
+    found = next(found for rule in RULES if (found := rule(facts)) is not None)
+    return replace(found, text=f"{found.text} {sentence(facts.job.went_back)}") if facts.job.went_back else found
 
 
 def why_node(facts: Facts, name: str) -> Diagnosis:
@@ -129,7 +133,7 @@ def why_node(facts: Facts, name: str) -> Diagnosis:
     match node.state:
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
-        case "spare":
+        case "spare" if not job.busy:
             return Diagnosis(topic=Topic.JOINS, text=f"{name} is let in soon: {job.explain}.")
         case "running" | "succeeded" if not _is_stalled(node):
             return Diagnosis(
@@ -198,6 +202,21 @@ def _unreachable(facts: Facts) -> Diagnosis | None:
     text = f"{job.id} {state if job.state == 'running' else 'waits'}: {cause.text}."
     topic = CAUSES[cause.kind]
     return Diagnosis(topic=topic, text=text, todo=_remedy(topic, job=job.id, node=cause.node))
+
+
+def _busy(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if not job.busy:
+        return None
+    if job.state != "running":
+        todo = f"Wait. To give up this state and use a checkpoint: rdzvctl remove {argument(_busy_node(facts))}"
+        return Diagnosis(topic=Topic.BUSY, text=f"{job.id} is {job.explain}.", todo=todo)
+    todo = f"Wait: the workers train on. To stop them now, and lose this work: rdzvctl restart {argument(job.id)}"
+    return Diagnosis(topic=Topic.BUSY, text=f"{job.id} runs: {job.explain.partition(': ')[2]}.", todo=todo)
+
+
+def _busy_node(facts: Facts) -> str:
+    return next((node.name for node in facts.nodes if facts.job.busy.startswith(f"on {node.name}, ")), "NODE")
 
 
 def _stopping(facts: Facts) -> Diagnosis | None:
@@ -304,6 +323,7 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _ended,
     _backend,
     _fails_again,
+    _busy,
     _stalled,
     _unreachable,
     _stopping,

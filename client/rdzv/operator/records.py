@@ -135,6 +135,8 @@ class Job(Struct, kw_only=True):
     time_spent: list[TimeSpent]
     nodes: list[Node] | None
     straggler: Straggler | None = None  # null in a list of jobs, and if all are about equally fast
+    busy: str = ""  # the worker that a change of size or the next round waits for
+    went_back: str = ""  # the last time that a round began at an earlier step than the job had reached
 
 
 class Event(Struct, kw_only=True):
@@ -231,6 +233,8 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         time_spent=spent,
         nodes=[node(view.run_id, it) for it in view.nodes] if with_nodes else None,
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
+        busy=view.busy,
+        went_back=view.went_back,
     )
 
 

@@ -62,6 +62,8 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
         found = why_job(facts(client, job))
         if found.topic is not Topic.RUNNING:
             explain(found, printer, brief=job.state in ("running", "succeeded"))
+        elif job.went_back.startswith(f"round {job.round} "):
+            printer.text(sentence(job.went_back))
         elif job.last_break is not None:
             printer.text(f"The previous round broke because {job.last_break.text}.")
         printer.text("")

@@ -15,6 +15,8 @@ STACK, SOCKET = ".stack", ".socket"
 BYTES = 4096
 NO_STEP = -1
 STEPS = 20  # steps whose times are kept
+WAITS = "waiting for the other workers"  # the name of the only phase that does no work
+PACED = -1  # as the limit of a phase: the worker reports progress in it, with the limit of a step
 
 
 class Word(enum.IntEnum):
@@ -28,6 +30,13 @@ class Word(enum.IntEnum):
     PHASE_LIMIT = 5  # time limit of the phase (ms); 0: none
     DONE = 6  # 1: the worker will report no more steps
     FIRST_STEP_AT = 12  # CLOCK_MONOTONIC at the first step of this round (ns); 0: none yet
+    STAGE = 13  # a Stage
+    BEGAN = 14  # the step after which the worker began this round, plus 1; 0: not known yet
+    STATE = 15  # the step of its rdzv.State, plus 1; 0: it has made none in this round
+    CHECKS = 16  # counts the places at which it could have left its round
+    # The launcher writes these two.
+    STEP_MIN = 17  # a worker that begins after a smaller step fails
+    PHASE_GATE = 18  # no phase begins before this instant of CLOCK_MONOTONIC (ns)
     EVIDENCE = 32  # 1: the launcher wants to know what the worker does if it hangs; see rdzv.page.evidence
     LAUNCHER = 33  # pid of the launcher
     PID = 34  # pid of the process that can say what it does; 0: none can
@@ -39,6 +48,14 @@ class Word(enum.IntEnum):
     STOPPED = 11  # 1: a call has returned True
     SIGTERM = 40  # a Sigterm, which the launcher writes
     STEP_TIMES = 64  # the last STEPS times (ns), in a ring
+
+
+class Stage(enum.IntEnum):
+    """How far a worker is in its round."""
+
+    STEPS = 0
+    STARTING = 1  # it has had phases, but no progress
+    FIRST_STEPS = 2
 
 
 class Sigterm(enum.IntEnum):

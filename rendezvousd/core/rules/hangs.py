@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.core import excuses
 from rendezvousd.core.exit_text import HUNG, NO_PROGRESS, OPTIONS
-from rendezvousd.core.hang import Culprit, Hang, WorkerEvidence, find_culprit
+from rendezvousd.core.hang import STOPPED, Culprit, Hang, WorkerEvidence, find_culprit
 from rendezvousd.core.model import (
     Cause,
     CauseKind,
@@ -28,6 +29,7 @@ from rendezvousd.core.rules.root_cause import add_cause
 
 REPLIES_S = 3.0  # for all replies. A node needs about a second.
 AGAIN_S = 5.0  # until the next check, if the reason was no hang
+AGAIN_MAX_S = 30.0  # the same, after a long wait for a worker in a phase
 # A worker that reads or writes files has this many times its limit. A checkpoint can take long.
 PATIENCE = 3
 NAMES_MAX = 3  # workers that a cause names
@@ -77,7 +79,7 @@ def settle(job: Job, now: float) -> Job:
             return job
         after = HangCheck(number=check.number)
         if any(hang.suspected for hang in _hangs(job, round_).values()):
-            after = HangCheck(number=check.number + 1, due_at=now + REPLIES_S)
+            after = HangCheck(number=check.number + 1, due_at=now + REPLIES_S, awaited=check.awaited)
         return replace(job, round=replace(round_, hang_check=after))
     if now < at and len(check.replies) < len(round_.seats):
         return job
@@ -90,12 +92,14 @@ def _end(job: Job, round_: Round, now: float) -> Job:
     found = evidence(job, round_)
     workers = [worker for worker, _ in found.values()]
     overdue = max((it.idle_s / it.limit_s for it in workers if it.limit_s), default=0.0)
+    if overdue >= 1 and (excused := _excused(check, workers, now)) is not None:
+        return replace(job, round=replace(round_, hang_check=excused))
     culprit = find_culprit(workers) if overdue >= 1 else None
     if culprit is None or (overdue < PATIENCE and culprit.workers and all(it.moves_data for it in culprit.workers)):
         later = HangCheck(number=check.number, next_at=now + AGAIN_S)
         return replace(job, round=replace(round_, hang_check=later))
     if not culprit.workers and not check.is_second and not all(it.is_known for it in workers):
-        second = HangCheck(number=check.number + 1, due_at=now + REPLIES_S, is_second=True)
+        second = HangCheck(number=check.number + 1, due_at=now + REPLIES_S, is_second=True, awaited=check.awaited)
         return replace(job, round=replace(round_, hang_check=second))
     idle_s = max(it.idle_s for it in workers if it.limit_s)
     cause = _cause(culprit, {rank: seat for rank, (_, seat) in found.items()}, idle_s, now)
@@ -103,6 +107,17 @@ def _end(job: Job, round_: Round, now: float) -> Job:
         failure = replace(cause.failure, kind=NO_PROGRESS)
         cause = replace(cause, failure=failure, text=f"{cause.text}{OPTIONS[NO_PROGRESS]}")
     return add_cause(job, cause, now)
+
+
+def _excused(check: HangCheck, workers: list[WorkerEvidence], now: float) -> HangCheck | None:
+    """Return the next check if the workers without progress may be waiting for one in a long phase."""
+    before = excuses.of_this_wait(workers, check.awaited, now)
+    seen = excuses.remember(workers, before, now)
+    left_s = excuses.excuse_s(workers, before, seen)
+    if left_s is None or any(it.process_state == STOPPED for it in workers):
+        return None
+    pause_s = min(max(AGAIN_S, max(it.idle_s for it in workers) / 4), AGAIN_MAX_S, left_s)
+    return HangCheck(number=check.number, next_at=now + pause_s, awaited=seen)
 
 
 def _hangs(job: Job, round_: Round) -> dict[NodeUid, Hang]:

@@ -11,9 +11,10 @@ from msgspec.structs import replace
 from rendezvousd.core.counts import drop_node, offer_state, sooner, update_node
 from rendezvousd.core.events import NodeLost, StreamBroke
 from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
-from rendezvousd.core.rules import agreed_stop, report, worker_lease
+from rendezvousd.core.rules import agreed_stop, report, work, worker_lease
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
 from rendezvousd.core.settings import Limits
+from rendezvousd.core.work import Reached
 
 
 def stream_broke(job: Job, event: StreamBroke, now: float) -> Job:
@@ -33,6 +34,8 @@ def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
     if node is None:
         return job
     job = worker_lease.wait_for_lost(job, event, now)
+    if event.step is not None and node.worker_group is not None:
+        job = work.note_reached(job, Reached(node.worker_group.round, is_exact=False, step=event.step))
     if node.leaving is not None and node.drain is None:  # it does not return
         return report.depart(job, event.uid, MembershipEnd.LOST, limits)
     text = f"node {node.name} was lost: {event.why}"
@@ -71,6 +74,8 @@ def give_up_overdue(job: Job, now: float) -> Job:
 
 
 def _give_up(job: Job, node: Node, now: float) -> Job:
+    if work.is_waited_for(job, node):
+        return work.wait_again(job, node, now)
     if job.ending is None:
         job = worker_lease.wait_for_node(job, node, now)
     if job.ending is None and job.running is None:

@@ -14,6 +14,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.counts import update_node
+from rendezvousd.core.exit_text import COLLECTIVE
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
 from rendezvousd.core.rules.root_cause import NAMES_MAX, sit_out
 
@@ -50,7 +51,8 @@ def wanted(job: Job) -> tuple[tuple[NodeUid, ...], tuple[Offer, ...]] | None:
 def _begin(job: Job, round_: Round, now: float) -> Job:
     cause = round_.cause
     assert cause is not None
-    only_victims = cause.failure is not None and cause.failure.likely_secondary and not cause.failure.kind
+    failure = cause.failure
+    only_victims = failure is not None and failure.likely_secondary and failure.kind in ("", COLLECTIVE)
     if not only_victims and cause.kind is not CauseKind.WORKER_HUNG:
         return job
     # In a large job: the nodes that failed first, and other ones in each round.

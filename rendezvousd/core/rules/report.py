@@ -23,7 +23,7 @@ from rendezvousd.core.model import (
     WorkerGroupPhase,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import hangs, worker_lease
+from rendezvousd.core.rules import hangs, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
@@ -60,6 +60,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     reported = replace(node, worker_group=report.worker_group, offer=report.offer)
     job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
     node = job.nodes.get(report.uid, node)  # its offer state may have changed
+    work_before = node.work
     node = replace(
         node,
         worker_group=report.worker_group,
@@ -69,6 +70,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         entry=report.entry,
         command=report.command,
         reached=report.reached,
+        work=report.work,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
         promise=_promise(job, report),
@@ -78,6 +80,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     )
     fresh = node.offer_state is not OfferState.READY
     job = worker_lease.release(add_report(update_node(job, node, now), report, now), report)
+    job = work.apply(job, job.nodes[report.uid], work_before, now)
     if fresh and job.nodes[report.uid].offer_state is OfferState.READY and job.running is not None:
         job = replace(job, last_arrival_at=now)  # the growth delay counts from the time when a node is ready
     if report.leaving is not None or node.leaving is not None:

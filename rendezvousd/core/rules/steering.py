@@ -8,13 +8,14 @@ from rendezvousd.core.events import OptionsChanged
 from rendezvousd.core.model import Cause, CauseKind, GrowthBackoff, Job
 from rendezvousd.core.rules.admit import nnodes
 from rendezvousd.core.rules.agreed_stop import want
-from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
+from rendezvousd.core.rules.resize import has_surplus
+from rendezvousd.core.rules.root_cause import give_up_surplus
 
 
 def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
     """Return the job with the options that an operator has set. Nodes are still compared with the options that the job
-    was submitted with. If the running round has more nodes than allowed now, it breaks, and its last nodes wait. With a
-    grace, the workers save their state first."""
+    was submitted with. If the running round has more nodes than allowed now, its last nodes become spares: see
+    rules.resize."""
     submitted = job.submitted if job.submitted is not None else job.spec
     spec = replace(
         job.spec,
@@ -28,13 +29,11 @@ def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
         waiting_at = None if job.waiting_at is None else now
         job = replace(job, backoff=GrowthBackoff(short_rounds=job.backoff.short_rounds), waiting_at=waiting_at)
     job = replace(job, spec=spec, submitted=submitted)
-    round_ = job.running
-    if round_ is None or len(round_.seats) - len(round_.given_up) <= spec.wanted_nodes:
+    if job.running is None or not has_surplus(job):
         return give_up_surplus(job, now)
-    cause = Cause(kind=CauseKind.OPERATOR, at=now, text=describe(event))
-    if spec.scale_grace_s > 0:
-        return want(job, cause, spec.scale_grace_s, now)
-    return add_cause(give_up_surplus(job, now), cause, now)
+    if job.running.stop is not None and spec.scale_grace_s > 0:  # this grace may end sooner
+        return want(job, Cause(kind=CauseKind.OPERATOR, at=now, text=describe(event)), spec.scale_grace_s, now)
+    return replace(job, work=replace(job.work, steered=describe(event)))
 
 
 def describe(event: OptionsChanged) -> str:

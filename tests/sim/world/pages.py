@@ -8,7 +8,7 @@ from typing import Any
 
 from rdzv import stopping
 from rdzv.agent import model
-from rdzv.launcher import pages
+from rdzv.launcher import pages, work_watch
 from rdzv.page.layout import STEPS, Word
 from tests.sim.world.nodes import current_node
 
@@ -38,6 +38,7 @@ class SimPages(pages.Pages):
             self._pages[local_rank].clear()
         self._pages = [self._pages[local_rank] if local_rank in keep else SimPage() for local_rank in range(slots)]
         self._ended.clear()
+        self.round_uid = round_uid
         self.went_on = False
         return [""] * slots
 
@@ -99,4 +100,8 @@ def _sleep(_: float) -> None:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    return [(stopping, "time", SimpleNamespace(sleep=_sleep)), (stopping, "_state", stopping._State())]
+    return [
+        (stopping, "time", SimpleNamespace(sleep=_sleep)),
+        (stopping, "_state", stopping._State()),
+        (work_watch, "process_state", lambda pid: "T" if pid else "S"),
+    ]

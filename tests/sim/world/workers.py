@@ -142,6 +142,10 @@ class Supervisor:
             self.on_fact, process_facts.HelperEnded(name=SimStoreServer.NAME, exit_code=0, signal=int(signals.SIGKILL))
         )
 
+    def pids(self) -> dict[int, int]:
+        """Return a pid for each worker that can survive. One that is late in leaving its round counts as halted."""
+        return {worker.local_rank: 1 for worker in self._node.living() if self._node.options.recovery == "inprocess"}
+
     def alive(self) -> int:
         return len(self._node.living())
 

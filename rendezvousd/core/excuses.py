@@ -1,0 +1,61 @@
+"""Whether workers without progress only wait for one that is in a long phase (Hang).
+
+A single look cannot show this. A worker in a phase may itself wait for one that hangs, or go on without it. So each
+check is compared with the one before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.core.hang import Collective, WorkerEvidence
+
+# A worker that has made steps between this many pairs of checks is not waited for. One pair proves nothing: its phase
+# may have ended between the replies of two nodes.
+AHEAD_CHECKS = 2
+
+
+class Seen(Struct, frozen=True):
+    """Where the last check has found a worker that others may wait for."""
+
+    at: float
+    steps: int
+    collectives: tuple[Collective, ...]
+    stack: tuple[str, ...]
+    ahead: int  # checks in a row that found it at a later step
+
+
+def of_this_wait(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Mapping[int, Seen]:
+    """Return what the last check has found, unless all workers have made progress since."""
+    idle_s = max((it.idle_s for it in workers if it.idle_s >= it.limit_s > 0), default=0.0)
+    return {rank: it for rank, it in before.items() if it.at > now - idle_s}
+
+
+def remember(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], now: float) -> Map[int, Seen]:
+    """Return the workers that others may wait for, by rank."""
+    found = {}
+    for it in workers:
+        if it.is_awaited:
+            last = before.get(it.rank)
+            ahead = 0 if last is None else last.ahead + (it.steps > last.steps)
+            found[it.rank] = Seen(now, it.steps, it.collectives, it.stack, ahead)
+    return Map(found)
+
+
+def excuse_s(workers: Sequence[WorkerEvidence], before: Mapping[int, Seen], seen: Mapping[int, Seen]) -> float | None:
+    """Return how much longer the other workers may wait, in seconds. None: no worker explains their wait."""
+    left_s = [
+        it.limit_s - it.idle_s if it.limit_s else float("inf")
+        for it in workers
+        if it.rank in seen and _works(it, before.get(it.rank), seen[it.rank])
+    ]
+    return max((it for it in left_s if it > 0), default=None)
+
+
+def _works(worker: WorkerEvidence, last: Seen | None, now: Seen) -> bool:
+    if now.ahead >= AHEAD_CHECKS:
+        return False
+    return not worker.waits or last is None or (last.collectives, last.stack) != (now.collectives, now.stack)

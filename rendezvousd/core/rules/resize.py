@@ -1,0 +1,95 @@
+"""Break a healthy round to change its size, at a moment when this costs no work (Busy workers).
+
+    a change is due → all members are asked → none has a busy worker → an agreed stop, or else the break
+
+The workers train on while the change waits. Nodes that do not know this question are not asked.
+"""
+
+from __future__ import annotations
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.core.model import Cause, CauseKind, Grow, Job, Node, NodeUid, Round
+from rendezvousd.core.rules import agreed_stop, growth
+from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
+from rendezvousd.core.rules.work import answered
+from rendezvousd.core.work import Change
+
+ANSWER_S = 10.0  # a node answers within milliseconds, and a silent one is lost
+
+
+def settle(job: Job, now: float) -> Job:
+    """Return the job after the next step of a change of its size, if one is due."""
+    round_, change, cause = job.running, job.work.change, _wanted(job, now)
+    if round_ is None or cause is None:
+        if change is None:
+            return job
+        return _with(job if job.round is None or round_ is not None else give_up_surplus(job, now), None)
+    if change is None or change.round_uid != round_.uid:
+        change = _ask(job, round_, now)
+    if change.due_at is not None and now >= change.due_at:
+        change = replace(change, waits=Map({uid: why for uid, why in change.waits.items() if why}), due_at=None)
+    if change.waits:
+        return job if change is job.work.change else _with(job, change)
+    return _resize(_with(job, None), cause, change, now)
+
+
+def due_at(job: Job) -> float | None:
+    """Return when `settle` has something to do. None: only after a report."""
+    return growth.growth_due_at(job) if job.work.change is None else job.work.change.due_at
+
+
+def has_surplus(job: Job) -> bool:
+    """Return whether the running round has more nodes than an operator wants."""
+    round_ = job.running
+    return round_ is not None and len(round_.seats) - len(round_.given_up) > job.spec.wanted_nodes
+
+
+def waits_for(job: Job) -> Node | None:
+    """Return a node whose busy worker delays the change. None: there is none."""
+    waits = job.work.change.waits.items() if job.work.change is not None else ()
+    busy = (node for uid, why in waits if why and (node := job.nodes.get(NodeUid(uid))) is not None)
+    return min(busy, key=lambda node: node.arrival, default=None)
+
+
+def _wanted(job: Job, now: float) -> Cause | None:
+    if job.running is None or job.running.stop is not None:
+        return None
+    if has_surplus(job):
+        return Cause(kind=CauseKind.OPERATOR, at=now, text=job.work.steered or "an operator wants fewer nodes")
+    at = growth.growth_due_at(job)
+    if at is None or now < at:
+        return None
+    count = job.counts.newcomers_ready
+    return Cause(kind=CauseKind.GROWTH, at=now, text=f"{count} more node{'s join' if count > 1 else ' joins'}")
+
+
+def _ask(job: Job, round_: Round, now: float) -> Change:
+    members = [node for node in job.nodes.values() if node.member]
+    change = Change(
+        round_uid=round_.uid,
+        asked_at=now,
+        waits=Map({node.uid: "" for node in members if node.work is not None}),
+        unsaved=Map({node.uid: None for node in members}),
+        due_at=now + ANSWER_S,
+    )
+    for node in members:  # they may have answered an earlier leader
+        change = answered(change, node)
+    return change
+
+
+def _resize(job: Job, cause: Cause, change: Change, now: float) -> Job:
+    grows = cause.kind is CauseKind.GROWTH
+    if grows:
+        job = growth.admit_waiting(job, change.asked_at)
+    grace_s = job.spec.scale_grace_s or (0.0 if change.unsaved else agreed_stop.GRACE_S)
+    if grows and job.spec.grow is Grow.POLITE:
+        grace_s = agreed_stop.GRACE_S
+    if grace_s > 0:
+        return agreed_stop.want(job, cause, grace_s, now)
+    return add_cause(job if grows else give_up_surplus(job, now), cause, now)
+
+
+def _with(job: Job, change: Change | None) -> Job:
+    return job if change is job.work.change else replace(job, work=replace(job.work, change=change))

@@ -1,0 +1,70 @@
+"""Keep the work of a job's workers, and report what was lost (Busy workers, Going back).
+
+Each rule looks at one node only. rules.resize has the change of size that waits for busy workers.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rendezvousd.core.counts import stop_due_at, update_node
+from rendezvousd.core.model import Job, Node, OfferState
+from rendezvousd.core.work import Change, Reached, Work
+
+
+def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
+    """Return the job after what this node has reported of its work. `before`: what it had reported."""
+    work, group = node.work, node.worker_group
+    if work is None or work == before:
+        return job
+    job = note_reached(job, work.reached)
+    if job.work.change is not None and node.member:
+        job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
+    if before is not None and before.busy and not work.busy and node.due_at is not None:
+        job = wait_again(job, node, now)  # its other workers still have to stop
+    if work.went_back is None or group is None or job.round is None or group.round_uid != job.round.uid:
+        return job
+    return job if job.work.went_back_round == group.round else _went_back(job, group.round, *work.went_back)
+
+
+def answered(change: Change, node: Node) -> Change:
+    """Return the change with the present answer of this member."""
+    work, group = node.work, node.worker_group
+    if work is None or not work.answers or group is None or group.round_uid != change.round_uid:
+        return change
+    waits, unsaved = change.waits.set(node.uid, work.busy), change.unsaved.set(node.uid, None)
+    return replace(
+        change,
+        waits=waits if work.busy else waits.delete(node.uid),
+        unsaved=unsaved.delete(node.uid) if work.saves else unsaved,
+    )
+
+
+def note_reached(job: Job, reached: Reached | None) -> Job:
+    """Return the job that knows of this step. Rounds that the job does not have are ignored."""
+    known = job.work.reached
+    if reached is None or reached.round > job.watermark.round or (known is not None and reached <= known):
+        return job
+    return replace(job, work=replace(job.work, reached=reached))
+
+
+def is_waited_for(job: Job, node: Node) -> bool:
+    """Return whether the next round waits for this node without a deadline. Its launcher has the limits."""
+    is_busy = node.work is not None and bool(node.work.busy)
+    return is_busy and node.member and node.offer_state is OfferState.BUSY and job.ending is None
+
+
+def wait_again(job: Job, node: Node, now: float) -> Job:
+    """Return the job in which the time for this node's stop begins now."""
+    return update_node(job, replace(node, due_at=stop_due_at(job, node, now)), now)
+
+
+def went_back(job: Job) -> str:
+    """Return how the last round went back, for people. Empty: it did not."""
+    return job.work.went_back if job.work.went_back_round == job.watermark.round else ""
+
+
+def _went_back(job: Job, number: int, before: int, after: int) -> Job:
+    why = f" when the round before broke: {job.last_cause.text}" if job.last_cause is not None else ""
+    text = f"round {number} went back from step {before} to step {after}; no worker kept the state{why}"
+    return replace(job, work=replace(job.work, went_back=text, went_back_round=number))

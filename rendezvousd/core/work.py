@@ -1,0 +1,45 @@
+"""What a job would lose if its workers were stopped now, and what it has lost. See rules.work."""
+
+from __future__ import annotations
+
+from immutables import Map
+from msgspec import Struct
+
+
+class Reached(Struct, frozen=True, order=True):
+    """The last step that workers have finished in a round."""
+
+    round: int
+    is_exact: bool  # False: it is from the last heartbeat of a lost node
+    step: int
+
+
+class Work(Struct, frozen=True, kw_only=True):
+    """What a node reports of the work of its workers."""
+
+    answers: bool = False  # `busy` and `saves` answer the daemon's question
+    busy: str = ""  # why a worker cannot leave its round now, for people; empty: all can
+    saves: bool = False  # all its workers ask should_stop() in a loop
+    holds_state: bool = False  # a worker waits for the next round with the whole state
+    reached: Reached | None = None
+    went_back: tuple[int, int] | None = None  # in its present round: from which step, and to which
+
+
+class Change(Struct, frozen=True, kw_only=True):
+    """A change of the size of the running round that waits until the workers can leave."""
+
+    round_uid: str
+    asked_at: float
+    waits: Map[str, str]  # by node uid: as `Work.busy`; empty: the node has not answered
+    unsaved: Map[str, None]  # the nodes whose workers would not save their state
+    due_at: float | None  # then nodes without an answer are not waited for
+
+
+class JobWork(Struct, frozen=True, kw_only=True):
+    """Nodes report all of this again to a new leader, so it is not stored."""
+
+    change: Change | None = None
+    steered: str = ""  # the last change of an operator, for people
+    reached: Reached | None = None  # in the last round that has made steps
+    went_back: str = ""  # the last time that it did, for people
+    went_back_round: int = 0

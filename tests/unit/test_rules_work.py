@@ -1,0 +1,130 @@
+"""A change of size waits for busy workers, the last holder of the state is waited for, and lost steps are reported."""
+
+from __future__ import annotations
+
+import pytest
+
+from rendezvousd.core.assignment import urgent
+from rendezvousd.core.events import NodeLost, OptionsChanged
+from rendezvousd.core.history import JobEventKind, what_happened
+from rendezvousd.core.model import CauseKind, Grow
+from rendezvousd.core.rules.resize import ANSWER_S
+from rendezvousd.core.rules.work import went_back
+from rendezvousd.core.work import Reached, Work
+from tests.job_sim import JobSim, failure
+
+SAVES = "rank 1 is in the phase 'checkpoint'"
+
+
+def reports(sim, node, **work):
+    node.work = Work(**work)
+    sim.report(node)
+
+
+def running(nnodes="1:3", **spec):
+    sim = JobSim(nnodes, grow=Grow.NOW, max_restarts=3, **spec)
+    a, b = sim.run("a", "b")
+    for node in (a, b):
+        reports(sim, node)
+    return sim, a, b
+
+
+def grow(sim):
+    sim.join("c")
+
+
+def shrink(sim):
+    sim.apply(OptionsChanged(by="alice", reason="", min_nodes=1, max_nodes=1, max_restarts=3))
+
+
+@pytest.mark.parametrize(("change", "roster"), [(grow, ["a", "b", "c"]), (shrink, ["a"])])
+def test_busy_workers_a_change_of_size_waits_and_names_the_worker(change, roster):
+    sim, a, b = running()
+    before = urgent(sim.job)
+    change(sim)
+    assert urgent(sim.job) != before, "all nodes are asked at once"
+    reports(sim, a, answers=True)
+    reports(sim, b, answers=True, busy=SAVES)
+    sim.wait(7200)
+    assert sim.roster() == ["a", "b"]
+    assert sim.explanation.endswith(f"when the workers can leave: on b, {SAVES}")
+    reports(sim, b, answers=True)
+    assert sim.round.cause.kind is (CauseKind.GROWTH if change is grow else CauseKind.OPERATOR)
+    sim.exchange()
+    assert sim.roster() == roster
+    assert sim.job.backoff.waited_s == 0, "this wait does not delay the next growth"
+
+
+def test_busy_workers_a_node_that_does_not_answer_is_not_waited_for():
+    sim, a, _ = running()
+    grow(sim)
+    reports(sim, a, answers=True)
+    sim.wait(ANSWER_S - 1)
+    assert sim.job.running is not None
+    sim.wait(1)
+    assert sim.round.cause.kind is CauseKind.GROWTH
+
+
+@pytest.mark.parametrize("both", [True, False])
+def test_busy_workers_save_first_if_all_can(both):
+    sim, a, b = running()
+    grow(sim)
+    reports(sim, a, answers=True, saves=True)
+    reports(sim, b, answers=True, saves=both)
+    assert (sim.job.running is not None and sim.round.stop is not None) == both
+
+
+def test_busy_workers_a_change_is_withdrawn_with_its_reason_and_applied_after_a_failure():
+    sim, _, b = running()
+    (c,) = sim.join("c")
+    reports(sim, b, answers=True, busy=SAVES)
+    sim.kill(c)
+    assert (sim.job.work.change, sim.roster()) == (None, ["a", "b"])
+    shrink(sim)
+    b.fail(sim.now, failure(rank=1))
+    sim.exchange()
+    assert sim.roster() == ["a"]
+
+
+def test_busy_workers_the_next_round_waits_for_a_node_that_keeps_the_state():
+    sim, a, b = running()
+    sim.kill(a)
+    sim.send(b)
+    reports(sim, b, busy=SAVES)
+    sim.wait(3600)
+    assert sim.explanation.startswith(f"waiting for a worker with the state: on b, {SAVES}")
+    reports(sim, b, holds_state=True)
+    assert sim.job.counts.holders == 1
+    sim.wait(b.spec.stop_grace_s)
+    assert not sim.job.nodes[b.uid].overdue, "its other workers get the whole grace"
+    sim.wait(10)
+    assert sim.job.nodes[b.uid].overdue
+
+
+def test_going_back_is_reported_once_with_both_steps_and_the_cause():
+    sim, a, b = running()
+    b.fail(sim.now, failure(rank=1, signal=9))
+    sim.exchange()
+    before = sim.job
+    reports(sim, a, went_back=(90, 0))
+    text = "round 2 went back from step 90 to step 0; no worker kept the state when the round before broke: "
+    assert went_back(sim.job) == f"{text}rank 1 on b was killed by SIGKILL"
+    assert [it.kind for it in what_happened(before, sim.job, [])] == [JobEventKind.WENT_BACK]
+    before = sim.job
+    reports(sim, b, went_back=(89, 0))
+    assert what_happened(before, sim.job, []) == []
+    sim.restart()
+    sim.exchange()
+    assert went_back(sim.job) == ""
+
+
+def test_going_back_counts_from_the_last_round_with_steps():
+    sim, a, b = running()
+    sim.apply(NodeLost(uid=a.uid, silent_s=0.0, why="", step=70))
+    assert sim.job.work.reached.step == 70
+    for reached, expected in ((Reached(1, True, 60), 60), (Reached(9, True, 1), 60)):
+        reports(sim, b, reached=reached)
+        assert sim.job.work.reached.step == expected
+    sim.exchange()
+    reports(sim, b, reached=Reached(2, True, 5))
+    assert sim.job.work.reached.step == 5
