@@ -1,4 +1,4 @@
-"""A change of size waits for busy workers, the last holder of the state is waited for, and lost steps are reported."""
+"""What a job keeps of its work, and what it reports as lost (Busy workers, Going back)."""
 
 from __future__ import annotations
 
