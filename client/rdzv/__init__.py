@@ -5,7 +5,8 @@ rdzv.round()       the round of this worker
 rdzv.is_current()  whether this round is still the active one
 rdzv.progress()    report a finished step
 rdzv.phase()       report a part of the script that is no step, like a checkpoint
-rdzv.rounds()      a loop whose process survives the failure of others; see also State and RoundBroken
+rdzv.rounds()      a loop whose process survives the failure of others; see also State, PerRank and RoundBroken
+rdzv.publish()     write a result that appears only if it is complete
 rdzv.join()        take part in a job without a launcher
 rdzv.should_stop() whether this worker must save its state and exit; see also on_stop and leave
 rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
@@ -43,8 +44,10 @@ if TYPE_CHECKING:
     from rdzv.current import DaemonUnreachableError, is_current
     from rdzv.inprocess.errors import RoundBroken
     from rdzv.inprocess.join import join
+    from rdzv.inprocess.own import PerRank
     from rdzv.inprocess.rounds import World, rounds
     from rdzv.inprocess.state import State
+    from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
@@ -54,6 +57,7 @@ if TYPE_CHECKING:
 __all__ = [
     "DaemonUnreachableError",
     "NotAWorkerError",
+    "PerRank",
     "Round",
     "RoundBroken",
     "RoundOverError",
@@ -70,6 +74,7 @@ __all__ = [
     "on_stop",
     "phase",
     "progress",
+    "publish",
     "round",
     "rounds",
     "should_stop",
@@ -90,6 +95,8 @@ _HOMES = {
     "rounds": ("rdzv.inprocess.rounds", "rounds"),
     "State": ("rdzv.inprocess.state", "State"),
     "StateLostError": ("rdzv.worker", "StateLostError"),
+    "PerRank": ("rdzv.inprocess.own", "PerRank"),
+    "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),

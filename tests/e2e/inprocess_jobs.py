@@ -70,9 +70,8 @@ def run_undisturbed(jobs: JobHarness, size: int, worker: Sequence[str], last: in
 def compare_with_undisturbed(jobs: JobHarness, size: int, worker: Sequence[str] = SURVIVOR) -> None:
     """All losses must be equal to those of an undisturbed run, bit by bit."""
     disturbed = losses(jobs)
-    env = {"REWRAP": " ".join({str(it["committed"]) for it in read(jobs, "rounds")})}
     (jobs.directory / "steps").unlink()
-    run_undisturbed(jobs, size, worker, max(step for step, _ in disturbed), env)
+    run_undisturbed(jobs, size, worker, max(step for step, _ in disturbed), {})
     assert disturbed.items() <= losses(jobs).items()  # a killed worker may not have written its last step
     print(f"{len(disturbed)} losses are equal to those of an undisturbed run")
 

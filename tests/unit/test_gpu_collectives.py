@@ -55,22 +55,21 @@ def test_no_step_counts_whose_gradients_are_incomplete(skips: bool, monkeypatch:
     weight, gpu.breaks = model.weight.clone(), True
     with pytest.raises(RoundBroken):
         train()
-    assert (state.step, state._commit.is_whole, model.weight.grad) == (1, True, None)
+    assert (state.step, state._is_whole, model.weight.grad) == (1, True, None)
     assert torch.equal(model.weight, weight)
 
 
 def test_a_state_that_has_not_arrived_completely_is_not_sent_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    calls = iter(range(4))
+    old, new = (State(step=step, seen=torch.full((50,), step)) for step in (1, 0))
     monkeypatch.setattr(group, "wait_for_gpu", lambda: True)
 
     def check() -> None:
-        if next(calls) == 2:  # after the first messages of both, the state of the new worker
+        if new.seen[0]:
             raise RoundBroken
 
-    old, new = (State(step=step, seen=torch.full((50,), step)) for step in (1, 0))
     with pytest.raises(RoundBroken):
         Threads(2, monkeypatch).run([(old, True), (new, False)], check)
-    assert (old._commit.is_whole, new._commit.is_whole) == (True, False)
+    assert (old._is_whole, new._is_whole) == (True, False)
 
 
 class Communicator:

@@ -15,7 +15,10 @@ ALLOWED = {
     # torchrun's process and its own child exchange their values over a socket pair, which no other process can open.
     ("client/rdzv/torch_agent/session_process.py", "pickle"),
     # Workers of a job send each other their state, as torch's broadcast_object_list() does. All run the same script.
-    ("client/rdzv/inprocess/transfer.py", "pickle"),
+    *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "contents", "copies", "own", "sharing")),
+    ("client/rdzv/inprocess/tracker.py", "pickle"),
+    # state.restore() loads the file that the script names, with the same values. Its documentation says so.
+    ("client/rdzv/inprocess/saving.py", "pickle"),
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.
     ("client/rdzv/checkpoints/files.py", "pickle"),
     # A forked worker runs the user's training script, as `python script.py` does.

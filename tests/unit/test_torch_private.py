@@ -26,7 +26,17 @@ NAMES = {
     "torch.distributed.tensor:DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache": (2, 9),
     "torch:_C._clear_DTensor_sharding_propagator_cache": (2, 13),
     "tensor._version": (2, 4),
+    "tensor._backward_hooks": (2, 4),
+    "tensor._post_accumulate_grad_hooks": (2, 4),
     "module._buffers": (2, 4),
+    "module._modules": (2, 4),
+    "module._parameters": (2, 4),
+    "group._get_sequence_number_for_group": (2, 4),
+    "wrapper._join_config.enable": (2, 4),
+    "wrapper._delay_all_reduce_params": (2, 4),
+    "wrapper.reducer._rebuild_buckets": (2, 4),
+    "wrapper.reducer.prepare_for_backward": (2, 4),
+    "torch.distributed.checkpoint._async_process_executor:_CHECKPOINT_PROCESS": (2, 7),
     "scaler._per_optimizer_states": (2, 4),
     "group._get_backend": (2, 4),
     "wrapper._remove_autograd_hooks": (2, 4),
@@ -91,4 +101,5 @@ def test_the_list_has_every_private_name_of_torch_private():
     tree = ast.parse((Path(rdzv.__file__).parent / "inprocess/torch_private.py").read_text())
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
+    listed.add("_save_process")  # only a running helper has it, as in tests/e2e/test_same_training.py
     assert {name for name in used if name.startswith("_") and not name.endswith("__")} <= listed

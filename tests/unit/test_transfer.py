@@ -60,37 +60,30 @@ def test_a_dictionary_arrives_with_its_type_and_attributes(monkeypatch: pytest.M
 
 
 @pytest.fixture
-def broadcasts(monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
-    """Return what the ranks have broadcast so far."""
+def messages(monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
+    """Return what the ranks have sent to single others so far."""
     found: list[torch.Tensor] = []
-    send = Threads.broadcast
-
-    def broadcast(self: Threads, tensor: torch.Tensor, **how: Any) -> Threads:
-        found.append(tensor)
-        return send(self, tensor, **how)
-
-    monkeypatch.setattr(Threads, "broadcast", broadcast)
+    send = Threads.isend
+    monkeypatch.setattr(Threads, "isend", lambda self, tensor, peer: found.append(tensor) or send(self, tensor, peer))
     return found
 
 
-def test_tensors_of_all_types_are_sent_as_bytes(
-    monkeypatch: pytest.MonkeyPatch, broadcasts: list[torch.Tensor]
-) -> None:
+def test_tensors_of_all_types_are_sent_as_bytes(monkeypatch: pytest.MonkeyPatch, messages: list[torch.Tensor]) -> None:
     """gloo refuses some types."""
     threads = Threads(2, monkeypatch)
     ranks = [State(step=step, seen=torch.full((5, 5), step, dtype=torch.int16)) for step in (1, 2)]
     threads.run([(state, True) for state in ranks])
-    assert {tensor.dtype for tensor in broadcasts} == {torch.uint8}
+    assert {tensor.dtype for tensor in messages} == {torch.uint8}
     assert torch.equal(ranks[0].seen, ranks[1].seen)
 
 
-def test_many_small_tensors_are_sent_together(monkeypatch: pytest.MonkeyPatch, broadcasts: list[torch.Tensor]) -> None:
+def test_many_small_tensors_are_sent_together(monkeypatch: pytest.MonkeyPatch, messages: list[torch.Tensor]) -> None:
     """A model can have tens of thousands, and each message takes time."""
     threads = Threads(3, monkeypatch)
     sizes = [30 + at % 7 for at in range(2000)]
     ranks = [State(step=step, parts=[torch.full((size,), step + size) for size in sizes]) for step in (1, 2, 2)]
     threads.run([(state, True) for state in ranks])
-    assert len(broadcasts) == 3 * 3, "the size of the structure, the structure, and all tensors"
+    assert len(messages) == 3, "the size of the structure, the structure, and all tensors"
     assert all(part.tolist() == [2 + size] * size for part, size in zip(ranks[0].parts, sizes, strict=True))
 
 
@@ -157,3 +150,12 @@ def test_elements_arrive_in_any_order_of_memory(monkeypatch: pytest.MonkeyPatch)
     threads.run([(state, True) for state in ranks])
     assert torch.equal(ranks[0].equal, ranks[1].equal)
     assert torch.equal(ranks[0].turned, ranks[1].turned)
+
+
+@pytest.mark.parametrize("new", [{3}, {0, 1, 2}, {0, 2, 4}])
+def test_workers_that_have_the_state_do_not_receive_it(monkeypatch: pytest.MonkeyPatch, new: set[int]) -> None:
+    threads = Threads(5, monkeypatch)
+    ranks = [State(step=int(rank not in new), seen=torch.full((100_000,), float(rank not in new))) for rank in range(5)]
+    threads.run([(state, rank not in new) for rank, state in enumerate(ranks)])
+    assert all(state.seen.all() for state in ranks)
+    assert [size // 400_000 for size in threads.received] == [int(rank in new) for rank in range(5)]

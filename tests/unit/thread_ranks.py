@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import copy
+import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
 
-from rdzv.inprocess import state as states
-from rdzv.inprocess import transfer
-from rdzv.inprocess.state import Shared, State, share
+from rdzv.inprocess import sharing, transfer
+from rdzv.inprocess.sharing import Member, Shared, share
+from rdzv.inprocess.state import State, tracker_of
 
 CPU = torch.device("cpu")
 LIMIT_S = 60.0
@@ -23,21 +25,28 @@ class Threads:
     """Stands in for torch.distributed. Each rank is a thread."""
 
     def __init__(self, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        for module in (states, transfer):
+        for module in (sharing, transfer):
             monkeypatch.setattr(module, "dist", self)
         self._barrier = threading.Barrier(size, timeout=LIMIT_S)
         self._values: list[Any] = [None] * size
         self._own = threading.local()
         self._failed: BaseException | None = None
+        self._mail = {(one, other): queue.Queue() for one in range(size) for other in range(size)}
+        self.received = [0] * size  # bytes, of broadcasts and direct messages
 
-    def run(self, of_rank: list[tuple[State, bool]], check: Callable[[], None] = lambda: None) -> list[Shared]:
-        """Share the states of all ranks, each given with `has_state`. For `check` see share()."""
+    def run(
+        self, of_rank: list[tuple[State, bool]], check: Callable[[], None] = lambda: None, **how: Any
+    ) -> list[Shared]:
+        """Share the states of all ranks, each given with `has_state`. For `check` and `how` see Member."""
+        return self.each(lambda rank: share(tracker_of(of_rank[rank][0]), Member(of_rank[rank][1], CPU, check, **how)))
 
-        def one(rank: int) -> Shared:
+    def each(self, function: Callable[[int], Any]) -> list[Any]:
+        """Call a function with each rank, in the thread of that rank."""
+
+        def one(rank: int) -> Any:
             self._own.rank = rank
-            state, has_state = of_rank[rank]
             try:
-                return share(state, has_state=has_state, device=CPU, check=check)
+                return function(rank)
             except threading.BrokenBarrierError as error:
                 raise (self._failed or error) from None
             except BaseException as error:
@@ -45,8 +54,10 @@ class Threads:
                 self._barrier.abort()
                 raise
 
-        with ThreadPoolExecutor(len(of_rank)) as pool:
-            return list(pool.map(one, range(len(of_rank))))
+        if len(self._values) == 1:
+            return [one(0)]
+        with ThreadPoolExecutor(len(self._values)) as pool:
+            return list(pool.map(one, range(len(self._values))))
 
     def get_rank(self) -> int:
         return int(self._own.rank)
@@ -60,7 +71,23 @@ class Threads:
 
     def broadcast(self, tensor: torch.Tensor, *, src: int, async_op: bool) -> Threads:
         tensor.copy_(self._all(tensor)[src])
+        self.received[self.get_rank()] += tensor.nbytes * (self.get_rank() != src)
         return self
+
+    def all_gather_single(self, out: torch.Tensor, mine: torch.Tensor) -> None:
+        out.copy_(torch.cat(self._all(mine)))
+
+    def isend(self, tensor: torch.Tensor, peer: int) -> None:
+        self._mail[self.get_rank(), peer].put(tensor.clone())
+
+    def irecv(self, tensor: torch.Tensor, peer: int) -> None:
+        tensor.copy_(self._mail[peer, self.get_rank()].get(timeout=LIMIT_S))
+        self.received[self.get_rank()] += tensor.nbytes
+
+    P2POp = staticmethod(partial)
+
+    def batch_isend_irecv(self, calls: list[Callable[[], None]]) -> list[Threads]:
+        return [call() or self for call in calls]
 
     def is_completed(self) -> bool:
         return True

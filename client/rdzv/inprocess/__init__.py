@@ -3,13 +3,25 @@
 rounds.py         `rdzv.rounds()`, and the world of one iteration of its loop
 group.py          the process group of a round: made, guarded, and kept until nothing uses it
 kept_group.py     a group that stays the same object in all rounds, with its DDP wrappers
-state.py          `rdzv.State`, and how it reaches the workers that do not have it
+state.py          `rdzv.State`
+repeat.py         `world.step()`: a training step that can be done again
 commit.py         whether a step counts, is repeated, or has torn the state
-newest.py         who has the newest state
+tracker.py        follows a state through its steps, and knows where the script resumes
+undo.py           puts back the shared values after a broken step
+own.py            `rdzv.PerRank`, and all else that belongs to one rank
+copies.py         gives each worker a copy of these
+loaders.py        the position of a data loader
+default_generators.py  the random state of torch, Python and numpy
+contents.py       read, copy, compare and fill one value
+layout.py         modes of modules, and the groups of optimizers
+wrappers.py       makes a new DDP wrapper round its sums like the last one
+lint.py           finds what a recovery cannot repeat; advice.py has the warnings
+sharing.py        gives the newest state to a new process group
+newest.py         who has the newest state, and who sends it to whom
+transfer.py       sends the tensors of a nested value
+saving.py         `state.save()` and `state.restore()`
 remade.py         `state.load()`: values that are made again in each round, like a sharded model
 shards.py         who has which part of a sharded tensor, and sends it
-transfer.py       send the tensors of a nested value to all workers
-repeat.py         `world.step()`: a training step that can be done again
 join.py           `rdzv.join()`: the same loop without rdzvrun
 launcher_link.py  the socket to the launcher, and the thread that ends a broken round
 round_store.py    the bootstrap store, whose waits end with the round

@@ -19,6 +19,7 @@ class Commit:
 
     def __init__(self) -> None:
         self.is_whole = True  # False: a change was interrupted
+        self.is_cut = False  # the last step counts, but has not reached the end of its block
         self._optimizers: frozenset[str] = frozenset()
         self._begun = 0
         self._ended: list[str] = []  # in the present step
@@ -43,13 +44,15 @@ class Commit:
     def finish_step(self) -> None:
         """Record that the step has reached the end of its block."""
         self._known.add(tuple(self._ended))
-        self._optimizers = frozenset()
+        self._optimizers, self.is_cut = frozenset(), False
 
     def break_step(self) -> Outcome:
         """Decide on a step that has not reached the end of its block."""
         outcome = self._outcome()
         self._optimizers = frozenset()
-        if outcome is Outcome.TORN:
+        if outcome is Outcome.COUNTS:
+            self.is_cut = True
+        elif outcome is Outcome.TORN:
             self.is_whole = False
         return outcome
 

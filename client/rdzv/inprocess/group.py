@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess import gloo_sockets, kept_group, torch_private
+from rdzv.publishing import wait_for_gpu
 
 log = logging.getLogger("rdzv")
 
@@ -77,14 +78,19 @@ class Groups:
         self._aborts: dict[Any, threading.Thread] = {}  # by group
         self._handling = os.environ.get(_HANDLING, _TORCHS_DEFAULT)
         self._store: Any = None
+        self._round: object = None
         self._scripts_hook = self._torchs_hook = sys.excepthook
         self._formed_at = math.inf  # of the present group
         atexit.register(self._leave_alone)
 
-    def form(self, backend: str | None, options: dict[str, Any], store: Any, *, survives: bool = True) -> None:
+    def form(
+        self, backend: str | None, options: dict[str, Any], store: Any, *, survives: bool = True, round_: object = None
+    ) -> None:
         """Make the default process group. `store` lives as long as it does. `survives`: this process goes on after the
         failure of another one."""
-        self._store = store
+        if round_ != self._round:
+            torch_private.end_checkpoint_process()
+        self._store, self._round = store, round_
         before = gloo_sockets.open_sockets()
         self._aborts, self._sockets = {}, set()
         os.environ[_HANDLING] = _NONE if survives else self._handling
@@ -104,7 +110,7 @@ class Groups:
             dist.init_process_group(backend, **options)
         self._torchs_hook = sys.excepthook
         self._formed_at, self._present = time.monotonic(), torch_private.all_groups()
-        if "gloo" in dist.get_backend() and not gloo_sockets.are_visible():
+        if "gloo" in dist.get_backend_config() and not gloo_sockets.are_visible():
             self._sockets = gloo_sockets.open_sockets() - before
             log.warning(_HIDDEN)
 
@@ -189,14 +195,6 @@ def _references(groups: list[Any]) -> int:
 _REFERENCES = _references([object()])  # of an object that only such a list refers to
 
 
-def wait_for_gpu() -> bool:
-    """Wait until the GPU has done all collectives so far. Return False if this process uses none."""
-    if torch.cuda.is_initialized():
-        torch.cuda.current_stream().synchronize()
-        return True
-    return False
-
-
 def settle(check: Callable[[], None]) -> None:
     """Wait until the GPU has done all collectives so far. If some may have been aborted, `check` raises an
     exception."""
@@ -204,8 +202,11 @@ def settle(check: Callable[[], None]) -> None:
         check()
 
 
-def device_of(backend: Iterable[str] | str) -> torch.device:
-    """Return where tensors must be for this backend."""
-    if "nccl" in backend and "gloo" not in backend:
-        return torch.device("cuda", torch.cuda.current_device())
-    return torch.device("cpu")
+def default_device() -> torch.device:
+    """Return where the tensors of the default group's collectives must be. All ranks return the same type."""
+    backends = dict(it.split(":") for it in dist.get_backend_config().split(","))
+    if "cpu" in backends:
+        return torch.device("cpu")
+    kind = next(iter(backends))
+    bound = getattr(dist.group.WORLD, "bound_device_id", None)
+    return bound or torch.device(kind, getattr(torch, kind).current_device())

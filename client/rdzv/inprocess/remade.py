@@ -9,7 +9,8 @@ still make the step that others have made. And the values of an earlier round ar
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -18,7 +19,7 @@ import torch.distributed as dist
 
 from rdzv.inprocess import shards, transfer
 from rdzv.inprocess.errors import StateLostError
-from rdzv.inprocess.group import device_of, settle
+from rdzv.inprocess.group import default_device, settle
 from rdzv.inprocess.torch_private import forget_meshes
 
 if TYPE_CHECKING:
@@ -54,22 +55,38 @@ class Remade:
         self.names: tuple[str, ...] = ()
         self.were_loaded = False  # by some workers of this job, so that no worker may begin again without a word
         self.has_gradients = False  # all workers can make the present step, and this one has not begun to
+        self.is_loading = False
+        self._has_checkpoint = False
+        self._is_torn = False
         self._must_agree = False
         self._load = 0
         self._records: list[_Record] = []  # two at most: of the last complete `load`, and of one that broke at its end
+
+    @contextmanager
+    def loading(self) -> Iterator[None]:
+        self.is_loading = True
+        try:
+            yield
+        finally:
+            self.is_loading = False
+
+    def give_up(self) -> bool:
+        """Drop torn values if the next `load` can read a checkpoint instead. Return whether it can."""
+        self._is_torn = bool(self.names) and self._has_checkpoint
+        return self._is_torn
 
     def begin_step(self) -> None:
         """Prepare for a step of the training."""
         self._must_agree, self.has_gradients = bool(self.names), False
 
-    def before_change(self, finish: Callable[[], None]) -> None:
-        """Wait until all workers are about to change their parameters. Called before each step of an optimizer.
-        For `finish` see group.settle."""
-        if self._must_agree:
-            self._must_agree, self.has_gradients = False, True
+    def before_change(self, prepare: Callable[[], None], *, is_barrier: bool) -> None:
+        """Call `prepare`, and wait until all workers are about to change their parameters. `is_barrier`: `prepare`
+        waits for that itself."""
+        self.has_gradients, self._must_agree = self._must_agree, False
+        if self.has_gradients and not is_barrier:
             _agree()
-            finish()
-            self.has_gradients = False
+        prepare()
+        self.has_gradients = False
 
     def end_step(self) -> None:
         self._must_agree = False
@@ -77,8 +94,8 @@ class Remade:
     def set_aside(self, values: dict[str, Any], step: int, committed: int) -> None:
         """Keep the contents of the values after their round. `step`: theirs, or -1 if they are torn. `committed`: the
         greatest step of all workers."""
-        self.names = ()
-        if not values or step < 0:
+        self.names, is_torn, self._is_torn = (), self._is_torn, False
+        if not values or step < 0 or is_torn or any(map(has_private_shards, values.values())):
             return
         is_behind, self.has_gradients = self.has_gradients and step == committed - 1, False
         if is_behind:
@@ -98,6 +115,7 @@ class Remade:
         for name, value in values.items():
             if not hasattr(value, "load_state_dict"):
                 raise TypeError(f"state.load() takes objects with load_state_dict(): set state.{name} instead")
+        self._has_checkpoint = checkpoint is not None
         self._records = [it for it in self._records if it.step == step]
         records = {it.offer.load: it for it in self._records}
         offers: list[dict[int, _Offer]] = [{} for _ in range(dist.get_world_size())]
@@ -123,6 +141,11 @@ class Remade:
             self._records.clear()
             gc.collect()  # modules refer to themselves, and the old ones hold the threads and sockets of their round
         self.were_loaded = True
+
+
+def has_private_shards(value: object) -> bool:
+    """Return whether each rank has a part of this value that `state_dict()` does not show as a DTensor."""
+    return any(kind.__name__ in ("ZeroRedundancyOptimizer", "FullyShardedDataParallel") for kind in type(value).__mro__)
 
 
 def _of(offers: Sequence[dict[int, _Offer]], load: int) -> list[_Offer | None]:
@@ -180,7 +203,7 @@ def _fill(
     for path in {path for it in parts for path in it}:
         if path not in sharded:
             raise ValueError(f"{transfer.name_of(path)} is missing: give state.load() the same values in each round")
-    device = device_of(dist.get_backend())
+    device = default_device()
     source = next(rank for rank, it in enumerate(offers) if it and it.has_rest)
     route = transfer.Route(source, device, check)
     structure = transfer.send_structure(record.structure if record else None, route)
@@ -209,4 +232,4 @@ def _optimizers(values: dict[str, Any]) -> list[torch.optim.Optimizer]:
 
 def _agree() -> None:
     """Return when all workers have called this. If it fails on one, it may have succeeded on another."""
-    dist.all_reduce(torch.zeros(1, device=device_of(dist.get_backend())))
+    dist.all_reduce(torch.zeros(1, device="cpu").to(default_device()))

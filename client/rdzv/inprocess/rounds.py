@@ -11,6 +11,7 @@ from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
+import rdzv.publishing as publishing
 from rdzv.inprocess import launcher_link
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.secondary import looks_like_victim
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
     from rdzv.inprocess.group import Groups
     from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
-    from rdzv.inprocess.state import Shared, State
+    from rdzv.inprocess.sharing import Shared
+    from rdzv.inprocess.state import State
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
 Connect = Callable[[Callable[[], None], Callable[[], None]], "LauncherLink | None"]
@@ -130,8 +132,9 @@ class World:
     """One round, as this worker sees it. All values follow the round, also if the next one begins while the process
     group is being made. So read them inside the `with` block."""
 
-    def __init__(self, loop: Loop, state: State | None) -> None:
+    def __init__(self, loop: Loop, state: State | None, *, lockstep: bool = True) -> None:
         self._loop = loop
+        self._lockstep = lockstep
         self._state = state
         self._on_form: list[Callable[[World], object]] = []
         self._shared: Shared | None = None
@@ -242,15 +245,25 @@ class World:
             store.set(key, "")
         return key
 
+    def _count_release(self) -> Callable[[], bool]:
+        """Report that this worker is newer than release 0.2. Return a function for the time after the next collective,
+        which returns whether another worker is not."""
+        store, key, size = self._loop.store, f"newer/{self._loop.made}", self.size
+        if store is None or self._state is None or not _has_round_store():
+            return lambda: False
+        store.add(key, 1)
+        return lambda: bool(store.add(key, 0) < size)
+
     def _form(self, backend: str | None, options: dict[str, Any]) -> None:
         import torch.distributed as dist
 
-        from rdzv.inprocess.group import device_of
-        from rdzv.inprocess.state import share
+        from rdzv.inprocess.group import default_device
+        from rdzv.inprocess.sharing import Member, share
+        from rdzv.inprocess.state import tracker_of
 
         loop = self._loop
         loop.made += 1
-        waits = nullcontext()
+        waits, present = nullcontext(), (round_number(), os.environ.get(launcher_link.ROUND_UID))
         if "init_method" not in options:
             # Each group needs its own keys: gloo would connect to the closed ports of the last one.
             store = dist.PrefixStore(f"group/{loop.made}", _store(loop))
@@ -260,9 +273,16 @@ class World:
             if backend != "gloo" and _has_round_store():
                 # NCCL can wait for others only without an end, so all must be there before.
                 _store(loop).wait([self._count("there")])
-            loop.need_groups().form(backend, options, loop.store, survives=loop.link is not None)
-        device = device_of(dist.get_backend())
-        self._shared = share(self._state, has_state=loop.has_state, device=device, check=loop.check)
+            loop.need_groups().form(backend, options, loop.store, survives=loop.link is not None, round_=present)
+        member = Member(
+            has_state=loop.has_state,
+            device=default_device(),
+            check=loop.check,
+            round=present,
+            keeps_copies=loop.link is not None and self._lockstep,
+            has_old_peers=self._count_release(),
+        )
+        self._shared = share(None if self._state is None else tracker_of(self._state), member)
         loop.has_state = True
         if (kept := loop.need_groups().kept) is not None:
             kept.reset_wrappers()  # after share(), which puts back `requires_grad`
@@ -297,6 +317,7 @@ class _Group:
             self._loop.link.is_out = False
         try:
             self._loop.check()
+            publishing.follow(self._loop)
             self._world._form(self._backend, self._options)
         except BaseException as error:
             broken = isinstance(self._loop.as_break(error), RoundBroken)
@@ -320,6 +341,7 @@ class _Group:
         return broken
 
     def _end(self, *, failed: bool) -> None:
+        publishing.follow(None)
         try:
             self._loop.need_groups().destroy(round_number(), failed=failed)
         finally:
@@ -398,7 +420,7 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def rounds(state: State | None = None) -> Iterator[World]:
+def rounds(state: State | None = None, *, lockstep: bool = True) -> Iterator[World]:
     """Return a loop with one iteration for each round of this process.
 
         state = rdzv.State(model=model, optimizer=optimizer, step=0)
@@ -412,7 +434,8 @@ def rounds(state: State | None = None) -> Iterator[World]:
     With `rdzvrun --recovery=inprocess` a worker goes on with the next iteration after a failure elsewhere. The loop
     ends when all workers have reached the end of their iteration. Without the option there is one iteration, and a
     failure ends this process as usual. `state` is given to newcomers, and to workers that are behind. None: the script
-    does this itself.
+    does this itself. `lockstep=False` is for ranks that make different numbers of steps: `world.step()` then uses no
+    collective, and a new worker does not get the random state and the per-rank values of the one that it replaces.
     """
     global _loop
     if _loop is None:
@@ -424,7 +447,7 @@ def rounds(state: State | None = None) -> Iterator[World]:
     elif loop.link is not None:
         loop.next_round()
     while True:
-        world = World(loop, state)
+        world = World(loop, state, lockstep=lockstep)
         try:
             yield world
         except GeneratorExit:

@@ -19,9 +19,77 @@ def version(tensor: torch.Tensor) -> int:
     return 0 if tensor.is_inference() else int(tensor._version)
 
 
-def buffers(module: torch.nn.Module) -> dict[str, torch.Tensor | None]:
-    """Return a module's own buffers, also those that are None."""
-    return module._buffers  # type: ignore[no-any-return]
+def stamp(tensor: torch.Tensor) -> tuple[int, int]:
+    """Return the address and the version of a plain tensor."""
+    try:
+        return tensor.data_ptr(), tensor._version
+    except RuntimeError:  # it was made in inference mode
+        return tensor.data_ptr(), 0
+
+
+# These three run in each step, where the public functions take ten times as long.
+
+
+def modules(model: torch.nn.Module) -> list[torch.nn.Module]:
+    """Return a module and all modules in it."""
+    found, seen = [model], {id(model), id(None)}
+    for module in found:
+        for child in module._modules.values():
+            if id(child) not in seen:
+                seen.add(id(child))
+                found.append(child)
+    return found
+
+
+def parameters(modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
+    """Return the modules' own parameters."""
+    return [it for module in modules for it in module._parameters.values() if it is not None]
+
+
+def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, str, Any]]:
+    """Return the modules' own buffers, also those that are None."""
+    return [(module, name, it) for module in modules for name, it in module._buffers.items()]
+
+
+def collectives() -> int:
+    """Return how many collectives the default process group has begun. 0: there is none, or it does not count them."""
+    with suppress(RuntimeError, AttributeError):
+        return int(dist.group.WORLD._get_sequence_number_for_group())
+    return 0
+
+
+def is_joinable(wrapper: Any) -> bool:
+    """Return whether a DDP wrapper has been given to `Join`."""
+    return bool(wrapper._join_config.enable)
+
+
+def sorts_buckets_on_cpu(wrapper: Any) -> bool:
+    """Return whether a DDP wrapper will sort its buckets, and a backward pass has no other effect on it."""
+    if wrapper.device_type != "cpu" or wrapper._has_rebuilt_buckets:
+        return False
+    if wrapper.find_unused_parameters or wrapper.static_graph or wrapper.mixed_precision is not None:
+        return False
+    has_state = any(not isinstance(state, dist.ProcessGroup | None) for _, state in wrapper._comm_hooks)
+    has_hooks = any(it._backward_hooks or it._post_accumulate_grad_hooks for it in wrapper.module.parameters())
+    is_sparse = any(getattr(module, "sparse", False) is True for module in wrapper.module.modules())
+    return not (has_state or has_hooks or is_sparse or wrapper._delay_all_reduce_params)
+
+
+def sort_buckets(wrapper: Any) -> bool:
+    """Let a DDP wrapper sort its buckets now, as its next forward pass would. Return False if it has not had a backward
+    pass."""
+    wrapper._has_rebuilt_buckets = wrapper.reducer._rebuild_buckets()
+    return bool(wrapper._has_rebuilt_buckets)
+
+
+def end_checkpoint_process() -> None:
+    """End the process of `dcp.async_save`, whose own process group has the workers of the last round. torch starts
+    another one for the next checkpoint."""
+    executor: Any = sys.modules.get("torch.distributed.checkpoint._async_process_executor")
+    if (helper := getattr(executor, "_CHECKPOINT_PROCESS", None)) is not None:
+        executor._CHECKPOINT_PROCESS = None
+        helper._save_process.kill()
+        helper._save_process.join()
 
 
 def forget_unscaling(value: object) -> None:

@@ -1,4 +1,4 @@
-"""Send the tensors in nested values from one worker to all others: first the structure, then one tensor after another.
+"""Send the tensors in nested values from one worker to others: first the structure, then one tensor after another.
 
 Pickled as a whole, they would need three times as long and their size again in memory.
 """
@@ -19,10 +19,12 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess.errors import RoundBroken
+from rdzv.inprocess.group import settle
 
 PENDING_BYTES = 64 << 20  # sent at the same time; workers that keep their own state need as much memory
 # Smaller tensors are sent together in messages of this size, because a model can have tens of thousands.
 MESSAGE_BYTES = 4 << 20
+DIRECT_BYTES = 128 << 10  # a larger tensor has its own message, which is faster than copying it into another one
 POLL_S = 0.0005
 CLOSED_S = 0.5  # this long after the end of the round, all connections are closed, and nothing more is received
 SMALL = 16  # a tensor of this many elements on the CPU, like the step of an optimizer, is sent with the structure
@@ -79,7 +81,7 @@ class _Mapping:
     parts: dict[Any, Any]
 
 
-def _empty_like(value: dict[Any, Any]) -> dict[Any, Any]:
+def empty_like(value: dict[Any, Any]) -> dict[Any, Any]:
     """Return an empty dictionary of this type, with the same attributes. That of a module's state has the versions of
     its parts."""
     empty = copy.copy(value)
@@ -106,7 +108,7 @@ def split(value: Any, tensors: Tensors, sharded: Tensors | None = None, path: Pa
         return _Hole(path, tuple(value.shape), value.dtype, value.device.type)
     if isinstance(value, dict):
         parts = {name: split(part, tensors, sharded, (*path, name)) for name, part in value.items()}
-        return parts if type(value) is dict else _Mapping(_empty_like(value), parts)
+        return parts if type(value) is dict else _Mapping(empty_like(value), parts)
     if type(value) in (list, tuple):
         return type(value)(split(part, tensors, sharded, (*path, index)) for index, part in enumerate(value))
     return value
@@ -138,7 +140,7 @@ def fill(structure: Any, tensors: Tensors) -> Any:
     if isinstance(structure, dict):
         return {name: fill(part, tensors) for name, part in structure.items()}
     if isinstance(structure, _Mapping):
-        filled = _empty_like(structure.empty)
+        filled = empty_like(structure.empty)
         filled.update(fill(structure.parts, tensors))
         return filled
     if type(structure) in (list, tuple):
@@ -148,11 +150,13 @@ def fill(structure: Any, tensors: Tensors) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """How messages reach all workers."""
+    """How messages reach other workers."""
 
     source: int  # the rank that sends them
     device: torch.device  # where the group's tensors must be
     check: Callable[[], None]  # raises an exception if the round is over
+    receiver: int | None = None  # None: all other ranks
+    direct_bytes: int = MESSAGE_BYTES  # as in release 0.2
 
     @property
     def is_source(self) -> bool:
@@ -160,14 +164,19 @@ class Route:
 
     def send(self, content: torch.Tensor) -> Any:
         """Begin to send these bytes, or to receive them here."""
-        return dist.broadcast(content, src=self.source, async_op=True)
+        if self.receiver is None:
+            return dist.broadcast(content, src=self.source, async_op=True)
+        call, peer = (dist.isend, self.receiver) if self.is_source else (dist.irecv, self.source)
+        # In a batch, NCCL uses the communicator of the group and makes no new one.
+        [work] = dist.batch_isend_irecv([dist.P2POp(call, content, peer)])
+        return work if content.is_cuda else Waiting([work])
 
     def wait(self, work: Any) -> None:
         """Return when everything has arrived. gloo can block for ever while it sends to a worker that has died, also if
         its connections are closed. The sender may be the only one with the state, so it does not wait for that."""
         over_since = math.inf
         while not work.is_completed():
-            time.sleep(POLL_S)
+            getattr(work, "pause", time.sleep)(POLL_S)
             try:
                 self.check()
             except RoundBroken:
@@ -196,35 +205,48 @@ class Waiting:
     def is_completed(self) -> bool:
         return not self._thread.is_alive()
 
+    def pause(self, seconds: float) -> None:
+        """Sleep, but not beyond the end of the messages."""
+        self._thread.join(seconds)
+
     def wait(self) -> None:
         if self._error is not None:
             raise self._error
 
 
+def all_gather(row: torch.Tensor) -> torch.Tensor:
+    """Return the rows of all ranks."""
+    rows = row.new_empty(dist.get_world_size() * len(row))
+    (getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor)(rows, row)  # its name until torch 2.12
+    return rows.view(-1, len(row))
+
+
 def send_structure(structure: Any, route: Route) -> Any:
     """Return the structure that the source has."""
     content = bytearray(pickle.dumps(structure) if route.is_source else b"")
-    size = torch.tensor([len(content)], device=route.device).view(torch.uint8)
+    size = torch.tensor([len(content)], device="cpu").to(route.device).view(torch.uint8)
     route.wait(route.send(size))
+    settle(route.check)
     if not route.is_source:
-        content = bytearray(int(size.view(torch.int64)))
+        content = bytearray(int(size.cpu().view(torch.int64)))
     on_cpu = torch.frombuffer(content, dtype=torch.uint8)
     message = on_cpu.to(route.device)
     route.wait(route.send(message))
     if route.is_source:
         return structure
     on_cpu.copy_(message)
+    settle(route.check)
     return pickle.loads(content)
 
 
 def send_tensors(structure: Any, own: Tensors, route: Route, *, keeps: bool) -> Tensors:
-    """Broadcast the tensors of a structure, except sharded ones, and return them if `keeps`. Other workers than the
+    """Send the tensors of a structure, except sharded ones, and return them if `keeps`. Other workers than the
     source receive them in `own`, as far as they fit, which needs no more memory."""
     received: Tensors = {}
     pending: deque[_Message] = deque()
     size = 0
     places = _without_shared_memory(own)
-    for holes in _messages(_holes(structure)):
+    for holes in _messages(_holes(structure), route.direct_bytes):
         tensors: list[torch.Tensor] = []
         if route.is_source:
             tensors = [own[hole.path] for hole in holes]
@@ -242,12 +264,12 @@ def send_tensors(structure: Any, own: Tensors, route: Route, *, keeps: bool) -> 
     return received
 
 
-def _messages(holes: Iterable[_Hole]) -> Iterator[list[_Hole]]:
+def _messages(holes: Iterable[_Hole], direct_bytes: int) -> Iterator[list[_Hole]]:
     """Yield the tensors of one message after the other."""
     message: list[_Hole] = []
     size = 0
     for hole in holes:
-        if hole.size >= MESSAGE_BYTES:
+        if hole.size >= direct_bytes:
             yield [hole]
             continue
         if size + hole.size > MESSAGE_BYTES:
@@ -297,7 +319,7 @@ def _place(hole: _Hole, own: Tensors, device: torch.device) -> torch.Tensor:
 
 
 class _Message:
-    """The broadcast of some tensors: of one directly, if the group can do that, and otherwise of a copy."""
+    """The message with some tensors: of one directly, if the group can do that, and otherwise of a copy."""
 
     def __init__(self, tensors: list[torch.Tensor], size: int, route: Route) -> None:
         """`tensors`: to send or to receive. Empty: this worker needs none of them."""
@@ -305,7 +327,7 @@ class _Message:
         self._route = route
         self._places = [] if route.is_source else tensors
         device = route.device
-        if len(tensors) == 1 and tensors[0].is_contiguous() and device.type in ("cpu", tensors[0].device.type):
+        if len(tensors) == 1 and tensors[0].is_contiguous() and device.type == tensors[0].device.type:
             self._sent, self._places = as_bytes(tensors[0]), []
         elif route.is_source:
             self._sent = torch.cat([as_bytes(tensor).to(device) for tensor in tensors])

@@ -85,6 +85,7 @@ IN_PROCESS = (
     "rdzv.inprocess.group",
     "rdzv.inprocess.state",
     "rdzv.inprocess.repeat",
+    "rdzv.inprocess.sharing",
     "rdzv.reporting",
 )
 # The variables that differ between the workers of a node, or between rounds.

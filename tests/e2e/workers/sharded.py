@@ -22,6 +22,7 @@ from torch.distributed.fsdp import fully_shard
 
 import rdzv
 from rdzv.inprocess import remade
+from rdzv.inprocess.copies import Exchange
 from tests.e2e.workers.survivor import make_model, make_optimizer, train, write, write_round
 
 SHARD = 2
@@ -61,21 +62,23 @@ def die() -> None:
 
 def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
     """Replace functions that all workers call."""
-    agree = remade._agree
+    exchange = Exchange.__call__
 
-    def agree_or_die() -> None:
-        if state.step == 9:
+    def exchange_or_die(self: Exchange, kind: str, step: int, copy: Any) -> Any:
+        table = exchange(self, kind, step, copy)
+        if (world.round, kind, step) == (1, "commit", 10):
             (DIRECTORY / f"has-gradients-{world.rank}").touch()
+            while world.rank == 3 and len(list(DIRECTORY.glob("has-gradients-*"))) < world.size:
+                time.sleep(0.01)
             if world.rank == 3:
                 die()
-            if world.rank == 2:
-                while len(list(DIRECTORY.glob("has-gradients-*"))) < world.size:
-                    time.sleep(0.01)
-                return
-        agree()
+            while world.rank != 2:
+                world.check()
+                time.sleep(0.01)
+        return table
 
     if world.round == 1:
-        remade._agree = agree_or_die
+        Exchange.__call__ = exchange_or_die
     elif world.round == 2 and world.rank == 3:
         remade._fill = lambda *_: die()
 

@@ -3,8 +3,7 @@
 It writes a line of JSON for each step to the file `steps` of the test, for each round to `rounds`, and at the end to
 `ends`. It holds its DDP wrapper until the next one, as most scripts do.
 
-REWRAP="3 8" makes a new wrapper at these steps, like the rounds of another run. The order in which DDP adds gradients
-depends on how many steps a wrapper has made. COMPILE=aot_eager compiles the model with this backend of torch.compile.
+COMPILE=aot_eager compiles the model with this backend of torch.compile.
 KEEP=1 uses one process group and one wrapper in all rounds.
 
 The order `rank-N` makes this rank block in one of the ways of BLOCKS, after a step.
@@ -103,7 +102,6 @@ def train(world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
 
 def main() -> None:
     last, pause_s = int(sys.argv[1]), float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
-    rewrap = os.environ.get("REWRAP", "").split()
     model = make_model()
     compiled = torch.compile(model, backend=os.environ["COMPILE"]) if "COMPILE" in os.environ else model
     state = rdzv.State(model=model, **make_optimizer(model), step=0)
@@ -114,8 +112,6 @@ def main() -> None:
             if ddp is None or not KEEP:
                 ddp = DistributedDataParallel(compiled, **OPTIONS)
             while state.step < last:
-                if str(state.step) in rewrap:
-                    ddp = DistributedDataParallel(compiled, **OPTIONS)
                 train(world, state, ddp)
                 time.sleep(pause_s)
     digest = sum(p.detach().double().sum().item() for p in model.parameters())

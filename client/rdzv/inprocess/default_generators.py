@@ -1,0 +1,55 @@
+"""The states of the generators that torch, Python and numpy use if a call names none."""
+
+from __future__ import annotations
+
+import random
+import struct
+import sys
+from typing import TypeAlias
+
+import torch
+
+from rdzv.inprocess.contents import bytes_of
+
+# By library. Checkpoints have these bytes, so their layout must not change.
+States: TypeAlias = dict[str, bytes]
+
+_PYTHON = struct.Struct("<625I?d")  # Mersenne Twister with its position, and the next normal variate if there is one
+_NUMPY = struct.Struct("<2496sI?d")
+
+
+def read() -> States:
+    _, words, gauss = random.getstate()
+    states = {"torch": bytes_of(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
+    if torch.cuda.is_initialized():
+        states["cuda"] = bytes_of(torch.cuda.get_rng_state())
+    if (numpy := sys.modules.get("numpy.random")) is not None:
+        state = numpy.get_state(legacy=False)
+        if state["bit_generator"] == "MT19937":  # a script that has set another one can give it to the state
+            twister = state["state"]
+            states["numpy"] = _NUMPY.pack(twister["key"].tobytes(), twister["pos"], state["has_gauss"], state["gauss"])
+    return states
+
+
+def put(states: States) -> None:
+    if "torch" in states:
+        torch.set_rng_state(_as_tensor(states["torch"]))
+    if "python" in states:
+        *words, has_gauss, gauss = _PYTHON.unpack(states["python"])
+        random.setstate((random.Random.VERSION, tuple(words), gauss if has_gauss else None))
+    if "cuda" in states and torch.cuda.is_available():
+        torch.cuda.set_rng_state(_as_tensor(states["cuda"]))
+    if "numpy" in states:
+        import numpy
+
+        key, *rest = _NUMPY.unpack(states["numpy"])
+        numpy.random.set_state(("MT19937", numpy.frombuffer(key, dtype=numpy.uint32), *rest))
+
+
+def differ(one: States, other: States) -> bool:
+    """Return whether numbers were drawn between two readings. A library may have been imported meanwhile."""
+    return any(other.get(name, state) != state for name, state in one.items())
+
+
+def _as_tensor(state: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(state), dtype=torch.uint8)

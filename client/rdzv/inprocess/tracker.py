@@ -1,0 +1,302 @@
+"""Follow a state through its steps, so that a broken one can be repeated, and a lost rank can be replaced.
+
+After a break the script enters its loop again. It runs the code from the *resume point* again: that is its first fetch
+from a loader of the state after the last step, or else the beginning of the next step. So the state goes back to there.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import threading
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from rdzv.inprocess import advice, contents, default_generators, layout, own, wrappers
+from rdzv.inprocess.commit import Commit, Outcome
+from rdzv.inprocess.copies import Copy, Exchange, Table
+from rdzv.inprocess.default_generators import States
+from rdzv.inprocess.group import settle
+from rdzv.inprocess.lint import Lint
+from rdzv.inprocess.remade import Remade
+from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
+
+DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find those that are not
+BUFFER_BYTES = 8 << 20  # of all ranks together. With more, a new worker gets the buffers of another rank
+
+
+def nothing() -> None:
+    """Do nothing."""
+
+
+class Tracker:
+    """`holder` has the values of the state by name, and private fields."""
+
+    def __init__(self, holder: dict[str, Any]) -> None:
+        self.holder = holder
+        self.commit = Commit()
+        self.remade = Remade()
+        self.own = own.Own(holder, self._before_fetch)
+        self.large = LargeTensors()
+        self.give = advice.Advice().give
+        self.buckets = wrappers.Buckets(self.give)
+        self.lint = Lint(self.give)
+        self.check: Callable[[], None] = nothing  # raises an exception if the round is over
+        self.round: object = None  # in which the state was last shared
+        self.place: tuple[int, int] | None = None  # rank and world size in that round
+        self.number = 0  # of the last group
+        # This worker's rank, step, group and own values when its last round ended.
+        self.left: tuple[int, int, int, Copy] | None = None
+        self.exchange: Exchange | None = None  # None: no worker would survive this one
+        self.tables: list[Table] = []  # the last two
+        self.undo: Undo | None = None  # during a step
+        self._thread = os.getpid(), threading.get_ident()  # that trains
+        self._parts: layout.Parts | None = None
+        self._steps = 0  # with this group
+        self._exchanged = -1  # the last step whose beginning the others know
+        self._draws_between = True  # between the last two steps, or maybe before the first one
+        self._awaited: tuple[int, States] | None = None  # the default generators for the first step after a recovery
+        self._at_begin: tuple[Copy, States] = {}, {}
+        self._committed: Copy = {}
+        self.forget_resume_point()
+
+    def forget_resume_point(self) -> None:
+        self.mark: Snapshot | None = None  # the shared values at the first fetch
+        self._resume: Copy | None = None  # this rank's values at the resume point, if the script has passed it
+        self._at_end: States | None = None  # of the last step
+
+    def values(self) -> dict[str, Any]:
+        """Return all values by name."""
+        return {name: value for name, value in self.holder.items() if not name.startswith("_")}
+
+    def shared(self) -> dict[str, Any]:
+        """Return the values that are the same on all ranks."""
+        apart = self.own.names
+        return {name: value for name, value in self.values().items() if name not in apart}
+
+    def digests(self, *, with_weights: bool = True) -> dict[str, bytes]:
+        """Return a digest of each shared value, except modules and optimizers."""
+        compared = {name: it for name, it in self.shared().items() if not contents.is_model_or_optimizer(it)}
+        del compared["step"]
+        return {name: contents.digest(contents.read(it), with_weights=with_weights) for name, it in compared.items()}
+
+    # ---------------------------------------------------------------------------------------------------- steps
+
+    def _before_fetch(self) -> None:
+        if self.undo is None and self._resume is None and self._thread == (os.getpid(), threading.get_ident()):
+            self.mark = Snapshot(self.shared(), None)
+            self._reach_resume_point(self.own.read(), default_generators.read())
+
+    def _reach_resume_point(self, items: Copy, states: States) -> None:
+        self._resume = items | own.random_items(states, None)
+        self.lint.at_resume_point(self._committed, items, states, self.digests)
+
+    def begin_step(self) -> None:
+        """Record what is needed to undo the step. This uses no collective."""
+        if self.undo is not None:
+            raise RuntimeError("world.step() is already running: steps cannot be nested")
+        values = self.values()
+        self._thread = os.getpid(), threading.get_ident()
+        if self._awaited is not None and self._awaited[0] == values["step"]:
+            default_generators.put(self._awaited[1])
+        items, states = self._at_begin = self.own.read(), default_generators.read()
+        if self._resume is None:
+            self._reach_resume_point(items, states)
+            # Draws before the step are made again. Those behind the last one are not, so the step needs its own states.
+            self._resume = items | own.random_items(self._at_end or self.own.resume_states or states, None)
+            if self._at_end is not None:
+                self._draws_between = default_generators.differ(self._at_end, states)
+        assert self._resume is not None
+        self._resume |= own.random_items(own.part(self._resume, own.RESUME), states)
+        self._awaited, self.own.resume_states, self._committed = None, {}, {}
+        self._parts = layout.Parts(values)
+        apart = self.own.names
+        undone = {name: it for name, it in values.items() if name not in apart or contents.is_model_or_optimizer(it)}
+        self.undo = Undo(undone, self._parts, self.large)
+        self.commit.begin_step(name for name, value in values.items() if contents.is_optimizer(value))
+        self.remade.begin_step()
+        self.lint.begin_step(values)
+
+    def announce_step(self) -> None:
+        """Give the other workers this rank's values at the resume point."""
+        step = self.holder["step"]
+        if step == self._exchanged:  # the script repeats a step after an error of its own, maybe on this rank alone
+            return
+        self._exchanged, self._steps = step, self._steps + 1
+        if self.exchange is not None and wrappers.allow_uneven_steps():
+            self.exchange = None
+            self.give(advice.UNEVEN)
+        if self.exchange is not None:
+            assert self._resume is not None
+            audits = is_audit(self._steps) and self._steps > 1
+            table = self._send(
+                "begin", step, self._resume | ({DIGESTS: pickle.dumps(self.digests())} if audits else {})
+            )
+            if audits and self.exchange.rank == 0:
+                self.lint.compare([pickle.loads(copy[DIGESTS]) for copy in table.copies()])
+        assert self._parts is not None
+        self.buckets.begin_step(self.values(), self._parts.learning)
+
+    def _send(self, kind: str, step: int, copy: Copy) -> Table:
+        assert self.exchange is not None
+        table = self.exchange(kind, step, copy)
+        self.tables = [*self.tables[-1:], table]
+        return table
+
+    def before_change(self) -> None:
+        """Called before an optimizer changes parameters."""
+        if self.undo is not None and not self.commit.has_changed:
+            settle(self.check)
+            self.large.learn()
+            self.remade.before_change(self._prepare_commit, is_barrier=self.exchange is not None)
+        else:
+            settle(self.check)
+            self.lint.before_another_change()
+        self.commit.begin_change()
+
+    def after_change(self, optimizer: str) -> None:
+        self.commit.end_change(optimizer)
+        if self.undo is not None:
+            self.lint.after_change(optimizer)
+
+    def _prepare_commit(self) -> None:
+        """Return when the step may count: its results are complete, and all workers can replace this one after it."""
+        assert self.undo is not None
+        settle(self.check)
+        if is_audit(self._steps):
+            self._find_own_buffers(self.undo.changed_buffers())
+        states = default_generators.read()
+        self._committed = self.own.read() | own.random_items(states, states if self._has_quiet_gaps else None)
+        self.lint.weigh(self._at_begin[0], self._committed)
+        if self.exchange is not None:
+            self._send("commit", self.holder["step"] + 1, self._committed)
+
+    @property
+    def _has_quiet_gaps(self) -> bool:
+        """Return whether the next step is expected to begin with the default generators as the last one left them."""
+        return self.mark is None and (not self._draws_between or self._at_end is None)
+
+    def _find_own_buffers(self, changed: list[torch.Tensor]) -> None:
+        """A buffer that changes in the forward pass depends on the samples of its rank."""
+        size = 1 if self.place is None else self.place[1]
+        if not changed or size * sum(it.nbytes for it in changed) > BUFFER_BYTES:
+            return
+        wanted = set(map(id, changed))
+        for owner, model in self.shared().items():
+            if isinstance(model, torch.nn.Module) and owner not in self.remade.names:
+                for path, buffer in model.named_buffers():
+                    if id(buffer) in wanted:
+                        module, _, name = path.rpartition(".")
+                        self.own.buffers[owner, path] = model.get_submodule(module), name
+
+    def finish_step(self) -> None:
+        """Let a step count that has reached the end of its block. Raises an exception if the round is over."""
+        if not self.commit.has_changed:  # for example, a GradScaler has left out a step
+            if not any(map(contents.is_optimizer, self.values().values())):
+                self.large.learn()
+            self._prepare_commit()
+        self.lint.finish_step(self.values(), has_changed=self.commit.has_changed)
+        self.commit.finish_step()
+        self._count()
+
+    def break_step(self) -> None:
+        """End a step that an exception has interrupted."""
+        assert self.undo is not None
+        outcome = self.commit.break_step()
+        if outcome is Outcome.COUNTS:
+            self._count()
+            return
+        if outcome is Outcome.REPEATED:
+            if not self.undo.put_back(self.holder, keeps_gradients=self.remade.has_gradients):
+                self.commit.is_whole = False
+            (items, states), now = self._at_begin, self.own.read()
+            for name in own.part(items, own.VALUE):
+                if own.items_of(now, name) != own.items_of(items, name):
+                    self.own.put(name, own.content_of(items, name))
+            default_generators.put(states)
+        self._end_step(counts=False)
+
+    def _count(self) -> None:
+        assert self._parts is not None
+        self.holder["step"] += 1
+        self._parts.record_modes()
+        self._end_step(counts=True)
+        self.forget_resume_point()
+        self._at_end = default_generators.read()
+        self.lint.after_step(self.digests)
+
+    def _end_step(self, *, counts: bool) -> None:
+        self.undo = None
+        self.remade.end_step()
+        self.buckets.end_step(counts=counts)
+
+    # --------------------------------------------------------------------------------------------------- rounds
+
+    def copy(self) -> Copy:
+        """Return this rank's values at the resume point, or the present ones if the script has not passed it."""
+        if self._resume is not None:
+            return self._resume
+        states = default_generators.read()
+        if self._awaited is not None and self._awaited[0] == self.holder["step"]:
+            return self.own.read() | own.random_items(self.own.resume_states or states, self._awaited[1])
+        is_quiet = not self._draws_between and not self.own.positions
+        return self.own.read() | own.random_items(states, states if is_quiet else None)
+
+    def leave_group(self) -> None:
+        """Let go of everything that belongs to the last process group."""
+        if self._parts is not None:
+            self._parts.put_back_modes()
+        self._parts, self.exchange, self.check = None, None, nothing  # a sharded model must not outlive its round
+        self.large.release()
+        self.lint.forget_group()
+
+    def go_back(self) -> None:
+        """Put the shared values back to the resume point."""
+        if self.mark is not None:
+            self.mark.put_back(self.holder)
+            self.mark = None
+
+    def take_over(self, copies: list[Copy], rank: int, size: int) -> None:
+        """Make this worker continue as `rank`, from the copies of all ranks."""
+        self.forget_resume_point()
+        self._awaited, self._committed = None, {}
+        if len(copies) != size:
+            self.own.put_resized(copies, rank, size, self.give)
+        else:
+            for name in own.part(copies[rank], own.VALUE):
+                self.own.put(name, own.content_of(copies[rank], name))
+        if rank < len(copies):
+            self.own.put_buffers(copies[rank])
+            self.own.resume_states = own.part(copies[rank], own.RESUME)
+            default_generators.put(self.own.resume_states)
+            self._awaited = self.holder["step"], own.begin_states(copies[rank])
+
+    def join_group(self, exchange: Exchange | None) -> None:
+        """Begin to exchange copies in a new group, or again after the state has changed as a whole."""
+        self.exchange, self._steps, self._exchanged = exchange, 0, -1
+        self.buckets.begin_round()
+        if exchange is not None:
+            self.tables = [exchange("base", self.holder["step"], self.copy())]
+
+    def keep_table(self, copies: list[Copy]) -> None:
+        """Keep the copies of a checkpoint, because a worker may die before the next exchange."""
+        self.tables = [Table((self.number, -1), self.holder["step"], copies)]
+
+    def describe(self) -> dict[str, Any]:
+        """Return what other workers need besides the contents of the values."""
+        return {**layout.describe(self._lasting()), "gradients": list(self.buckets.order)}
+
+    def put(self, found: Mapping[str, Any], described: Mapping[str, Any] | None) -> None:
+        """Change values to these contents, by name. `described`: see `describe`."""
+        if described is not None:
+            layout.apply(self._lasting(), described)
+            self.buckets.order = dict.fromkeys(described["gradients"])
+        for name, content in found.items():
+            self.own.put(name, content)
+        self._parts = None
+        self.large.release()
+
+    def _lasting(self) -> dict[str, Any]:
+        return {name: value for name, value in self.values().items() if name not in self.remade.names}

@@ -1,0 +1,100 @@
+"""`rdzv.publish()`: write a result that no other process sees unless it is complete and its round still runs.
+
+NCCL's calls return before the GPU has done them. If their communicator is aborted, the GPU goes on with incomplete
+data, and no error follows. A checkpoint of such data looks like any other one.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Protocol
+
+
+class Round(Protocol):
+    """The round of `rdzv.rounds()` in this process."""
+
+    @property
+    def is_broken(self) -> bool: ...
+
+    def check(self) -> None:
+        """Raise RoundBroken if it is over."""
+
+
+_round: Round | None = None  # inside `with world.process_group()`
+
+
+def follow(round_: Round | None) -> None:
+    global _round
+    _round = round_
+
+
+os.register_at_fork(after_in_child=lambda: follow(None))
+
+
+def wait_for_gpu() -> bool:
+    """Wait until the GPU has done all work of this thread so far. Return False if this process uses none."""
+    cuda = sys.modules.get("torch.cuda")
+    if cuda is None or not cuda.is_initialized() or cuda.is_current_stream_capturing():
+        return False
+    cuda.current_stream().synchronize()
+    return True
+
+
+def confirm() -> None:
+    """Return when the results of all collectives so far are complete. Raises RoundBroken if some may not be."""
+    wait_for_gpu()
+    if _round is not None:
+        _round.check()
+
+
+def is_confirmed() -> bool:
+    """Return whether the results of all collectives so far are complete. This waits for them."""
+    wait_for_gpu()
+    return _round is None or not _round.is_broken
+
+
+@contextmanager
+def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
+    """Yield a temporary path beside `path`, and rename it to `path` at the end of the `with` block.
+
+        with rdzv.publish("checkpoint.pt") as temporary:
+            torch.save(weights, temporary)
+
+    Before and after the block it waits for the GPU, and raises RoundBroken if the round of `rdzv.rounds()` is over.
+    After any exception `path` is as before. The block may write a file, or a directory if `path` does not exist.
+    """
+    target = Path(path)
+    confirm()
+    target.parent.mkdir(parents=True, exist_ok=True)
+    # In a hidden folder, so the file can have its own name: some writers choose their format by it.
+    folder = target.parent / f".{target.name}.{secrets.token_hex(4)}.tmp"
+    folder.mkdir()
+    try:
+        yield (temporary := folder / target.name)
+        if not temporary.exists():
+            raise FileNotFoundError(f"rdzv.publish: the block has not written {temporary}")
+        for written in (*temporary.rglob("*"), temporary):
+            _flush(written)
+        confirm()
+        temporary.replace(target)
+        _flush(target.parent)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _flush(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        if path.is_dir():
+            with suppress(OSError):  # some network file systems cannot
+                os.fsync(descriptor)
+        else:
+            os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
