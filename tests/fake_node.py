@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from rendezvousd.core.assignment import Assigned, DesiredState
 from rendezvousd.core.command import Command
 from rendezvousd.core.hang import Hang, WorkerEvidence
+from rendezvousd.core.health import Health
 from rendezvousd.core.model import (
     NO_PROMISE,
     Assignment,
@@ -83,6 +84,7 @@ class FakeNode:
     command: Command | None = None
     reached: Map[str, bool] | None = None
     work: Work | None = None
+    health: Health | None = None
     host: str = ""
     does: dict[str, Any] = field(default_factory=dict)  # what its workers do: fields of WorkerEvidence
     outbox: list[NodeReport] = field(default_factory=list)
@@ -291,12 +293,13 @@ class FakeNode:
             entry=self.entry,
             command=self.command,
             reached=self.reached,
+            health=self.health,
             work=self.work,
             host=self.host,
             uptime_s=now - self.started_at,
             watermark=self.watermark,
             worker_group=worker_group,
-            offer=self.offer,
+            offer=None if self.health is not None and self.health.is_checking else self.offer,
             leaving=self.leaving,
             drain=self.drain,
             promise=self.promise,

@@ -6,6 +6,11 @@ The checker compares the job with its own records of the events (report_records.
 
 from __future__ import annotations
 
+from collections import Counter
+
+from immutables import Map
+
+from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.command import was_run
 from rendezvousd.core.events import (
@@ -15,6 +20,7 @@ from rendezvousd.core.events import (
     TimePassed,
 )
 from rendezvousd.core.explain import explain
+from rendezvousd.core.health import BUILT_IN
 from rendezvousd.core.machine import step, wakes_at
 from rendezvousd.core.model import (
     CauseKind,
@@ -147,6 +153,8 @@ class InvariantChecker(ReportRecords):
         assert not record.done, "no node is let in after a member has finished"
         strangers = self._ready_strangers(record.uid)
         assert strangers
+        could = _largest(before.spec, [self.words[uid] for uid in {*strangers, *record.members} if uid in self.words])
+        assert before.spec.unit == 1 or could > len(record.seats), "a round is broken only if the next one is larger"
         if spec.target_nodes:
             waited = now - record.sealed_at >= before.spec.timing.join_s
             assert waited or len(record.seats) + len(strangers) >= spec.target_nodes, "one change, one restart"
@@ -192,6 +200,8 @@ class InvariantChecker(ReportRecords):
             )
             assert seat.offer_id not in self.stores, "a store serves one round"
             self.stores.add(seat.offer_id)
+            assert not self._is_unfit(seat.uid), "Health: no unfit node has a seat"
+        _has_shape(after.spec, round_, self.words)
         assert after.spec.min_nodes <= len(round_.seats) <= (after.spec.target_nodes or after.spec.max_nodes)
         for uid, word in self.words.items():
             if word.worker_group is not None and word.worker_group.alive:
@@ -199,7 +209,9 @@ class InvariantChecker(ReportRecords):
         if last is not None:
             self._verdict_is_complete(before, last, now)
             self._members_first(before, last, round_, now)
-            if not last.unreachable:  # a node that had to sit out and has returned is a newcomer
+            if (
+                not last.unreachable and not after.spec.segment_size
+            ):  # a node that had to sit out and has returned is a newcomer
                 late = last.suspended | {
                     uid for uid in last.members & set(before.nodes) if self._could_overstay(before, uid, now)
                 }
@@ -218,7 +230,22 @@ class InvariantChecker(ReportRecords):
         assert last.broken_at is not None
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
-            assert excused or uid in self.cut_off, f"live member {uid} lost its seat"
+            if excused or uid in self.cut_off or self._is_unfit(uid):
+                continue
+            assert before.spec.unit > 1, f"live member {uid} lost its seat"
+            rivals = seated - last.members
+            if before.spec.segment_size:
+                rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
+            assert not rivals, f"member {uid} is a spare, and a newcomer has a seat that it could have"
+
+    def _is_unfit(self, uid: NodeUid) -> bool:
+        """Return whether the node reports a failed check, other than one that most nodes fail."""
+        failed = {it: [found.check for found in word.health.findings] for it, word in self.words.items() if word.health}
+        counts = Counter(check for checks in failed.values() for check in checks)
+        return any(
+            check == "command" or counts[check] < 2 or 2 * counts[check] <= len(self.words)
+            for check in failed.get(uid, ())
+        )
 
     def _verdict_is_complete(self, job: Job, record: RoundRecord, now: float) -> None:
         for uid in record.members - record.ended:
@@ -248,6 +275,11 @@ class InvariantChecker(ReportRecords):
                 assert not charged
                 self.cut_off = {uid for uid, it in after.nodes.items() if it.cooling_until_at is not None}
                 return
+        cause = after.last_cause if sealed or after.round is None else after.round.cause
+        if cause is not None and cause.kind is CauseKind.HARDWARE:
+            assert first.kind.is_failure
+            assert self._is_unfit(cause.uid) or self.words[cause.uid].health.is_fault, "Hardware: it needs a proof"
+            first = Evidence(False, first.at, cause.kind, cause.uid)
         if after.round is not None and not sealed:  # otherwise the next round hides it
             assert after.round.cause is not None
             blamed = after.round.cause
@@ -255,7 +287,6 @@ class InvariantChecker(ReportRecords):
                 f"blamed {blamed.kind} of {blamed.uid}: {record}"
             )
         fault = first.kind.is_failure
-        cause = after.last_cause if sealed or after.round is None else after.round.cause
         if cause is not None and cause.failure is not None and cause.failure.kind == "preload":
             fault = False
         elif first.uid in self._suspended(before, after, record, first, now):
@@ -316,6 +347,8 @@ class InvariantChecker(ReportRecords):
     def _standing(self, job: Job, event: Event, now: float) -> None:
         """Check the invariants that hold at every moment."""
         assert job.counts == _count(job)
+        if job.spec.segment_size:
+            assert job.domains == shape.count(job.nodes.values(), job.spec.segment_size)
         for uid, node in job.nodes.items():
             assert uid in self.words
             assert node.leaving is None or uid in self.barred
@@ -362,8 +395,24 @@ def _others(before: Job, after: Job, out: set[NodeUid], now: float) -> int:
         for uid, node in job.nodes.items()
         if node.cooling_until_at is not None and node.cooling_until_at > now
     }
-    others = set(after.nodes) - out - cooling
-    return sum(after.nodes[uid].leaving is None and not after.nodes[uid].overdue for uid in others)
+    others = [after.nodes[uid] for uid in set(after.nodes) - out - cooling]
+    return _largest(after.spec, [it for it in others if it.leaving is None and not it.overdue and not it.unfit])
+
+
+def _largest(spec, nodes) -> int:
+    """Return the size of the largest round of the right shape that these nodes could form."""
+    size = spec.segment_size or 1
+    domains = Counter(it.spec.topology if spec.segment_size else "" for it in nodes)
+    return sum(count // size * size for count in domains.values()) // spec.unit * spec.unit
+
+
+def _has_shape(spec, round_: Round, words) -> None:
+    size = spec.segment_size or 1
+    assert len(round_.seats) % spec.node_multiple == 0, "Shape: the number of nodes is a multiple"
+    assert len(round_.seats) % size == 0, "Shape: segments are whole"
+    for first in range(0, len(round_.seats), size):
+        domains = {words[seat.uid].spec.topology for seat in round_.seats[first : first + size]}
+        assert len(domains) == 1, "Shape: a segment has one domain"
 
 
 def _forgettable(job: Job, now: float) -> bool:
@@ -409,10 +458,10 @@ def _count(job: Job) -> NodeCounts:
 
     def seated(n: Node) -> bool:
         kept = round_ is not None and n.uid in round_.index and n.uid not in round_.given_up
-        return kept and n.leaving is None and not n.overdue
+        return kept and n.leaving is None and not n.overdue and not n.unfit
 
     ready = [n for n in nodes if n.offer_state is OfferState.READY]
-    usable = [n for n in nodes if n.leaving is None and not n.overdue and n.cooling_until_at is None]
+    usable = [n for n in nodes if n.leaving is None and not n.overdue and n.cooling_until_at is None and not n.unfit]
     out = [n for n in nodes if n.leaving is None and n.cooling_until_at is not None]
     return NodeCounts(
         members=sum(map(seated, nodes)),
@@ -427,6 +476,8 @@ def _count(job: Job) -> NodeCounts:
         training=sum(_runs(n) for n in nodes if n.offer_state is OfferState.RUNNING),
         promised=sum(seated(n) and bool(n.promise.call or n.promise.refusal) for n in nodes),
         refused=sum(seated(n) and bool(n.promise.refusal) for n in nodes),
+        unfit=sum(bool(n.unfit) for n in nodes),
+        failing=Map(Counter(it.check for n in nodes if n.health for it in n.health.findings if it.check in BUILT_IN)),
         holders=sum(seated(n) and n.work is not None and n.work.holds_state for n in nodes),
     )
 

@@ -259,7 +259,9 @@ class ReportRecords:
         if record is not None and report.uid in record.members:
             if worker_group is not None and worker_group.round_uid == record.uid and report.uid not in record.out:
                 self._complaints(before, record, report, now)
-            if worker_group is None or worker_group.alive == 0:
+            checks = report.health is not None and report.health.is_checking and report.leaving is None
+            first = min(record.causes, key=lambda e: (not e.hopeless, e.victim, e.at), default=None)
+            if (worker_group is None or worker_group.alive == 0) and not (checks and first and first.kind.is_failure):
                 self._part_ends(before, record, report, now)
         alive = worker_group is not None and worker_group.alive > 0
         if report.drain is not None and not self._drains(

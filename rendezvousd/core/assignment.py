@@ -62,6 +62,8 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
         return Assigned(round_, round_.seats[round_.index[uid]])
     if node is not None and node.cooling_until_at is not None:
         return _until(Wait.COOLDOWN, node.cooling_until_at, now)
+    if node is not None and node.unfit:
+        return Waiting(Wait.COOLDOWN, None)
     return next_decision(job, now)
 
 
@@ -75,7 +77,7 @@ def next_decision(job: Job, now: float) -> Waiting:
             due_at if due_at is not None else job.hold_until_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
         )
         return _until(Wait.GATHERING, due_at, now)
-    if job.spec.grow is Grow.NEVER or not growth.has_room(job):
+    if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (job.spec.unit > 1 and not growth.joining(job)):
         return Waiting(Wait.SPARE, None)
     return _until(Wait.GROWING, growth.growth_due_at(job), now)
 

@@ -6,8 +6,11 @@ round is sealed, broken or ended) goes through `recompute`.
 
 from __future__ import annotations
 
+from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
+from rendezvousd.core.health import BUILT_IN, unfit
 from rendezvousd.core.lease_math import pace
 from rendezvousd.core.model import NO_PROMISE, Job, Node, NodeCounts, NodeUid, OfferState, SitOut, WorkerGroupPhase
 
@@ -71,7 +74,9 @@ def update_node(job: Job, node: Node, now: float) -> Job:
     counts = _add(job.counts, node, +1)
     if before is not None:
         counts = _add(counts, before, -1)
-    return replace(job, nodes=job.nodes.set(node.uid, node), counts=counts, scan_at=sooner(job.scan_at, node))
+    domains = shape.moved(job.domains, size, before, node) if (size := job.spec.segment_size) else job.domains
+    nodes = job.nodes.set(node.uid, node)
+    return replace(job, nodes=nodes, counts=counts, domains=domains, scan_at=sooner(job.scan_at, node))
 
 
 def drop_node(job: Job, uid: NodeUid) -> Job:
@@ -79,7 +84,8 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
     node = job.nodes.get(uid)
     if node is None:
         return job
-    return replace(job, nodes=job.nodes.delete(uid), counts=_add(job.counts, node, -1))
+    domains = shape.moved(job.domains, size, node, None) if (size := job.spec.segment_size) else job.domains
+    return replace(job, nodes=job.nodes.delete(uid), counts=_add(job.counts, node, -1), domains=domains)
 
 
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
@@ -91,7 +97,9 @@ def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
         node = nodes[uid] = _derive(job, old, now, restart=True, silence_s=silence_s)
         counts = _add(counts, node, +1)
         scan_at = sooner(scan_at, node)
-    return replace(job, nodes=nodes.finish(), counts=counts, scan_at=scan_at)
+    derived = nodes.finish()
+    domains = shape.count(derived.values(), size) if (size := job.spec.segment_size) else job.domains
+    return replace(job, nodes=derived, counts=counts, domains=domains, scan_at=scan_at)
 
 
 def recount(job: Job) -> NodeCounts:
@@ -104,20 +112,29 @@ def recount(job: Job) -> NodeCounts:
 
 def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
     """Return when the workers of this node must be gone if their stop begins now. `silence_s`: as in `recompute`."""
-    return now + node.spec.stop_grace_s + max(pace(job.spec.timing, len(job.nodes)).lease_s, silence_s)
+    lease_s = pace(job.spec.timing, len(job.nodes)).lease_s
+    return now + node.spec.stop_grace_s + _check_s(node) + max(lease_s, silence_s)
+
+
+def _check_s(node: Node) -> float:
+    """Return how long the health checks of this node may take."""
+    return 0.0 if node.health is None else node.health.limit_s
 
 
 def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_s: float = 0.0) -> Node:
     """Return the node with its derived fields. `restart` starts its deadline again even if its offer state is the same.
     A silent node is lost before its deadline, because its loss may be the root cause."""
     new, member = offer_state(job, node), holds_seat(job, node)
+    if node.health is not None or node.unfit:
+        why = "" if new is OfferState.RUNNING else unfit(node.health, job.distrusted)
+        node, member = node if why == node.unfit else replace(node, unfit=why), member and not why
     if node.uid in job.nodes and new is node.offer_state and (not restart or node.overdue):
         return node if member == node.member else replace(node, member=member)
     due_at = None
     if new is OfferState.BUSY:
         due_at = stop_due_at(job, node, now, silence_s)
     elif new is OfferState.UNREADY and job.gathering:
-        due_at = now + job.spec.timing.offer_s
+        due_at = now + job.spec.timing.offer_s + _check_s(node)
     state_at = node.state_at if node.uid in job.nodes and new is node.offer_state else now
     promise = node.promise if new is OfferState.RUNNING else NO_PROMISE
     return replace(
@@ -148,8 +165,18 @@ def _add(counts: NodeCounts, node: Node, sign: int) -> NodeCounts:
         training=counts.training + sign * trains,
         promised=counts.promised + sign * promised,
         refused=counts.refused + sign * (promised and bool(node.promise.refusal)),
+        unfit=counts.unfit + sign if node.unfit else counts.unfit,
+        failing=counts.failing if node.health is None else _failing(counts.failing, node, sign),
         holders=counts.holders + sign * (member and node.work is not None and node.work.holds_state),
     )
+
+
+def _failing(failing: Map[str, int], node: Node, sign: int) -> Map[str, int]:
+    for finding in node.health.findings if node.health is not None else ():
+        if finding.check in BUILT_IN:
+            count = failing.get(finding.check, 0) + sign
+            failing = failing.set(finding.check, count) if count else failing.delete(finding.check)
+    return failing
 
 
 def sooner(scan_at: float | None, node: Node) -> float | None:

@@ -6,8 +6,9 @@ import enum
 from collections.abc import Iterable
 from heapq import nsmallest
 
+from rendezvousd.core import shape
 from rendezvousd.core.model import Job, Node, OfferState, Outcome, Recovery, Round
-from rendezvousd.core.rules import ending, growth, recover, resize, sealing, work, worker_lease
+from rendezvousd.core.rules import ending, growth, health, recover, resize, sealing, work, worker_lease
 
 # names that are shown before "and N more"
 NAMES_MAX = 3
@@ -65,6 +66,8 @@ def explain_spare(job: Job, now: float) -> str:
         why = "and is full"
     elif len(round_.seats) >= job.spec.wanted_nodes:
         why = f"and has the {_nodes(job.spec.target_nodes)} that an operator wants"
+    elif job.spec.unit > 1 and not round_.done and not growth.joining(job):
+        why = f"and cannot grow yet, because {shape.explain(job)}"
     else:
         why = (
             "and lets in no more nodes, as some have finished"
@@ -125,14 +128,15 @@ def _running(job: Job, round_: Round, now: float) -> str:
             text += f" join together, in {_left(due_at, now)} at the latest"
         else:
             lately = " (growth back-off)" if growth.backs_off(job) else ""
-            text += f"; {waiting} more {'joins' if waiting == 1 else 'join'} in {_left(due_at, now)}{lately}"
+            count = growth.joining(job)
+            text += f"; {count} more {'joins' if count == 1 else 'join'} in {_left(due_at, now)}{lately}"
     return text + _sitting_out(job, now)
 
 
 def _sitting_out(job: Job, now: float) -> str:
     """Return which nodes sit out, for how long and why, as the end of a longer line. Empty: none."""
     if not job.counts.sitting_out:
-        return ""
+        return health.explain(job)
     nodes = [n for n in job.nodes.values() if n.cooling_until_at is not None and n.leaving is None]
     texts = [
         f"{n.name} sits out for {_left(n.cooling_until_at, now)}: {n.sits_out.text}"
@@ -140,7 +144,7 @@ def _sitting_out(job: Job, now: float) -> str:
         if n.cooling_until_at is not None
     ]
     more = [f"{len(nodes) - NAMES_MAX} more sit out"] if len(nodes) > NAMES_MAX else []
-    return "".join(f"; {text}" for text in (*texts, *more))
+    return "".join(f"; {text}" for text in (*texts, *more)) + health.explain(job)
 
 
 def _recovering(job: Job, recovery: Recovery, now: float) -> str:
@@ -165,19 +169,22 @@ def _gathering(job: Job, now: float) -> str:
 
 def _waiting(job: Job, now: float) -> str:
     """Return what a gathering job waits for."""
-    spec, counts = job.spec, job.counts
+    spec = job.spec
     match waits_for(job):
         case WaitsFor.STOPPING:
             if worker := busy_worker(job):
                 return f"waiting for a worker with the state: {worker}"
-            busy = _names(n for n in job.nodes.values() if n.offer_state is OfferState.BUSY and not n.overdue)
-            return f"waiting for workers to stop on {busy}"
+            stopping = [n for n in job.nodes.values() if n.offer_state is OfferState.BUSY and not n.overdue]
+            checks = all(n.health is not None and n.health.is_checking for n in stopping)
+            return f"waiting for {'health checks' if checks else 'workers to stop'} on {_names(stopping)}"
         case WaitsFor.LOST_NODES:
             return _held_back(job, now)
         case WaitsFor.NODES:
-            wanted = f"{counts.usable} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
+            wanted = f"{shape.usable(job)} of {spec.min_nodes} {'nodes' if spec.min_nodes > 1 else 'node'}"
             limits = (ending.too_few_due_at(job), ending.apart_due_at(job))
-            return f"{wanted} joined, {_left(min(at for at in limits if at is not None), now)} left"
+            return (
+                f"{wanted} joined, {_left(min(at for at in limits if at is not None), now)} left{shape.left_over(job)}"
+            )
         case WaitsFor.READY:
             slow = _names(n for n in job.nodes.values() if n.usable and n.offer_state is OfferState.UNREADY)
             return f"waiting for {slow} to be ready"

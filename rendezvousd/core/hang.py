@@ -8,7 +8,10 @@ the first one that can tell the workers apart decides:
 2. Flight Recorder: a worker has called fewer collectives of a group, and waits in none
 3. stacks: a worker is not in a collective, and others are
 4. Flight Recorder: workers wait in different collectives
-5. stacks: few workers are at another place than the others
+5. stacks: few workers are at another place than the others, and have no collective pending
+
+On a GPU a collective returns before it has run. A worker then waits wherever it next reads a result, so its stack does
+not show whether it waits.
 """
 
 from __future__ import annotations
@@ -18,8 +21,8 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-# The name of the process group of all workers. Each worker belongs to it, also if its recorder has no entry of it.
-WORLD = "0"
+# The names of the process group of all workers. Each worker belongs to it, also if its recorder has no entry of it.
+WORLD = ("0", "0 nccl")
 STOPPED, UNINTERRUPTIBLE, TRACED = "T", "D", "t"  # process states
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:")
@@ -56,11 +59,14 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     steps: int = 0  # grows with its steps
 
     @property
+    def has_pending(self) -> bool:
+        """Whether it has called a collective that has not finished."""
+        return any(it.pending for it in self.collectives)
+
+    @property
     def waits(self) -> bool:
         """Whether it waits for other workers."""
-        return any(it.pending for it in self.collectives) or any(
-            file in frame for frame in self.stack[:FRAMES] for file in COLLECTIVE_FILES
-        )
+        return self.has_pending or any(file in frame for frame in self.stack[:FRAMES] for file in COLLECTIVE_FILES)
 
     @property
     def is_known(self) -> bool:
@@ -99,6 +105,8 @@ def find_culprit(workers: Sequence[WorkerEvidence]) -> Culprit | None:
         if (found := witness(workers)) is not None:
             return found
     places = Counter(it.place for it in workers if it.place)
+    if len(places) != 1 and workers and all(it.has_pending for it in workers):
+        return Culprit((), "all workers wait in collectives, and it is not known which one is the reason")
     if not places:
         return Culprit((), "it is unknown what the workers do; call rdzv.progress() on every rank, or install py-spy")
     return Culprit((), f"all workers are at {places.most_common(1)[0][0]}")
@@ -122,7 +130,7 @@ def _missing_collective(workers: Sequence[WorkerEvidence]) -> Culprit | None:
         newest = max(calls.values(), key=lambda it: it.number)
         for it in workers:
             called = calls.get(it.rank)
-            if called is None and (group != WORLD or not it.answers):
+            if called is None and (group not in WORLD or not it.answers):
                 continue  # it may not belong to this group
             if (called is None or called.number < newest.number) and not it.waits:
                 behind[it.rank] = it
@@ -172,7 +180,7 @@ def _other_place(workers: Sequence[WorkerEvidence]) -> Culprit | None:
     if len(places) < 2:
         return None
     groups = sorted(places.values(), key=len)
-    if len(groups[0]) == len(groups[1]):
+    if len(groups[0]) == len(groups[1]) or any(it.has_pending for it in groups[0]):
         return None
     return Culprit(tuple(groups[0]), f"others are at {groups[-1][0].place} (stacks)")
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -77,7 +78,7 @@ def activity(job: Job) -> Activity | None:
         return Activity.TRAINING if started else Activity.STARTING
     if job.counts.busy:
         return Activity.STOPPING
-    return Activity.FORMING if job.counts.usable >= job.spec.min_nodes else Activity.WAITING
+    return Activity.FORMING if shape.usable(job) >= job.spec.min_nodes else Activity.WAITING
 
 
 def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list[JobEvent]:

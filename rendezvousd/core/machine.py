@@ -34,6 +34,7 @@ from rendezvousd.core.rules import (
     ending,
     growth,
     hangs,
+    health,
     lost,
     node_loss,
     peers,
@@ -44,6 +45,7 @@ from rendezvousd.core.rules import (
     sealing,
     steering,
     suspects,
+    timeouts,
     worker_lease,
 )
 from rendezvousd.core.settings import Limits
@@ -87,6 +89,9 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = agreed_stop.advance(job, limits, now)
     job = node_loss.give_up_overdue(job, now)
     job = hangs.settle(job, now)
+    job = health.distrust(job, now)
+    job = timeouts.blame(job)
+    job = health.blame(job)
     job = peers.settle(job, now)
     job = root_cause.fix_root_cause(job, now)
     job = suspects.take_back(job, now)

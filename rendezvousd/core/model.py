@@ -7,6 +7,7 @@ and are never stored. Durations end in `_s`.
 from __future__ import annotations
 
 import enum
+import math
 from typing import NewType
 
 from immutables import Map
@@ -15,6 +16,7 @@ from msgspec import Struct
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
 from rendezvousd.core.hang import Hang
+from rendezvousd.core.health import Health
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.work import JobWork, Work
 
@@ -63,6 +65,9 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     # How long workers may save their state before an operator's change of the number of nodes. 0: they are stopped at
     # once.
     scale_grace_s: float = 0.0
+    # min_nodes, max_nodes and target_nodes are multiples of these two. See core.shape.
+    node_multiple: int = 1
+    segment_size: int = 0  # 0: no segments
     timing: Timing = Timing()
     # Fields of `timing` that the node set itself, and "lease_s". The others are defaults of its daemon.
     given: tuple[str, ...] = ()
@@ -71,6 +76,11 @@ class JobSpec(Struct, frozen=True, kw_only=True):
     def wanted_nodes(self) -> int:
         """The number of nodes of a round if enough are there. The others are spares."""
         return self.target_nodes or self.max_nodes
+
+    @property
+    def unit(self) -> int:
+        """The number of nodes by which the sizes of rounds differ."""
+        return math.lcm(self.node_multiple, self.segment_size or 1)
 
     @property
     def is_alone(self) -> bool:
@@ -195,6 +205,7 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     promise: StopPromise = NO_PROMISE  # about the round of `worker_group`
     reached: Map[str, bool] | None = None  # replies to a PeerCheck, by offer id; None: it gives none
     work: Work | None = None  # None: it reports none
+    health: Health | None = None  # None: it checks nothing
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
@@ -269,12 +280,14 @@ class Node(Struct, frozen=True, kw_only=True):
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
     work: Work | None = None  # the same
+    health: Health | None = None  # only its domain is stored: a node without a new report has no offer either
     cooling_until_at: float | None = None  # the end of its pause
     sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
     unreachables: int = 0  # rounds in a row in which it could not reach the bootstrap store
     # derived by counts.update_node:
     offer_state: OfferState = OfferState.UNREADY
     member: bool = False  # it has a seat of the last round
+    unfit: str = ""  # the health checks that keep it from a seat
     state_at: float = 0.0  # when it got this offer state
     due_at: float | None = None  # when it must have changed its offer state
     overdue: bool = False  # it did not change in time; no other node waits for it
@@ -287,7 +300,12 @@ class Node(Struct, frozen=True, kw_only=True):
     @property
     def usable(self) -> bool:
         """Whether the node can get a seat in the next round."""
-        return self.leaving is None and not self.overdue and self.cooling_until_at is None
+        return self.leaving is None and not self.overdue and self.cooling_until_at is None and not self.unfit
+
+    @property
+    def domain(self) -> str:
+        """The name of the nodes that are well connected with it; empty: unknown."""
+        return (self.health is not None and self.health.domain) or self.spec.topology
 
 
 class Seat(Struct, frozen=True, kw_only=True):
@@ -304,6 +322,7 @@ class Seat(Struct, frozen=True, kw_only=True):
     address: str
     port: int
     offer_id: str
+    domain: str = ""
 
 
 class CauseKind(enum.Enum):
@@ -320,6 +339,7 @@ class CauseKind(enum.Enum):
     SHORT_ROUNDS = "short rounds"
     DAEMON_RESTARTED = "daemon restarted"
     RESTART_REQUESTED = "restart requested"
+    HARDWARE = "hardware"
 
     @property
     def is_failure(self) -> bool:
@@ -449,6 +469,16 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     promised: int = 0  # members with a StopPromise about the running round
     refused: int = 0  # of these, whose workers cannot stop by themselves
     holders: int = 0  # members with a worker that keeps the state for the next round
+    unfit: int = 0
+    failing: Map[str, int] = Map()  # nodes that fail a built-in health check, by check
+
+
+class Domains(Struct, frozen=True):
+    """Counts of the nodes in each domain, if the job has segments. core.shape maintains them."""
+
+    nodes: Map[str, tuple[int, int]] = Map()  # the usable ones, and those of them that are ready or run
+    usable: int = 0  # the sums of these, without the rests that fill no segment
+    able: int = 0
 
 
 class Recovery(Struct, frozen=True, kw_only=True):
@@ -516,6 +546,8 @@ class Job(Struct, frozen=True, kw_only=True):
     peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
     work: JobWork = JobWork()
     counts: NodeCounts = NodeCounts()
+    domains: Domains = Domains()
+    distrusted: frozenset[str] = frozenset()  # health checks that most nodes fail. Not stored
     # When each condition began. None: it does not hold.
     last_arrival_at: float = 0.0  # when the last newcomer arrived
     enough_at: float | None = None  # enough nodes are ready for a round

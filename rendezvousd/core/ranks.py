@@ -4,8 +4,9 @@ sums."""
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
+from operator import attrgetter
 
 from rendezvousd.core.model import Node, NodeUid, Round, Seat
 
@@ -18,8 +19,8 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
 
     A survivor keeps its rank if the new round still has it. Rank 0 goes to a survivor, so that data that only rank 0
     has is not lost, unless its own host returns, which also hosts the daemon. A newcomer with the name of a node that
-    gave up its rank gets this rank. The remaining ranks go to survivors that lost theirs, then to newcomers in the
-    order of a first round.
+    gave up its rank gets this rank, and otherwise one from its domain. The remaining ranks go to survivors that lost
+    theirs, then to newcomers in the order of a first round.
     """
     size = len(survivors) + len(newcomers)
     if last is None:
@@ -40,7 +41,8 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
     host_returns = any(node.hosts_daemon and node.name == last.seats[0].name for node in newcomers)
     if places[0] is None and survivors and not host_returns:
         places[0] = displaced.pop(0) if displaced else _take_first(places)
-    others = _seat_successors(last, places, newcomers)
+    others = _seat_successors(last, places, newcomers, attrgetter("name"))
+    others = _seat_successors(last, places, others, attrgetter("domain"))
     rest = iter([*displaced, *_first_order(others, len(others))])
     return [node if node is not None else next(rest) for node in places]
 
@@ -68,6 +70,7 @@ def assign_ranks(nodes: Sequence[Node]) -> tuple[Seat, ...]:
                 address=node.offer.address,
                 port=node.offer.port,
                 offer_id=node.offer.offer_id,
+                domain=node.domain,
             )
         )
         first_rank += node.spec.slots
@@ -75,10 +78,22 @@ def assign_ranks(nodes: Sequence[Node]) -> tuple[Seat, ...]:
     return tuple(seats)
 
 
-def choose(last: Round | None, newcomers: Sequence[Node], seats: int) -> list[Node]:
-    """Return the newcomers that get one of `seats` free seats: replacements by name first, then by arrival."""
-    vacated = {last.seats[last.index[uid]].name for uid in last.given_up} if last is not None else set()
-    return sorted(newcomers, key=lambda n: (n.name not in vacated, n.arrival))[:seats]
+def choose(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node], seats: int) -> list[Node]:
+    """Return the newcomers that get one of `seats` free seats: replacements by name first, then one from the domain of
+    each node that is gone, then by arrival."""
+    if len(newcomers) <= seats:
+        return list(newcomers)
+    staying = {node.uid for node in survivors}
+    vacated = [seat for seat in last.seats if seat.uid not in staying] if last is not None else []
+    names, gaps = {seat.name for seat in vacated}, Counter(seat.domain for seat in vacated if seat.domain)
+    preferred, others = [], []
+    for node in sorted(newcomers, key=lambda n: (n.name not in names, n.arrival)):
+        if node.name in names or gaps[node.domain] > 0:
+            gaps[node.domain] -= 1
+            preferred.append(node)
+        else:
+            others.append(node)
+    return [*preferred, *others][:seats]
 
 
 def _take_first(places: list[Node | None]) -> Node:
@@ -89,16 +104,18 @@ def _take_first(places: list[Node | None]) -> Node:
     return node
 
 
-def _seat_successors(last: Round, places: list[Node | None], newcomers: Sequence[Node]) -> list[Node]:
-    """Give free seats to newcomers with the names of their last holders. Return the other newcomers."""
+def _seat_successors(
+    last: Round, places: list[Node | None], newcomers: Sequence[Node], key: Callable[[Node | Seat], str]
+) -> list[Node]:
+    """Give free seats to newcomers that have the same key as their last holders. Return the other newcomers."""
     free: dict[str, list[int]] = defaultdict(list)
     for rank, node in enumerate(places):
         if node is None and rank < len(last.seats):
-            free[last.seats[rank].name].append(rank)
+            free[key(last.seats[rank])].append(rank)
     others = []
     for node in sorted(newcomers, key=lambda n: n.arrival):
-        if free.get(node.name):
-            places[free[node.name].pop(0)] = node
+        if key(node) and free.get(key(node)):
+            places[free[key(node)].pop(0)] = node
         else:
             others.append(node)
     return others
@@ -114,12 +131,17 @@ def _first_order(nodes: Sequence[Node], size: int) -> list[Node]:
             places[wish] = node
         else:
             others.append(node)
-    others.sort(key=lambda n: (n.spec.node_rank is None, n.spec.node_rank or 0, *_natural(n.spec.topology), n.arrival))
+    others.sort(key=lambda n: (n.spec.node_rank is None, n.spec.node_rank or 0, *_place(n), n.arrival))
     rest = iter(others)
     return [places[i] if i in places else next(rest) for i in range(size)]
 
 
-def _natural(label: str) -> tuple[list[str | int], str]:
+def _place(node: Node) -> tuple[object, ...]:
+    """Return a sort key that keeps domains together. Within an NVLink domain, the scheduler's label still counts."""
+    return (node.health.domain if node.health is not None else ""), *natural(node.spec.topology)
+
+
+def natural(label: str) -> tuple[list[str | int], str]:
     """Return a sort key that compares numbers in labels by value: node8 comes before node66."""
     parts = re.split(r"([0-9]+)", label)
     return [int(part) if i % 2 else part for i, part in enumerate(parts)], label

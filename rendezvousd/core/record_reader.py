@@ -10,6 +10,7 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.counts import offer_state, recompute
+from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
     NO_ROUND,
@@ -170,6 +171,7 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
             phase=worker_group.phase,
             alive=worker_group.alive,
         ),
+        health=Health(domain=stored.domain) if stored.domain else None,
         leaving=stored.leaving,
         drain=stored.drain,
         cooling_until_at=now + cooldown_s if stored.cooling else None,

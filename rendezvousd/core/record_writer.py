@@ -245,6 +245,7 @@ def _nodes_part(job: Job, source: Sequence[Any]) -> list[StoredNode]:
             role=node.spec.role,
             node_rank=node.spec.node_rank,
             topology=node.spec.topology,
+            domain="" if node.health is None else node.health.domain,
             stop_grace_s=node.spec.stop_grace_s,
             leaving=node.leaving,
             drain=node.drain,

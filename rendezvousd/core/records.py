@@ -126,6 +126,7 @@ class StoredNode(Stored, frozen=True, kw_only=True):
     role: str = ""
     node_rank: int | None = None
     topology: str = ""
+    domain: str = ""  # as in Health
     stop_grace_s: float = 30.0
     leaving: Departure | None = None
     drain: Departure | None = None

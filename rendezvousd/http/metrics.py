@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter as Count
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from prometheus_client import (
     CONTENT_TYPE_LATEST,
@@ -18,6 +18,7 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 import rendezvousd
+from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
 from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.core.model import CauseKind, Job, OfferState, Outcome
 from rendezvousd.engine.actor import Engine
@@ -28,6 +29,7 @@ CONTENT_TYPE = CONTENT_TYPE_LATEST
 LAG_S = 0.5  # interval at which the event loop's lag is measured
 JOB_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 CALL_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5)
+HEALTH_CHECKS = sorted({*BUILT_IN, *CONSEQUENCES, "command"})
 PREFIX = "rendezvousd"
 # These activities delay a recovery. Training and waiting for nodes may take days.
 SHORT_ACTIVITIES = (Activity.STOPPING, Activity.FORMING, Activity.STARTING)
@@ -105,7 +107,10 @@ class Metrics:
         states = Count(_state(job) for job in jobs if job.run_id not in unserved)
         states["unserved"] = len(unserved)
         yield _by_state("jobs", "Jobs, by state.", ("running", "waiting", "ended", "unserved"), states)
-        yield _by_state("nodes", "Nodes, by state.", (*(state.value for state in OfferState), "spare"), _nodes(jobs))
+        yield _by_state(
+            "nodes", "Nodes, by state.", (*(state.value for state in OfferState), "spare", "unfit"), _nodes(jobs)
+        )
+        yield from _health(jobs)
         used = sum(job.watermark.restarts_used for job in jobs if job.ending is None)
         yield _gauge("restarts_used", "Restarts that the jobs which have not ended have used.", used)
         waits = max((engine.history.waits_s(job) for job in jobs), default=0.0) if engine is not None else 0.0
@@ -191,11 +196,26 @@ def _nodes(jobs: Iterable[Job]) -> Count[str]:
     """Return the number of nodes in each state. A spare is ready while a round runs without it."""
     found: Count[str] = Count()
     for job in jobs:
-        states = Count(node.offer_state for node in job.nodes.values())
+        states = Count(node.offer_state for node in job.nodes.values() if not node.unfit)
+        found["unfit"] += job.counts.unfit
         if job.running is not None:
             found["spare"] += states.pop(OfferState.READY, 0)
         found.update({state.value: count for state, count in states.items()})
     return found
+
+
+def _health(jobs: Sequence[Job]) -> Iterator[Metric]:
+    """Yield how many nodes fail each health check. Nodes may send any name, so unknown ones are "other"."""
+    findings = (it for job in jobs for node in job.nodes.values() if node.health for it in node.health.findings)
+    counts = Count(it.check if it.check in HEALTH_CHECKS else "other" for it in findings)
+    failing = GaugeMetricFamily(f"{PREFIX}_failed_health_checks", "Nodes that fail a health check.", labels=["check"])
+    for check in (*HEALTH_CHECKS, "other"):
+        failing.add_metric([check], counts[check])
+    yield failing
+    distrusted = sum(len(job.distrusted) for job in jobs)
+    yield _gauge(
+        "distrusted_health_checks", "Checks that are ignored, because most nodes of a job fail them.", distrusted
+    )
 
 
 def _sum(one: Spent, other: Spent) -> Spent:

@@ -46,6 +46,7 @@ def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded])
             "job": job(view),
             "progress": progress(view),
             "nodes": nodes(view),
+            "health": health(view),
             "spent": spent(time_spent),
             "events": events(recorded),
         }
@@ -63,6 +64,15 @@ def nodes(view: pb.JobView) -> list[list[Any]]:
         state_s, silent_s = node.state_ms // 1000, round(node.silent_ms / 1000, 1)
         rows.append([node.node_name, node.state, first, last, state_s, silent_s, node.address, _training(node)])
     return rows
+
+
+def health(view: pb.JobView) -> dict[str, dict[str, str]]:
+    """Return why each unfit node gets no seat, and the warnings of the health checks, by node name."""
+    return {
+        node.node_name: {"unfit": node.unfit, "warning": node.health_warning}
+        for node in view.nodes
+        if node.unfit or node.health_warning
+    }
 
 
 def _training(node: pb.NodeView) -> str:

@@ -18,6 +18,7 @@ from rendezvousd.core.model import CauseKind, Departure, Ending, Failure, Outcom
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.command import read_command
 from rendezvousd.rpc.hang import read_hang
+from rendezvousd.rpc.shape import check_shape
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.version_skew import check_options
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -59,6 +60,7 @@ CAUSES = {
     CauseKind.SHORT_ROUNDS: pb.SHORT_ROUNDS,
     CauseKind.DAEMON_RESTARTED: pb.DAEMON_RESTARTED,
     CauseKind.RESTART_REQUESTED: pb.RESTART_REQUESTED,
+    CauseKind.HARDWARE: pb.HARDWARE,
 }
 WAITS = {
     Wait.GATHERING: pb.GATHERING,
@@ -205,9 +207,12 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
         max_restarts=spec.max_restarts,
         on_daemon_loss=on_daemon_loss,
         grow=_choice("spec.grow", GROWS, spec.grow),
+        node_multiple=spec.node_multiple or 1,
+        segment_size=spec.segment_size,
         timing=timing,
         given=given,
     )
+    check_shape(job)
     node = model.NodeSpec(
         slots=spec.slots,
         role=spec.role,

@@ -35,6 +35,7 @@ from rendezvousd.engine.waiting import Waiter
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.convert import Specs, last_cause_pb, peer_host, read_report, read_spec, status_pb, watermark_pb
+from rendezvousd.rpc.health import read_health
 from rendezvousd.rpc.peers import add_check, read_replies
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.progress import read_end
@@ -302,6 +303,8 @@ class JoinStream:
         reached = read_replies(state) if state.HasField("peers") else None
         work = read_work(state.work) if state.HasField("work") else None
         report = replace(report, reached=reached, work=work, hosts_daemon=report.name == self._renderer.hosting.node)
+        if state.HasField("health"):
+            report = replace(report, health=read_health(state.health))
         if log.isEnabledFor(logging.DEBUG):
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Any, TypeAlias
 
 import grpc
+from msgspec.structs import replace
 
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
 from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged, RestartRequested
@@ -17,6 +18,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
 from rendezvousd.rpc.permissions import may_see
+from rendezvousd.rpc.shape import check_shape
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.stacks import get_stacks
 from rendezvousd.rpc.startups import get_startups
@@ -120,6 +122,7 @@ class OperatorService:
                 raise BadRequest(f"min_nodes={least}, max_nodes={most}: expected 1 <= min <= max <= {limit}")
             if changed.target_nodes and not least <= changed.target_nodes <= most:
                 raise BadRequest(f"target_nodes={changed.target_nodes}: expected {least} to {most}, as in --nnodes")
+            check_shape(replace(spec, min_nodes=least, max_nodes=most, target_nodes=changed.target_nodes))
             await engine.apply(request.run_id, changed)
             return pb.SetOptionsReply()
 

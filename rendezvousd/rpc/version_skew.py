@@ -11,7 +11,17 @@ from rendezvousd.core.errors import BadRequest
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # Options that do nothing, or less, without a daemon that knows them. Add those of a new version here.
-KNOWN_OPTIONS = frozenset({"--drain-grace", "--hang-timeout", "--on-daemon-loss=stop", "--rdzv-conf=grow=polite"})
+KNOWN_OPTIONS = frozenset(
+    {
+        "--drain-grace",
+        "--hang-timeout",
+        "--on-daemon-loss=stop",
+        "--rdzv-conf=grow=polite",
+        "--health-command",
+        "--node-multiple",
+        "--segment-size",
+    }
+)
 VERSION_MAX, OPTION_MAX = 50, 100  # characters of them in a text
 
 

@@ -26,6 +26,7 @@ from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.convert import CAUSES, PHASE_NUMBERS, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
+from rendezvousd.rpc.health import health_warning
 from rendezvousd.rpc.progress import progress_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -211,6 +212,9 @@ def _nodes_view(
             address=node.offer.address if node.offer is not None else "",
             silent_ms=int(silent_s * 1000),
             state_ms=int((engine.now() - node.state_at) * 1000),
+            unfit=node.unfit,
+            health_warning=health_warning(job, node),
+            domain=node.domain,
         )
         if job.running is not None and (rank := index.get(node.uid)) is not None:
             shown.group_rank = rank
@@ -233,10 +237,14 @@ def _state(job: Job, node: Node) -> str:
     """Return the state of a node in a word or two."""
     if node.leaving is not None:
         return "leaving"
+    if node.unfit and job.ending is None:
+        return "unfit"
     if node.cooling_until_at is not None:
         return "cooling down"
     if job.ending is not None:
         return "ended"
+    if node.health is not None and node.health.is_checking and node.offer_state is not OfferState.RUNNING:
+        return "checking"
     match node.offer_state:
         case OfferState.RUNNING:
             group = node.worker_group

@@ -172,7 +172,7 @@ class _WaitReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enu
     RECOVERING: _WaitReason.ValueType  # 4
     """the daemon is learning what ran before it started"""
     COOLDOWN: _WaitReason.ValueType  # 5
-    """the node sits out: it could not reach its peers, or its workers keep failing while others do not"""
+    """the node sits out: it is unfit, could not reach its peers, or its workers keep failing"""
 
 class WaitReason(_WaitReason, metaclass=_WaitReasonEnumTypeWrapper): ...
 
@@ -186,7 +186,7 @@ GROWING: WaitReason.ValueType  # 3
 RECOVERING: WaitReason.ValueType  # 4
 """the daemon is learning what ran before it started"""
 COOLDOWN: WaitReason.ValueType  # 5
-"""the node sits out: it could not reach its peers, or its workers keep failing while others do not"""
+"""the node sits out: it is unfit, could not reach its peers, or its workers keep failing"""
 global___WaitReason = WaitReason
 
 class _Outcome:
@@ -242,6 +242,8 @@ class _CauseKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     """workers made no progress; uses a restart like WORKER_FAILED"""
     RESTART_REQUESTED: _CauseKind.ValueType  # 14
     """An operator wants new workers. The others of an OPERATOR's changes may keep their processes."""
+    HARDWARE: _CauseKind.ValueType  # 16
+    """workers failed or hung, and a health check proves a fault of a node; uses no restart"""
 
 class CauseKind(_CauseKind, metaclass=_CauseKindEnumTypeWrapper): ...
 
@@ -267,6 +269,8 @@ WORKER_HUNG: CauseKind.ValueType  # 13
 """workers made no progress; uses a restart like WORKER_FAILED"""
 RESTART_REQUESTED: CauseKind.ValueType  # 14
 """An operator wants new workers. The others of an OPERATOR's changes may keep their processes."""
+HARDWARE: CauseKind.ValueType  # 16
+"""workers failed or hung, and a health check proves a fault of a node; uses no restart"""
 global___CauseKind = CauseKind
 
 class _JobPhase:
@@ -437,6 +441,7 @@ class NodeReport(google.protobuf.message.Message):
     STOP_PROMISE_FIELD_NUMBER: builtins.int
     PEERS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
+    HEALTH_FIELD_NUMBER: builtins.int
     STARTUP_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     SEQ_FIELD_NUMBER: builtins.int
@@ -510,6 +515,10 @@ class NodeReport(google.protobuf.message.Message):
         """absent: this node does not answer `JobWork.asks`, and no daemon waits for it"""
 
     @property
+    def health(self) -> global___Health:
+        """absent: this node checks nothing"""
+
+    @property
     def startup(self) -> global___Startup:
         """Only for people. A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes."""
 
@@ -540,14 +549,81 @@ class NodeReport(google.protobuf.message.Message):
         stop_promise: global___StopPromise | None = ...,
         peers: global___PeerReplies | None = ...,
         work: global___Work | None = ...,
+        health: global___Health | None = ...,
         startup: global___Startup | None = ...,
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
+
+@typing.final
+class Health(google.protobuf.message.Message):
+    """The result of a node's health checks. A node with a finding keeps its offer, and gets no seat."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FINDINGS_FIELD_NUMBER: builtins.int
+    WARNING_FIELD_NUMBER: builtins.int
+    CHECKING_FIELD_NUMBER: builtins.int
+    LIMIT_MS_FIELD_NUMBER: builtins.int
+    EVENT_FIELD_NUMBER: builtins.int
+    FAULT_FIELD_NUMBER: builtins.int
+    DOMAIN_FIELD_NUMBER: builtins.int
+    warning: builtins.str
+    """for people"""
+    checking: builtins.bool
+    """Its workers have ended, and the result is not known yet. It has no offer. The root cause of the round waits for it."""
+    limit_ms: builtins.int
+    """the longest time for this, which is added to the daemon's waits for the node"""
+    event: builtins.str
+    """what has happened to its hardware in the round of `worker_group`, such as an Xid; for people"""
+    fault: builtins.bool
+    """the event proves a fault of the hardware"""
+    domain: builtins.str
+    """its NVLink domain. It takes the place of Spec.topology in the choice of spares and segments"""
+    @property
+    def findings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Finding]: ...
+    def __init__(
+        self,
+        *,
+        findings: collections.abc.Iterable[global___Finding] | None = ...,
+        warning: builtins.str = ...,
+        checking: builtins.bool = ...,
+        limit_ms: builtins.int = ...,
+        event: builtins.str = ...,
+        fault: builtins.bool = ...,
+        domain: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["checking", b"checking", "domain", b"domain", "event", b"event", "fault", b"fault", "findings", b"findings", "limit_ms", b"limit_ms", "warning", b"warning"]) -> None: ...
+
+global___Health = Health
+
+@typing.final
+class Finding(google.protobuf.message.Message):
+    """A health check that a node has failed."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CHECK_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    check: builtins.str
+    """"gpu", "nvlink", "infiniband" and "memory" are ignored if most nodes fail them. "memory" and "exit" follow from the
+    end of workers. All others, such as "command", prove a fault of the hardware after a failure.
+    """
+    text: builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        check: builtins.str = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["check", b"check", "text", b"text"]) -> None: ...
+
+global___Finding = Finding
 
 @typing.final
 class Progress(google.protobuf.message.Message):
@@ -964,6 +1040,8 @@ class Spec(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     OPTIONS_FIELD_NUMBER: builtins.int
     COMMAND_FIELD_NUMBER: builtins.int
+    NODE_MULTIPLE_FIELD_NUMBER: builtins.int
+    SEGMENT_SIZE_FIELD_NUMBER: builtins.int
     min_nodes: builtins.int
     """(job)"""
     max_nodes: builtins.int
@@ -977,7 +1055,7 @@ class Spec(google.protobuf.message.Message):
     node_rank: builtins.int
     """the group rank that it asks for in a first round"""
     topology: builtins.str
-    """a label by which nodes are sorted in a first round (rack, switch); empty: none"""
+    """its domain (rack, switch), which sorts a first round and chooses spares; empty: none"""
     stop_grace_ms: builtins.int
     """time from the order to stop to the last SIGKILL"""
     on_daemon_loss: global___OnDaemonLoss.ValueType
@@ -990,6 +1068,12 @@ class Spec(google.protobuf.message.Message):
     """the host's own name, by which operators cordon it; may differ"""
     version: builtins.str
     """of rendezvousd on this node; may differ"""
+    node_multiple: builtins.int
+    """(job) The number of nodes of each round is a multiple of this. min_nodes and max_nodes are multiples too. 0: any"""
+    segment_size: builtins.int
+    """(job) A round consists of groups of this many nodes with consecutive ranks, each from one domain: see `topology` and
+    Health.domain. min_nodes and max_nodes are multiples of it. 0: no groups
+    """
     @property
     def timeouts(self) -> global___Timeouts:
         """(job)"""
@@ -1021,9 +1105,11 @@ class Spec(google.protobuf.message.Message):
         version: builtins.str = ...,
         options: collections.abc.Iterable[builtins.str] | None = ...,
         command: global___Command | None = ...,
+        node_multiple: builtins.int = ...,
+        segment_size: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "role", b"role", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -1181,7 +1267,9 @@ class Hang(google.protobuf.message.Message):
     """if the round breaks, the job ends: see "no-progress" in Failure.kind"""
     @property
     def workers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkerEvidence]:
-        """the reply: the state of each worker that is alive"""
+        """The reply: the state of each worker that is alive. With `check` 0: which workers had entered a collective that has
+        timed out. A node adds this by itself before it stops them.
+        """
 
     def __init__(
         self,
@@ -2575,6 +2663,9 @@ class NodeView(google.protobuf.message.Message):
     FIRST_RANK_FIELD_NUMBER: builtins.int
     STATE_MS_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
+    UNFIT_FIELD_NUMBER: builtins.int
+    HEALTH_WARNING_FIELD_NUMBER: builtins.int
+    DOMAIN_FIELD_NUMBER: builtins.int
     node_uid: builtins.str
     node_name: builtins.str
     group_rank: builtins.int
@@ -2591,6 +2682,12 @@ class NodeView(google.protobuf.message.Message):
     """RANK of its local rank 0, if it has a group rank"""
     state_ms: builtins.int
     """how long it has been in `state`, about"""
+    unfit: builtins.str
+    """the health checks that keep it from a seat; empty: none"""
+    health_warning: builtins.str
+    """what else its checks have found"""
+    domain: builtins.str
+    """its label or its NVLink domain; empty: none"""
     @property
     def progress(self) -> global___Progress:
         """with `idle_ms` counted to now"""
@@ -2610,9 +2707,12 @@ class NodeView(google.protobuf.message.Message):
         first_rank: builtins.int = ...,
         state_ms: builtins.int = ...,
         progress: global___Progress | None = ...,
+        unfit: builtins.str = ...,
+        health_warning: builtins.str = ...,
+        domain: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "group_rank", b"group_rank", "progress", b"progress"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "address", b"address", "alive", b"alive", "first_rank", b"first_rank", "group_rank", b"group_rank", "node_name", b"node_name", "node_uid", b"node_uid", "progress", b"progress", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "worker_group_phase", b"worker_group_phase"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "address", b"address", "alive", b"alive", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "progress", b"progress", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_group_rank", b"_group_rank"]) -> typing.Literal["group_rank"] | None: ...
 
 global___NodeView = NodeView

@@ -66,15 +66,15 @@ BY_HISTORIES: dict[str, Mutation] = {
         "job.enough_at is None",
     ),
     "newcomers are seated before members": (
-        sealing._seal,
-        "newcomers = choose(job.round, candidates, job.spec.wanted_nodes - len(survivors))",
-        "newcomers = choose(job.round, candidates, job.spec.wanted_nodes)\n"
-        "    survivors = survivors[: job.spec.wanted_nodes - len(newcomers)]",
+        sealing._members,
+        "if job.spec.segment_size:",
+        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n"
+        "    if job.spec.segment_size:",
     ),
     "more nodes than max are seated": (
-        sealing._seal,
-        "job.spec.wanted_nodes - len(survivors)",
-        "job.spec.wanted_nodes",
+        sealing._members,
+        "size - len(survivors)",
+        "size",
     ),
     "a round number is used again": (
         sealing._seal,
@@ -129,7 +129,11 @@ BY_HISTORIES: dict[str, Mutation] = {
         "suspect.rounds >= ROUNDS_IN_A_ROW",
         "suspect.rounds >= 1",
     ),
-    "a node sits out though the job needs it": (suspects.weigh, "others < job.spec.min_nodes", "False"),
+    "a node sits out though the job needs it": (
+        suspects.weigh,
+        "shape.usable_without(job, out) < job.spec.min_nodes",
+        "False",
+    ),
     "success of one is success of all": (ending.succeed, "round_.done < len(round_.seats)", "round_.done == 0"),
 }
 

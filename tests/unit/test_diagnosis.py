@@ -44,7 +44,11 @@ def event(kind: str, number: int = 0, why: str = "", unix_s: float = 0) -> Event
 
 
 CASES: dict[Topic, list[Facts]] = {
-    Topic.TOO_FEW: [facts(waits_for="nodes"), facts(state="failed", last_break=cause("join-timeout"))],
+    Topic.TOO_FEW: [
+        facts(waits_for="nodes"),
+        facts(waits_for="nodes", explain="3 more fill no segment"),
+        facts(state="failed", last_break=cause("join-timeout")),
+    ],
     Topic.SIMILAR_IDS: [
         replace(
             facts(waits_for="nodes", round=0),
@@ -81,6 +85,11 @@ CASES: dict[Topic, list[Facts]] = {
     ],
     Topic.STORE: [facts(waits_for="nodes", last_break=cause("store-lost"))],
     Topic.SITS_OUT: [facts(state="running", nodes=[node("a", "running"), node("b", "cooling down")])],
+    Topic.UNFIT: [
+        facts(state="running", nodes=[node("a", "running"), node("b", "unfit")]),
+        facts(waits_for="nodes", nodes=[node("b", "unfit")]),
+        facts(waits_for="stopping", explain="waiting for health checks on b"),
+    ],
     Topic.JOINS: [facts(state="running", nodes=[node("a", "running"), node("b", "spare")])],
     Topic.BUSY: [facts(state="running", busy="on b, rank 1"), facts(waits_for="stopping", busy="on b, rank 1")],
     Topic.STOPPING: [facts(waits_for="stopping", nodes=[node("b", "stopping")])],

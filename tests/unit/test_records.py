@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
+from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import (
@@ -23,6 +24,7 @@ from rendezvousd.core.model import (
     Cause,
     CauseKind,
     Departure,
+    Domains,
     Ending,
     Failure,
     Grow,
@@ -73,6 +75,9 @@ INSTANTS = st.integers(0, 4000).map(lambda eighths: eighths / 8)  # differences 
 BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Command | None": st.none(),
     "Map[str, bool] | None": st.none(),
+    "Health | None": st.none() | st.just(Health(domain="rack.1")),
+    "Domains": st.just(Domains()),
+    "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
@@ -116,6 +121,7 @@ NODES = every(
     leaving=st.none() | DEPARTURES,
     drain=st.none() | DEPARTURES,
     promise=st.just(NO_PROMISE),
+    unfit=st.just(""),
     unreachables=st.integers(0, 9),
 )
 SEATS = every(Seat, slots=st.integers(1, 9))

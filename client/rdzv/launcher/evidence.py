@@ -34,6 +34,10 @@ POLL_S = 0.01
 FRAMES_MAX = 12
 NAME_CHARS, PATH_CHARS = 60, 140
 GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
+# torch has one Flight Recorder for NCCL, and one for the other backends. A build without CUDA lacks the first.
+RECORDERS = ("dump_nccl_trace_json", "fr_trace_json")
+P2P = "send or receive"
+ON_GPU = " nccl"  # after the name of a process group
 _NO_FRAMES: tuple[str, ...] = ()
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
 
@@ -224,37 +228,40 @@ class _Connection(http.client.HTTPConnection):
 
 def collectives(path: str) -> tuple[Collective, ...] | None:
     """Return the last collective of each process group from the worker's server. None: it does not answer."""
-    connection = _Connection(path)
     try:
-        connection.request("POST", "/handler/fr_trace_json", body=b"")
-        reply = connection.getresponse()
-        return last_collectives(json.loads(reply.read())) if reply.status == http.HTTPStatus.OK else None
+        traces = [trace for name in RECORDERS if (trace := _trace(path, name)) is not None]
     except (OSError, ValueError, http.client.HTTPException):
-        return None
-    finally:
-        connection.close()
+        return None  # a part of the collectives would make a worker that waits look like one that does not
+    return last_collectives(*traces) if traces else None
 
 
-def last_collectives(trace: dict[str, Any]) -> tuple[Collective, ...]:
-    """Return the last collective of each process group in a trace of the Flight Recorder."""
-    last: dict[str, dict[str, Any]] = {}
-    for entry in trace.get("entries", ()):
-        group = str(entry["process_group"][0])
-        if not entry.get("is_p2p") and (
-            group not in last or entry["collective_seq_id"] >= last[group]["collective_seq_id"]
-        ):
-            last[group] = entry
-    found = [
-        Collective(
-            group=group,
-            number=entry["collective_seq_id"],
-            name=_name(entry),
+def _trace(path: str, handler: str) -> Any:
+    """Return the trace of one recorder. None: this torch does not have it."""
+    with contextlib.closing(_Connection(path)) as connection:
+        connection.request("POST", f"/handler/{handler}", body=b"")
+        reply = connection.getresponse()
+        return json.loads(reply.read()) if reply.status == http.HTTPStatus.OK else None
+
+
+def last_collectives(*traces: dict[str, Any]) -> tuple[Collective, ...]:
+    """Return the last collective of each process group in traces of the Flight Recorder. Backends count separately, so
+    a group with two of them appears twice. A pending send or receive is a group of its own, without a number."""
+    last: dict[str, Collective] = {}
+    for trace in traces:
+        for entry in trace.get("entries", ()):
             # gloo's entries stay "scheduled" for ever
-            pending=not entry["retired"] and entry["state"] != "completed",
-        )
-        for group, entry in last.items()
-    ]
-    return tuple(sorted(found, key=lambda it: not it.pending)[:GROUPS_MAX])
+            pending = not entry["retired"] and entry["state"] != "completed"
+            group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
+            if entry.get("is_p2p"):
+                if pending:
+                    last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)
+                continue
+            group += ON_GPU if backend == "nccl" else ""
+            if group not in last or entry["collective_seq_id"] >= last[group].number:
+                last[group] = Collective(
+                    group=group, number=entry["collective_seq_id"], name=_name(entry), pending=pending
+                )
+    return tuple(sorted(last.values(), key=lambda it: not it.pending)[:GROUPS_MAX])
 
 
 def _name(entry: dict[str, Any]) -> str:

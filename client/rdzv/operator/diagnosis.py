@@ -45,6 +45,7 @@ class Topic(str, enum.Enum):
     UNREACHABLE = "nodes-that-cannot-reach-each-other"
     STORE = "a-lost-bootstrap-store"
     SITS_OUT = "a-node-that-sits-out"
+    UNFIT = "an-unfit-node"
     STOPPING = "workers-that-do-not-stop"
     NOT_READY = "nodes-that-are-not-ready"
     LEASE = "workers-on-unreachable-nodes"
@@ -78,6 +79,7 @@ CAUSES = {
     "short-rounds": Topic.SHORT,
     "daemon-restarted": Topic.DAEMON,
     "restart-requested": Topic.ASKED,
+    "hardware": Topic.UNFIT,
 }
 
 
@@ -98,7 +100,7 @@ class Facts:
     @property
     def usable(self) -> int:
         """The number of nodes that a next round could have."""
-        return sum(node.state not in ("leaving", "cooling down") for node in self.nodes)
+        return sum(node.state not in ("leaving", "cooling down", "unfit") for node in self.nodes)
 
     @property
     def is_below_minimum(self) -> bool:
@@ -131,6 +133,10 @@ def why_node(facts: Facts, name: str) -> Diagnosis:
         return _gone(facts, name)
     for_s = f"for {duration(node.state_s)}"
     match node.state:
+        case "unfit":
+            return Diagnosis(
+                topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=_remedy(Topic.UNFIT, node=name)
+            )
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
         case "spare" if not job.busy:
@@ -219,15 +225,33 @@ def _busy_node(facts: Facts) -> str:
     return next((node.name for node in facts.nodes if facts.job.busy.startswith(f"on {node.name}, ")), "NODE")
 
 
+def _unfit(facts: Facts) -> Diagnosis | None:
+    job, node = facts.job, next((it for it in facts.nodes if it.state == "unfit"), None)
+    if node is None or job.waits_for not in ("", "nodes"):
+        return None
+    text = f"{job.id} {'runs' if job.state == 'running' else 'waits'}: {job.explain}."
+    return Diagnosis(topic=Topic.UNFIT, text=text, todo=_remedy(Topic.UNFIT, node=node.name))
+
+
 def _stopping(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "stopping":
         return None
+    if "waiting for health checks" in job.explain:
+        return Diagnosis(topic=Topic.UNFIT, text=f"{job.id} waits: {job.explain}.")
     busy = [node for node in facts.nodes if node.state in ("stopping", "leaving")]
     longest = max((node.state_s for node in busy), default=0.0)
     names, first = _names([node.name for node in busy]), busy[0].name if busy else "NODE"
     text = f"All nodes of {job.id} wait for workers to stop on {names}, for {duration(longest)} now."
     return Diagnosis(topic=Topic.STOPPING, text=text, todo=_remedy(Topic.STOPPING, node=first))
+
+
+def _no_segment(facts: Facts) -> Diagnosis | None:
+    job = facts.job
+    if job.waits_for != "nodes" or "fill no segment" not in job.explain:
+        return None
+    todo = f"Start more nodes in one of these domains: rdzvctl nodes {argument(job.id)} -o wide"
+    return Diagnosis(topic=Topic.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
 def _too_few(facts: Facts) -> Diagnosis | None:
@@ -306,6 +330,9 @@ def _running(facts: Facts) -> Diagnosis:
     if facts.is_below_minimum:
         text += f" The next round needs {job.min_nodes} nodes, and the job has {facts.usable}."
         return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_lower_minimum(facts))
+    if "cannot grow yet" in job.spares_explain:
+        why = job.spares_explain.partition("because ")[2].partition(";")[0]
+        return Diagnosis(topic=Topic.SPARE, text=f"{text} Spares wait, because {why}.", todo="Start more nodes.")
     if job.spares_explain:
         full = job.round_nodes >= (job.target_nodes or job.max_nodes)
         why = "the round is full" if full else "this round lets in no more nodes"
@@ -327,6 +354,8 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _stalled,
     _unreachable,
     _stopping,
+    _unfit,
+    _no_segment,
     _too_few,
     _other_waits,
     _running,
@@ -364,6 +393,7 @@ REMEDIES = {
     Topic.SHORT: "The workers end soon after each start. Read the output of rdzvrun, and fix the script.",
     Topic.STORE: "Read the output of rdzvrun on {node}. If memory was short there, use less of it.",
     Topic.SITS_OUT: "Look at this host, and at rdzvctl events {job}. Its node returns by itself.",
+    Topic.UNFIT: "Repair {node}, or start another node. An unfit node returns by itself when it passes its checks.",
     Topic.JOINS: "Nothing: they join by themselves, and all workers start again then.",
     Topic.STOPPING: (
         "Wait: they are killed after --shutdown-timeout (30 s). A process in state D outlives that, and its node loses "

@@ -1,4 +1,4 @@
-"""The table of nodes. It has columns for the training only if a worker reports progress."""
+"""The table of nodes. It has columns for the training, domains and health only if a node reports them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ def node_table(
     """Return the names of the columns, and a row for each node."""
     steps = any(node.progress is not None for node in nodes)
     columns = ["NODE", *(["JOB"] * with_job), "RANKS", "STATE", "SINCE", *(["STEP"] * steps), "REPORT"]
-    columns += [*(["UID"] * wide), "ADDRESS"]
+    health, domains = any(it.unfit or it.health_warning for it in nodes), wide and any(it.domain for it in nodes)
+    columns += [*(["UID"] * wide), *(["DOMAIN"] * domains), "ADDRESS", *(["HEALTH"] * health)]
     rows = [
         [
             node.name,
@@ -25,7 +26,9 @@ def node_table(
             *([_step(node)] * steps),
             duration(node.silent_s),
             *([node.uid] * wide),
+            *([node.domain or "-"] * domains),
             node.address,
+            *([node.unfit or node.health_warning or "-"] * health),
         ]
         for node in nodes
     ]

@@ -56,6 +56,9 @@ class Node(Struct, kw_only=True):
     node_rank: int | None  # null: it has no seat in a running round
     first_rank: int | None
     progress: Progress | None = None  # null: its workers report nothing
+    unfit: str = ""  # the health checks that keep it from a seat
+    health_warning: str = ""  # what else its checks have found
+    domain: str = ""  # its topology label or its NVLink domain
 
 
 class NotPreloaded(Struct, kw_only=True):
@@ -259,6 +262,9 @@ def node(run_id: str, view: pb.NodeView) -> Node:
         address=view.address,
         workers=view.slots,
         alive=view.alive,
+        unfit=view.unfit,
+        health_warning=view.health_warning,
+        domain=view.domain,
         node_rank=view.group_rank if seat else None,
         first_rank=view.first_rank if seat else None,
         progress=_progress(view.progress) if view.HasField("progress") else None,

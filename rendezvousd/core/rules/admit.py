@@ -248,6 +248,8 @@ def disagreement(job: JobSpec, node: JobSpec) -> str:
         ("--nnodes", nnodes(job.min_nodes, job.max_nodes), nnodes(node.min_nodes, node.max_nodes)),
         ("--max-restarts", job.max_restarts, node.max_restarts),
         ("--on-daemon-loss", job.on_daemon_loss.value, node.on_daemon_loss.value),
+        ("--node-multiple", job.node_multiple, node.node_multiple),
+        ("--segment-size", job.segment_size or "not set", node.segment_size or "not set"),
         ("grow", job.grow.value, node.grow.value),
     ):
         if ours != theirs:

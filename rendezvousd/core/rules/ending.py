@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
 from rendezvousd.core.command import summary
 from rendezvousd.core.lease_math import worker_bound_s
 from rendezvousd.core.model import Cause, CauseKind, Ending, Job, Outcome
+from rendezvousd.core.rules import health
 from rendezvousd.core.rules.root_cause import conclude, end_failed
 from rendezvousd.core.rules.worker_lease import longest_lease_s, stops
 
@@ -39,7 +41,7 @@ def apart_due_at(job: Job) -> float | None:
 
 def note_short(job: Job, now: float) -> Job:
     """Return the job with `short_at` set or cleared."""
-    short = job.gathering and job.recovering is None and job.counts.usable < job.spec.min_nodes
+    short = job.gathering and job.recovering is None and shape.usable(job) < job.spec.min_nodes
     if short == (job.short_at is not None):
         return job
     return replace(job, short_at=now if short else None)
@@ -53,7 +55,8 @@ def fail_if_hopeless(job: Job, now: float) -> Job:
     spec = job.spec
     due_at = too_few_due_at(job)
     if due_at is not None and now >= due_at:
-        text = f"{job.counts.usable} of {spec.min_nodes} nodes for {spec.timing.join_s:g} s (join timeout)"
+        text = f"{shape.usable(job)} of {spec.min_nodes} nodes for {spec.timing.join_s:g} s (join timeout)"
+        text += shape.left_over(job) + health.explain(job)
         if job.round is not None and job.round.cause is not None:
             text += f"; the last round broke because {job.round.cause.text}"
         return end_failed(job, Cause(kind=CauseKind.JOIN_TIMEOUT, at=now, text=text), now)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
 from rendezvousd.core.model import CauseKind, Grow, GrowthBackoff, Job, Round
 
 # Breaks that do not mean that a round was unhealthy.
@@ -17,7 +18,7 @@ def growth_due_at(job: Job) -> float | None:
         return None
     if round_.stop is not None:  # its workers save their state, and the next round lets the nodes in
         return None
-    if job.counts.usable < spec.min_nodes:  # an operator has raised the minimum, and no round could follow
+    if shape.usable(job) < spec.min_nodes:  # an operator has raised the minimum, and no round could follow
         return None
     allowed_at = round_.sealed_at + job.backoff.required_s
     if spec.target_nodes:
@@ -33,7 +34,7 @@ def missing(job: Job) -> int:
     """Return how many nodes must still arrive until the running round can grow to the size that an operator wants.
     Those that are there wait for them, so that one change of the size costs one restart."""
     assert job.running is not None
-    return max(0, job.spec.target_nodes - len(job.running.seats) - job.counts.newcomers_ready)
+    return max(0, job.spec.target_nodes - len(job.running.seats) - joining(job))
 
 
 def _backed_off_until(job: Job, waiting_at: float) -> float:
@@ -68,9 +69,17 @@ def has_room(job: Job) -> bool:
     return round_ is not None and len(round_.seats) < job.spec.wanted_nodes and round_.done == 0
 
 
+def joining(job: Job) -> int:
+    """Return how many of the waiting nodes the shape of the job lets into the running round."""
+    assert job.running is not None
+    if job.spec.unit == 1 or not job.counts.newcomers_ready:
+        return job.counts.newcomers_ready
+    return max(0, shape.seatable(job) - len(job.running.seats))
+
+
 def note_waiting(job: Job, now: float) -> Job:
     """Return the job with `waiting_at` set or cleared. Only ready nodes count."""
-    waits = job.running is not None and job.counts.newcomers_ready > 0
+    waits = job.running is not None and joining(job) > 0
     if waits == (job.waiting_at is not None):
         return job
     return replace(job, waiting_at=now if waits else None)

@@ -102,7 +102,7 @@ def _end(job: Job, round_: Round, now: float) -> Job:
         second = HangCheck(number=check.number + 1, due_at=now + REPLIES_S, is_second=True, awaited=check.awaited)
         return replace(job, round=replace(round_, hang_check=second))
     idle_s = max(it.idle_s for it in workers if it.limit_s)
-    cause = _cause(culprit, {rank: seat for rank, (_, seat) in found.items()}, idle_s, now)
+    cause = hung(culprit, {rank: seat for rank, (_, seat) in found.items()}, f"no progress for {idle_s:.0f} s", now)
     if cause.failure is not None and any(hang.no_progress for hang in _hangs(job, round_).values()):
         failure = replace(cause.failure, kind=NO_PROGRESS)
         cause = replace(cause, failure=failure, text=f"{cause.text}{OPTIONS[NO_PROGRESS]}")
@@ -142,9 +142,9 @@ def evidence(job: Job, round_: Round) -> dict[int, tuple[WorkerEvidence, Seat]]:
     return found
 
 
-def _cause(culprit: Culprit, seats: dict[int, Seat], idle_s: float, now: float) -> Cause:
-    """Return the cause of the break. It has a node and a failure if a single worker is the reason."""
-    lasted = f"no progress for {idle_s:.0f} s"
+def hung(culprit: Culprit, seats: dict[int, Seat], lasted: str, now: float) -> Cause:
+    """Return the cause of the break. It has a node and a failure if a single worker is the reason. `lasted`: how the
+    hang has shown itself."""
     if not culprit.workers:
         return Cause(kind=CauseKind.WORKER_HUNG, at=now, text=f"{lasted}: {culprit.why}")
     named = [f"rank {it.rank} on {seats[it.rank].name}" for it in culprit.workers[:NAMES_MAX]]

@@ -217,6 +217,7 @@ def _seat(uid: NodeUid, report: NodeReport, assignment: Assignment) -> Seat:
         address="",
         port=0,
         offer_id="",
+        domain=(report.health is not None and report.health.domain) or report.spec.topology,
     )
 
 

@@ -23,7 +23,7 @@ from rendezvousd.core.model import (
     WorkerGroupPhase,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import hangs, work, worker_lease
+from rendezvousd.core.rules import hangs, health, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
@@ -57,7 +57,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         node = inherit(job, node, now)
     if job.command is None and report.command is not None:
         job = replace(job, command=report.command)
-    reported = replace(node, worker_group=report.worker_group, offer=report.offer)
+    reported = replace(node, worker_group=report.worker_group, offer=report.offer, health=report.health)
     job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
     node = job.nodes.get(report.uid, node)  # its offer state may have changed
     work_before = node.work
@@ -70,6 +70,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         entry=report.entry,
         command=report.command,
         reached=report.reached,
+        health=report.health,
         work=report.work,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
@@ -156,6 +157,8 @@ def _apply_worker_group(job: Job, node: Node, before: WorkerGroupStatus | None, 
         job = _troubles(job, node, worker_group, before, now)
         job = hangs.apply(job, node, worker_group, now)
     if (end := _end(node, round_.uid, job.watermark.round_uid, leaves=leaves)) is None:
+        return job
+    if not leaves and health.awaits_check(job, node):
         return job
     job = end_membership(job, node.uid, end)
     return _ended_alone(job, node, now) if end is MembershipEnd.STOPPED and not leaves else job

@@ -61,7 +61,7 @@ def _wanted(job: Job, now: float) -> Cause | None:
     at = growth.growth_due_at(job)
     if at is None or now < at:
         return None
-    count = job.counts.newcomers_ready
+    count = growth.joining(job)
     return Cause(kind=CauseKind.GROWTH, at=now, text=f"{count} more node{'s join' if count > 1 else ' joins'}")
 
 

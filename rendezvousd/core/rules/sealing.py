@@ -7,15 +7,17 @@ import hashlib
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core import segments, shape
 from rendezvousd.core.counts import recompute
 from rendezvousd.core.differences import differences
 from rendezvousd.core.model import Job, Node, OfferState, Round, RoundUid
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
+from rendezvousd.core.rules import health
 
 
 def ready(job: Job) -> int:
     """Return how many nodes the next round would have if it were sealed now."""
-    return min(job.spec.wanted_nodes, job.counts.members_ready + job.counts.newcomers_ready)
+    return min(job.spec.wanted_nodes, shape.seatable(job))
 
 
 def settles(job: Job) -> bool:
@@ -80,13 +82,9 @@ def seal_if_due(job: Job, now: float) -> Job:
 
 
 def _seal(job: Job, now: float) -> Job:
-    able = [
-        n for n in job.nodes.values() if n.offer_state is OfferState.READY and n.usable and n.cooling_until_at is None
-    ]
-    survivors = sorted((n for n in able if n.member), key=_by_arrival)
-    candidates = [n for n in able if not n.member]
-    newcomers = choose(job.round, candidates, job.spec.wanted_nodes - len(survivors))
-    ordered = order(job.round, survivors, newcomers)
+    ordered = _members(job)
+    newcomers = [n for n in ordered if not n.member]
+    wishes = unmet_wishes(ordered, frozenset(n.uid for n in newcomers))
     seats = assign_ranks(ordered)
     number = job.watermark.round + 1
     last = job.round
@@ -99,9 +97,7 @@ def _seal(job: Job, now: float) -> Job:
         restart_count=job.watermark.restarts_used,
         sealed_at=now,
         admitted=last is not None and any(n.uid not in last.index for n in newcomers),
-        notice="\n".join(
-            filter(None, (unmet_wishes(ordered, frozenset(n.uid for n in newcomers)), differences(ordered), job.notice))
-        ),
+        notice="\n".join(filter(None, (wishes, differences(ordered), health.notice(job), job.notice))),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
     )
     watermark = replace(job.watermark, round=number, round_uid=round_.uid, group_size=len(seats))
@@ -112,5 +108,14 @@ def _seal(job: Job, now: float) -> Job:
     return recompute(replace(job, lost_at=None, notice=""), now)
 
 
-def _by_arrival(node: Node) -> int:
-    return node.arrival
+def _members(job: Job) -> list[Node]:
+    """Return the nodes of the next round by group rank. If the survivors are too many for its shape, the last ones
+    become spares."""
+    last, size = job.round, ready(job)
+    able = [n for n in job.nodes.values() if n.offer_state is OfferState.READY and n.usable]
+    survivors, candidates = [n for n in able if n.member], [n for n in able if not n.member]
+    if job.spec.segment_size:
+        return segments.arrange(last, survivors, candidates, job.spec.segment_size, size)
+    if last is not None and len(survivors) > size:
+        survivors = sorted(survivors, key=lambda n: last.index[n.uid])[:size]
+    return order(last, survivors, choose(last, survivors, candidates, size - len(survivors)))

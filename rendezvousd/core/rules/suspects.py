@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.exit_text import OPTIONS, SPAWN
 from rendezvousd.core.lease_math import pause_s
@@ -52,8 +53,7 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     if not out or hopeless(round_.cause) or pause_s(job.spec.timing, 0) <= 0:
         return job, frozenset()
     out |= _successors(job, round_, {seats[uid] for uid in out if uid not in job.nodes})
-    others = job.counts.usable - sum(uid in job.nodes and job.nodes[uid].usable for uid in out)
-    if others < job.spec.min_nodes:
+    if shape.usable_without(job, out) < job.spec.min_nodes:
         return job, frozenset()
     for uid, name in sorted(seats.items()):
         if uid in out:
@@ -81,7 +81,7 @@ def inherit(job: Job, node: Node, now: float) -> Node:
 
 def take_back(job: Job, now: float) -> Job:
     """Return the job without pauses for failed workers, if it has too few nodes otherwise."""
-    if not job.gathering or job.cause_open or not job.counts.suspended or job.counts.usable >= job.spec.min_nodes:
+    if not job.gathering or job.cause_open or not job.counts.suspended or shape.usable(job) >= job.spec.min_nodes:
         return job
     for node in list(job.nodes.values()):
         if node.cooling_until_at is not None and node.sits_out in (SitOut.FAILING, SitOut.SPAWN):

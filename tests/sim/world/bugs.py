@@ -64,10 +64,10 @@ BUGS: dict[str, Bug] = {
     ),
     "a spare is seated before a member": _bug(
         202,
-        sealing._seal,
-        "newcomers = choose(job.round, candidates, job.spec.wanted_nodes - len(survivors))",
-        "newcomers = choose(job.round, candidates, job.spec.wanted_nodes)\n"
-        "    survivors = survivors[: job.spec.wanted_nodes - len(newcomers)]",
+        sealing._members,
+        "if job.spec.segment_size:",
+        "survivors = sorted(survivors, key=lambda n: n.arrival)[: max(0, size - len(candidates))]\n"
+        "    if job.spec.segment_size:",
     ),
     "sealing does not wait for old workers": _bug(1221, sealing.blocked, "or counts.busy > 0", ""),
     "a round's number is taken for its identity": _bug(

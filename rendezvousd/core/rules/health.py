@@ -1,0 +1,101 @@
+"""A node that fails a health check gets no seat (Health gate, Distrust, Hardware).
+
+An unfit node keeps its offer and its findings in each report, so it returns with the first report without them. Whether
+it is unfit is derived in `counts`, like its offer state.
+"""
+
+from __future__ import annotations
+
+from heapq import nsmallest
+
+from msgspec.structs import replace
+
+from rendezvousd.core.counts import update_node
+from rendezvousd.core.exit_text import NO_RETRY
+from rendezvousd.core.health import CONSEQUENCES
+from rendezvousd.core.model import Cause, CauseKind, Job, Node, Round
+
+NAMES_MAX = 3
+
+
+def distrust(job: Job, now: float) -> Job:
+    """Return the job that ignores each built-in check that most of its nodes fail. A single node is never most."""
+    if not job.counts.failing and not job.distrusted:
+        return job
+    checks = frozenset(check for check, count in job.counts.failing.items() if count > max(1, len(job.nodes) / 2))
+    if checks == job.distrusted:
+        return job
+    job = replace(job, distrusted=checks)
+    for node in list(job.nodes.values()):
+        if node.health is not None and node.health.findings:
+            job = update_node(job, node, now)
+    return job
+
+
+def awaits_check(job: Job, node: Node) -> bool:
+    """Return whether the root cause of the broken round waits for the health check of this member."""
+    cause = job.round.cause if job.round is not None else None
+    return node.health is not None and node.health.is_checking and cause is not None and cause.kind.is_failure
+
+
+def blame(job: Job) -> Job:
+    """Return the job with what the health checks add to the cause of its broken round, once all ends are known."""
+    round_ = job.round
+    if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):
+        return job
+    cause = round_.causes[0]
+    if (
+        not cause.kind.is_failure
+        or job.peer_check.round_uid == round_.uid
+        or (cause.failure and cause.failure.kind == NO_RETRY)
+    ):
+        return job
+    # A worker that has failed by itself is not explained by the hardware of another node.
+    is_own = cause.kind is CauseKind.WORKER_FAILED and not (cause.failure and cause.failure.likely_secondary)
+    uids = [cause.uid] if is_own else [cause.uid, *(seat.uid for seat in round_.seats)]
+    for node in (job.nodes[uid] for uid in uids if uid in job.nodes):
+        if fault := _fault(job, node, round_):
+            own = next((it for it in round_.causes if it.uid == node.uid and it.kind.is_failure), cause)
+            text = f"node {node.name} has a hardware fault: {fault}; {own.text}"
+            is_its = own.uid == node.uid
+            failure = replace(own.failure, likely_secondary=False, kind="") if own.failure and is_its else None
+            found = Cause(kind=CauseKind.HARDWARE, at=cause.at, text=text, uid=node.uid, name=node.name)
+            return _with(job, replace(found, failure=failure))
+    event = _event(job.nodes[cause.uid], round_) if cause.uid in job.nodes else ""
+    return _with(job, replace(cause, text=f"{cause.text}; {event}")) if event and event not in cause.text else job
+
+
+def _with(job: Job, cause: Cause) -> Job:
+    assert job.round is not None
+    return replace(job, round=replace(job.round, causes=(cause, *job.round.causes[1:])))
+
+
+def _event(node: Node, round_: Round) -> str:
+    is_about_it = node.worker_group is not None and node.worker_group.round_uid == round_.uid
+    return node.health.event if node.health is not None and is_about_it else ""
+
+
+def _fault(job: Job, node: Node, round_: Round) -> str:
+    """Return the proof that the hardware of this member has failed in the round. Empty: there is none."""
+    if node.health is None:
+        return ""
+    events = [_event(node, round_)] if node.health.is_fault else []
+    findings = [it.text for it in node.health.findings if it.check not in job.distrusted | CONSEQUENCES]
+    return "; ".join(filter(None, [*events, *findings]))
+
+
+def explain(job: Job) -> str:
+    """Return which nodes are unfit and why, as the end of a longer line. Empty: none is."""
+    if not job.counts.unfit:
+        return ""
+    nodes = nsmallest(NAMES_MAX, (it for it in job.nodes.values() if it.unfit), key=lambda it: it.arrival)
+    more = [f"{job.counts.unfit - NAMES_MAX} more are unfit"] if job.counts.unfit > NAMES_MAX else []
+    return "".join(f"; {text}" for text in (*(f"{it.name} is unfit: {it.unfit}" for it in nodes), *more))
+
+
+def notice(job: Job) -> str:
+    """Return a warning for each check that is ignored, one on each line."""
+    return "\n".join(
+        f"{job.counts.failing[check]} of {len(job.nodes)} nodes fail the health check {check!r}: it is ignored"
+        for check in sorted(job.distrusted)
+    )

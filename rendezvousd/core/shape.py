@@ -1,0 +1,83 @@
+"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+
+from immutables import Map
+
+from rendezvousd.core.model import Domains, Job, Node, NodeUid, OfferState
+
+
+def seatable(job: Job) -> int:
+    """Return the size of the largest round that the ready nodes can form, with the members of a running round."""
+    counts = job.counts
+    if job.spec.segment_size:
+        able = job.domains.able
+    else:
+        able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
+    return able - able % job.spec.unit
+
+
+def usable(job: Job) -> int:
+    """Return how many nodes can get a seat in the next round, when all are ready. Rests of segments do not count."""
+    return job.domains.usable if job.spec.segment_size else job.counts.usable
+
+
+def usable_without(job: Job, out: Collection[NodeUid]) -> int:
+    """Return `usable` for the job without these nodes."""
+    domains, nodes = job.domains, [job.nodes[uid] for uid in out if uid in job.nodes]
+    if not job.spec.segment_size:
+        return job.counts.usable - sum(node.usable for node in nodes)
+    for node in nodes:
+        domains = moved(domains, job.spec.segment_size, node, None)
+    return domains.usable
+
+
+def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
+    """Return the counts after a node has changed. `size`: of a segment."""
+    old, new = _part(before), _part(after)
+    if old == new:
+        return domains
+    for part, sign in ((old, -1), (new, 1)):
+        if part is not None:
+            name, is_able = part
+            usable_, able = domains.nodes.get(name, (0, 0))
+            now = usable_ + sign, able + sign * is_able
+            domains = Domains(
+                domains.nodes.set(name, now) if now[0] else domains.nodes.delete(name),
+                domains.usable + (now[0] // size - usable_ // size) * size,
+                domains.able + (now[1] // size - able // size) * size,
+            )
+    return domains
+
+
+def count(nodes: Iterable[Node], size: int) -> Domains:
+    """Return the counts, computed from all nodes."""
+    parts = Counter(map(_part, nodes))
+    names = {part[0] for part in parts if part is not None}
+    found = {name: (parts[name, False] + parts[name, True], parts[name, True]) for name in names}
+    usable_, able = (sum(pair[at] - pair[at] % size for pair in found.values()) for at in (0, 1))
+    return Domains(Map(found), usable_, able)
+
+
+def _part(node: Node | None) -> tuple[str, bool] | None:
+    """Return the domain of a usable node, and whether the node is ready or runs. None: it is not usable."""
+    if node is None or not node.usable:
+        return None
+    return node.domain, node.offer_state is OfferState.READY or node.offer_state is OfferState.RUNNING
+
+
+def explain(job: Job) -> str:
+    """Return what the shape demands, for people. Empty: nothing."""
+    spec = job.spec
+    demands = [f"a multiple of {spec.node_multiple} nodes"] if spec.node_multiple > 1 else []
+    demands += [f"whole segments of {spec.segment_size} nodes from one domain"] if spec.segment_size else []
+    return f"a round needs {' and '.join(demands)}" if demands else ""
+
+
+def left_over(job: Job) -> str:
+    """Return how many nodes do not count, as the end of a longer line. Empty: all do."""
+    rest = job.counts.usable - usable(job)
+    return f"; {rest} more fill no segment of {job.spec.segment_size} nodes from one domain" if rest else ""
