@@ -82,6 +82,14 @@ def test_a_hang_is_found_in_a_script_that_does_not_report(
     assert "torch._dynamo" not in node.text(), "torch.compile warns of the hook"
 
 
+@pytest.mark.parametrize("more", [(), slow(("compile",))])
+def test_hang_a_slow_but_healthy_job_finishes(jobs, more):
+    script = str(WORKERS / "slow_but_healthy.py")
+    assert (
+        jobs.run("a", "--nproc-per-node=2", "--start-method=zygote", "--hang-timeout=2", script, "2", *more).ends() == 0
+    )
+
+
 def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", options=["--hang-timeout=1"])

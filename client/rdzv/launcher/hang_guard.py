@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from rdzv.agent import facts, messages
 from rdzv.agent.model import WorkerEvidence, WorkerGroup, WorkerGroupPhase
@@ -122,7 +122,7 @@ class HangGuard:
         page, file = self._workers.pages.of_workers.get(local_rank), self._workers.stack_file(local_rank)
         if page is None or not pid:
             return known
-        known = replace(known, is_awaited=idle.is_awaited, steps=page.steps)
+        more: dict[str, Any] = {"is_awaited": idle.is_awaited, "steps": page.steps}
 
         def save(text: str) -> None:
             if file:
@@ -135,8 +135,8 @@ class HangGuard:
                 lambda: collect(known, page.path, may_signal=hangs, save=save), within_s=COLLECT_S
             )
         except (TimeoutError, OSError):
-            return known
-        return replace(found, pid=self._supervisor.pids().get(local_rank, pid))
+            return replace(known, **more)
+        return replace(found, pid=self._supervisor.pids().get(local_rank, pid), **more)
 
     def _warn_once(self, kind: str, text: str) -> None:
         """Print only the first warning of each kind."""
