@@ -658,6 +658,47 @@ class LeaseKeepAliveResponse(google.protobuf.message.Message):
 global___LeaseKeepAliveResponse = LeaseKeepAliveResponse
 
 @typing.final
+class LeaseTimeToLiveRequest(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ID_FIELD_NUMBER: builtins.int
+    id: builtins.int
+    def __init__(
+        self,
+        *,
+        id: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["id", b"id"]) -> None: ...
+
+global___LeaseTimeToLiveRequest = LeaseTimeToLiveRequest
+
+@typing.final
+class LeaseTimeToLiveResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: builtins.int
+    ID_FIELD_NUMBER: builtins.int
+    TTL_FIELD_NUMBER: builtins.int
+    GRANTED_TTL_FIELD_NUMBER: builtins.int
+    id: builtins.int
+    ttl: builtins.int
+    granted_ttl: builtins.int
+    @property
+    def header(self) -> global___Header: ...
+    def __init__(
+        self,
+        *,
+        header: global___Header | None = ...,
+        id: builtins.int = ...,
+        ttl: builtins.int = ...,
+        granted_ttl: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["granted_ttl", b"granted_ttl", "header", b"header", "id", b"id", "ttl", b"ttl"]) -> None: ...
+
+global___LeaseTimeToLiveResponse = LeaseTimeToLiveResponse
+
+@typing.final
 class AuthenticateRequest(google.protobuf.message.Message):
     """------------------------------------------------------------------------------- Auth and Maintenance"""
 
