@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from rdzv import worker
 from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.store_calls import Declined, NoAnswer, caller
+from rdzv.publishing import is_confirmed
 from rendezvousd.v1 import store_pb2 as pb
 
 TIMEOUT_S = 30.0  # a killed daemon has restarted, or another one has taken over, long before
@@ -22,6 +23,7 @@ class DaemonUnreachableError(ConnectionError):
 def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] = os.environ) -> bool:
     """Return True if this worker's round is the active one, and False if it is over. Call it before you publish a
     checkpoint: after False other workers may be training already, and this process is about to be stopped.
+    It first waits for the GPU, so True also means that the results of all collectives so far are complete.
 
     Raises DaemonUnreachableError if no daemon answers within `timeout_s` seconds; the caller then decides whether to
     publish. Raises NotAWorkerError outside of rdzvrun. Needs no torch.
@@ -32,6 +34,8 @@ def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] = os.env
         round_uid=worker.required(environ, worker.ROUND_UID),
     )
     endpoints = parse_endpoints(worker.required(environ, worker.ENDPOINT))
+    if not is_confirmed():
+        return False
     try:
         # a check without keys: only the round matters
         caller(endpoints).call("Check", pb.CheckRequest(scope=scope), pb.CheckReply, timeout_s)

@@ -23,6 +23,7 @@ from typing import Final
 from rdzv.page import compiling, mine
 from rdzv.page.layout import FACTS, FACTS_BYTES, NO_STEP, PACED, PHASE_NAME, PHASE_NAME_BYTES, STEPS, WAITS, Stage, Word
 from rdzv.page.mine import Page
+from rdzv.publishing import confirm
 from rdzv.worker import StateLostError
 
 __all__ = ["WAITS", "enter_round", "note_check", "note_state", "paced_phase", "phase", "progress"]
@@ -216,11 +217,15 @@ def phase(name: str, *, timeout: float | None = None) -> Iterator[None]:
 
     `timeout`: how many seconds it may take (default: no limit). See `--hang-timeout`. Phases may be nested. Raises
     ValueError if `timeout` is not above 0.
+
+    Before and after the block it waits for the GPU, and raises RoundBroken if the round of `rdzv.rounds()` is over.
     """
     if timeout is not None and not 0 < timeout < math.inf:
         raise ValueError(f"timeout: need a number of seconds above 0, got {timeout!r}")
     with _phase(name, 0 if timeout is None else max(1, round(timeout * 1000))):
+        confirm()
         yield
+        confirm()
 
 
 def paced_phase(name: str) -> AbstractContextManager[None]:

@@ -12,7 +12,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess.errors import StateLostError
+from rdzv.inprocess.errors import RoundBroken, StateLostError
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.repeat import Step
@@ -350,20 +350,15 @@ def test_exceptions_that_refer_to_each_other_are_no_break() -> None:
     assert loop.as_break(one) is one
 
 
-def test_not_all_workers_give_up_at_once_if_one_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The collectives of all others time out together, and the state must not be lost with the last of them."""
-    waits: list[float] = []
-
-    class Silent(Link):
-        def has_word_of_break(self, within_s: float) -> bool:
-            waits.append(within_s)
-            return False
-
+@pytest.mark.parametrize("has_finished_peer", [False, True])
+def test_a_failed_collective_without_a_death_ends_the_round_and_not_the_worker(has_finished_peer: bool) -> None:
+    """If one worker hangs, the collectives of all others time out together, and the state must not be lost."""
+    link = Link()
+    link.has_finished_peer = has_finished_peer
     error = RuntimeError("[gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 5000ms for recv operation")
-    for rank in range(4):
-        monkeypatch.setenv("RANK", str(rank))
-        assert Loop(lambda *_: Silent()).as_break(error) is error  # type: ignore[arg-type]
-    assert waits[0] < waits[1] < waits[2] == waits[3]
+    found = Loop(lambda *_: link).as_break(error)  # type: ignore[arg-type]
+    assert isinstance(found, RuntimeError if has_finished_peer else RoundBroken)
+    assert link.failures == ([] if has_finished_peer else [f"RuntimeError: {error}\n"])
 
 
 def test_only_the_first_process_group_of_a_turn_goes_on_in_the_next_round(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ C10D = "torch.distributed.distributed_c10d"
 NAMES = {
     f"{C10D}:_world.pg_map": (2, 4),
     f"{C10D}:_world.group_count": (2, 4),
+    f"{C10D}:_unregister_all_process_groups": (2, 4),
     f"{C10D}:_update_default_pg": (2, 4),
     f"{C10D}:_abort_process_group": (2, 6),
     f"{C10D}:_reconfigure": (2, 14),

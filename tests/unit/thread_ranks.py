@@ -110,13 +110,19 @@ class Link:
         self.broken = threading.Event()
         self.is_out = True
         self.round = 1
+        self.has_finished_peer = False
+        self.failures: list[str] = []
 
-    def leave(self) -> None:
+    def leave(self, *, holds: bool) -> None:
         self.broken.clear()
         self.round += 1
 
     def has_word_of_break(self, _: float) -> bool:
         return self.broken.is_set()
+
+    def report_failure(self, text: str) -> None:
+        self.failures.append(text)
+        self.broken.set()
 
     def script_failed(self, _: BaseException) -> None:
         pass

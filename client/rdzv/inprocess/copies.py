@@ -40,6 +40,7 @@ class Gather:
             row += bytes(self._bytes - len(row))
             rows = transfer.all_gather(torch.frombuffer(row, dtype=torch.uint8).to(self.device))
             settle(self.check)
+            rows = rows.cpu()
             self.longest = max(rows.view(torch.int64)[:, 0].tolist())
             needed, fits = self.longest + HEADER_BYTES, self.longest + HEADER_BYTES <= self._bytes
             if not fits or 4 * needed < self._bytes:
@@ -52,7 +53,7 @@ class Gather:
 
 
 def unpack(rows: torch.Tensor) -> list[bytes]:
-    found = map(contents.bytes_of, rows.cpu())
+    found = map(contents.bytes_of, rows)
     return [row[HEADER_BYTES:][: int.from_bytes(row[:HEADER_BYTES], "little")] for row in found]
 
 

@@ -1,8 +1,4 @@
-"""The process group of a round, from its forming until nothing uses it any more.
-
-NCCL's calls return before the GPU has done them. If their communicator is aborted, the GPU goes on with incomplete
-data, and no error follows. So before results are used, `wait_for_gpu` must return, and then the round must still run.
-"""
+"""The process group of a round, from its forming until nothing uses it any more."""
 
 from __future__ import annotations
 
@@ -46,6 +42,9 @@ _HIDDEN = (
 # ends this process, at once or in the next round.
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 _NONE, _TORCHS_DEFAULT = "0", "3"
+# NCCL's manual allows an abort at any time only for communicators that do not block.
+_NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
+POLL_S = 0.005
 
 
 @dataclass(slots=True)
@@ -79,6 +78,7 @@ class Groups:
         self._handling = os.environ.get(_HANDLING, _TORCHS_DEFAULT)
         self._store: Any = None
         self._round: object = None
+        self._connecting: threading.Thread | None = None
         self._scripts_hook = self._torchs_hook = sys.excepthook
         self._formed_at = math.inf  # of the present group
         atexit.register(self._leave_alone)
@@ -94,6 +94,8 @@ class Groups:
         before = gloo_sockets.open_sockets()
         self._aborts, self._sockets = {}, set()
         os.environ[_HANDLING] = _NONE if survives else self._handling
+        if survives:
+            os.environ.setdefault(_NONBLOCKING, "1")
         if not dist.is_initialized():
             # It names the group. torch does not reset it if a group breaks while it is made, and then this process and
             # a new one would wait for each other.
@@ -113,6 +115,47 @@ class Groups:
         if "gloo" in dist.get_backend_config() and not gloo_sockets.are_visible():
             self._sockets = gloo_sockets.open_sockets() - before
             log.warning(_HIDDEN)
+
+    def connect(self, check: Callable[[], None]) -> None:
+        """Make the NCCL communicator of the default group, if the state is sent with it. `check` raises an exception if
+        the round is over.
+
+        If a worker dies meanwhile, torch waits for it while it holds the lock that an abort needs. So another thread
+        waits, and is left behind with its group.
+        """
+        device = default_device()
+        if device.type != "cuda":
+            return
+        group, token, errors = dist.group.WORLD, torch.zeros(1, device="cpu").to(device), []
+
+        def reduce() -> None:
+            try:
+                torch.cuda.set_device(device)
+                dist.all_reduce(token, group=group)
+            except RuntimeError as error:
+                errors.append(error)
+
+        thread = self._connecting = threading.Thread(target=reduce, name="rdzv-connect", daemon=True)
+        thread.start()
+        while thread.is_alive():
+            check()
+            thread.join(POLL_S)
+        self._connecting = None
+        if errors:
+            raise errors.pop()
+
+    def nccl_error(self) -> str:
+        """Return the error that torch's watchdog has found in a communicator. Empty: there is none."""
+        groups = self._present if torch.cuda.is_initialized() and self._connecting is None else []
+        return next(filter(None, map(torch_private.nccl_error, groups)), "")
+
+    @property
+    def may_be_stale(self) -> bool:
+        """Return whether the script may have used the group of an earlier round in the present one."""
+        return time.monotonic() < self._formed_at + HELD_S and bool(self._held())
+
+    def _held(self) -> list[int]:
+        return [used.round for used in list(self._earlier) if used.idle_since is None and used.is_held]
 
     def end_collectives(self) -> None:
         """End all collectives, from another thread than theirs. One call may miss some of gloo's."""
@@ -149,6 +192,10 @@ class Groups:
         """Destroy all groups with NCCL. destroy_process_group() would wait for collectives that never end, and for a
         minute for threads that report the failure."""
         self._abort_nccl()
+        if self._connecting is not None:  # its abort ends when torch gives up
+            self._connecting = None
+            torch_private.forget_all_groups()
+            return
         for thread in list(self._aborts.values()):
             thread.join()
         torch_private.abort_all_groups()
@@ -172,7 +219,7 @@ class Groups:
 
     def explain(self, error: BaseException) -> None:
         """Add a note to the error of a collective if it may have used the group of an earlier round."""
-        if held := [used.round for used in list(self._earlier) if used.idle_since is None and used.is_held]:
+        if held := self._held():
             if sys.version_info >= (3, 11):
                 error.add_note(_STALE % held[0])
             else:  # tracebacks show no notes

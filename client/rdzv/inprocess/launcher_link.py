@@ -10,8 +10,10 @@ Messages from the launcher have a field `do`:
 
 Messages to the launcher have a field `is`, and the uid of their round:
 
-    in      the worker takes part in rounds, so it can be recovered inside the process
-    out     it does nothing for this round any more, and waits for the next one
+    in      the worker takes part in rounds, so it can be recovered inside the process. With {failed}: a collective has
+            failed with this text, and the round has not broken
+    out     it does nothing for this round any more, and waits for the next one {holds}: it alone could give others
+            the whole state
     done    it has left the loop, and does not come back
     left    the same, before the others were done {text}
 
@@ -90,11 +92,11 @@ class LauncherLink:
         self._worker = threading.get_ident()
         self._post("in")
 
-    def leave(self) -> None:
+    def leave(self, *, holds: bool = True) -> None:
         """Report that this worker does nothing for its round any more. Wait for the next round, and set its
         variables. Raises SystemExit if there is none. The calling thread is the one that trains."""
         self._worker = threading.get_ident()
-        self._post("out")
+        self._post("out", holds=holds)
         with self._news:
             while self._next is None:
                 self._news.wait()
@@ -120,9 +122,18 @@ class LauncherLink:
         return self.broken.is_set()
 
     @property
+    def has_finished_peer(self) -> bool:
+        """Return whether another worker has ended without a failure in this round."""
+        return self._finished == self._uid
+
+    @property
     def has_round(self) -> bool:
         """Return whether this process has begun in a round."""
         return bool(self._uid)
+
+    def report_failure(self, text: str) -> None:
+        """Ask the launcher to end the present round, although no worker has died."""
+        self._post("in", failed=text)
 
     def finish(self) -> None:
         """Report that this worker has left the loop, with all others."""
@@ -137,7 +148,7 @@ class LauncherLink:
         self._is_closed = True
         self._channel.close()
 
-    def _post(self, word: str, **more: str) -> None:
+    def _post(self, word: str, **more: str | bool) -> None:
         if self._is_closed:
             return
         with self._sending, suppress(Gone):  # the thread notices it too

@@ -84,13 +84,20 @@ class Position:
             """Copies, like those for loader processes, have the script's own class."""
             subclass, loader.__class__ = type(loader), base
             try:
-                return loader.__reduce_ex__(protocol)
+                make, arguments, *rest = loader.__reduce_ex__(protocol)
+                if make.__name__ == "__newobj__":  # pickle would compare the two classes
+                    return _new, arguments, *rest
+                return make, arguments, *rest
             finally:
                 loader.__class__ = subclass
 
         hook = {"__next__": next_batch} if hasattr(base, "__next__") else {"__iter__": batches}
         names = {"__slots__": (), "__module__": base.__module__, "__reduce_ex__": reduce, "_rdzv_base": base}
         return type(base)(base.__name__, (base,), {**names, **hook})  # type: ignore[no-any-return]
+
+
+def _new(kind: Any, *arguments: Any) -> Any:
+    return kind.__new__(kind, *arguments)
 
 
 class _Batches:

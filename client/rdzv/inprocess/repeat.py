@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rdzv.inprocess.state import tracker_of
+from rdzv.reporting import note_state
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -25,6 +26,7 @@ class Step:
         self._as_break = as_break
 
     def __enter__(self) -> None:
+        note_state(self._tracker.holder["step"])
         self._tracker.begin_step()
         try:
             self._check()
@@ -44,6 +46,7 @@ class Step:
         except BaseException as late:
             self._break(late)
             raise
+        note_state(self._tracker.holder["step"])
 
     def _break(self, error: BaseException) -> None:
         if self._tracker.undo is not None:

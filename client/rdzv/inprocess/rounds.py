@@ -6,12 +6,14 @@ import math
 import os
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import rdzv.publishing as publishing
+import rdzv.reporting as reporting
 from rdzv.inprocess import launcher_link
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.secondary import looks_like_victim
@@ -30,19 +32,11 @@ Connect = Callable[[Callable[[], None], Callable[[], None]], "LauncherLink | Non
 F = TypeVar("F", bound=Callable[["World"], object])
 
 # The neighbours of a worker that died get an error before the launcher knows of the death, and long before if a whole
-# node is gone. An error that looks like this waits for the launcher's word.
+# node is gone. An error that looks like this waits for the launcher's word. Without one, the worker reports it.
 WORD_S = 15.0
-# If a worker hangs, the collectives of all others time out together, and the state is lost with the last of them. So
-# ranks 0 and 1 give up before the rest, one after the other: one of them does not hang, and its end breaks the round.
-NEXT_S = 10.0
+NCCL_WORD_S = 2.0  # NCCL reports an error only after its own retries, so a lost node is known by then
 SAME_ERROR_S = 1.0  # an error leaves `step`, and then `process_group`; only the first one waits
 _EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)  # torch's CheckpointException is no Exception either
-_WAITS = "waiting for the other workers"  # the phase that the daemon shows
-
-
-def word_limit_s(rank: int) -> float:
-    """Return how long this rank waits for the launcher's word after an error that another worker may have caused."""
-    return WORD_S + NEXT_S * min(rank, 2)
 
 
 class Loop:
@@ -51,9 +45,11 @@ class Loop:
     def __init__(self, connect: Connect = launcher_link.connect) -> None:
         self.groups: Groups | None = None  # from the first one on
         self.has_state = False  # this process has formed a group, and so it has the state of the job
+        self.holds_state: Callable[[], bool] = lambda: True  # all of it, and not torn
         self.made = 0  # process groups in this round
         self.store: Any = None  # the bootstrap store of this round; under rdzvrun it is a RoundStore
         self._no_word_at = -math.inf  # when the launcher had no word about an error
+        self._nccl_failed_at: float | None = None  # infinite: it has been reported
         self._is_over = False
         self._link = connect(self._end_calls, self._tidy)
 
@@ -96,6 +92,19 @@ class Loop:
     def _tidy(self) -> None:
         if self.groups is not None:
             self.groups.tidy()
+            self._watch_nccl()
+
+    def _watch_nccl(self) -> None:
+        """Report an error of NCCL. The thread that trains gets none: it waits for the GPU, which waits for ever."""
+        assert self.groups is not None
+        link, now = self.link, time.monotonic()
+        if link is None or link.is_out or not (text := self.groups.nccl_error()):
+            self._nccl_failed_at = None
+        elif self._nccl_failed_at is None:
+            self._nccl_failed_at = now
+        elif now >= self._nccl_failed_at + NCCL_WORD_S:
+            self._nccl_failed_at = math.inf
+            link.report_failure(text)
 
     @property
     def is_broken(self) -> bool:
@@ -103,6 +112,7 @@ class Loop:
 
     def check(self) -> None:
         """Raise RoundBroken if the round is over."""
+        reporting.note_check()
         if self.is_broken:
             raise RoundBroken(f"round {round_number()} is over")
 
@@ -112,16 +122,27 @@ class Loop:
             return error
         if _may_be_secondary(error):
             is_same = time.monotonic() < self._no_word_at + SAME_ERROR_S
-            if not self.link.has_word_of_break(0.0 if is_same else word_limit_s(int(os.environ.get("RANK", "0")))):
+            if not is_same and not self._ends_round(error):
                 self._no_word_at = time.monotonic()
         elif not isinstance(error, RuntimeError | OSError):
             return error
         return RoundBroken(f"round {round_number()} is over") if self.is_broken else error
 
+    def _ends_round(self, error: BaseException) -> bool:
+        """Return whether the round is over after this error of a collective. If no worker has died, the network has
+        failed or a worker hangs. This one must not end for that, because it may be the last with the state."""
+        assert self.link is not None
+        if self.link.has_word_of_break(WORD_S):
+            return True
+        if self.link.has_finished_peer or (self.groups is not None and self.groups.may_be_stale):
+            return False  # a mistake of the script, which another round would repeat
+        self.link.report_failure("".join(traceback.format_exception(error)))
+        return self.link.has_word_of_break(WORD_S)
+
     def next_round(self) -> None:
         """Wait for the next round of this process."""
         assert self.link is not None
-        self.link.leave()
+        self.link.leave(holds=self.has_state and self.holds_state())
         self.made, self.store = 0, None
         for name in ("rdzv.reporting", "rdzv.stopping", "rdzv.store"):
             if (module := sys.modules.get(name)) is not None:
@@ -211,8 +232,6 @@ class World:
     def done(self) -> bool:
         """Wait until all workers of the round have called this. Return False if the round breaks before: then the loop
         has another iteration. It is called at the end of each iteration, so you need it only to know the answer."""
-        from rdzv.reporting import phase
-
         loop = self._loop
         if self._is_done or not _has_round_store():
             return True
@@ -225,7 +244,7 @@ class World:
         try:
             loop.check()
             store, key = _store(loop), self._count("done")
-            with phase(_WAITS):  # another rank may evaluate for hours, and that is no hang
+            with reporting.phase(reporting.WAITS):  # another rank may evaluate for hours, and that is no hang
                 store.wait([key], timedelta.max)
         except (RuntimeError, RoundBroken) as error:
             if not isinstance(loop.as_break(error), RoundBroken):
@@ -263,6 +282,8 @@ class World:
 
         loop = self._loop
         loop.made += 1
+        if self._state is not None:
+            loop.holds_state = tracker_of(self._state).holds_state
         waits, present = nullcontext(), (round_number(), os.environ.get(launcher_link.ROUND_UID))
         if "init_method" not in options:
             # Each group needs its own keys: gloo would connect to the closed ports of the last one.
@@ -274,6 +295,7 @@ class World:
                 # NCCL can wait for others only without an end, so all must be there before.
                 _store(loop).wait([self._count("there")])
             loop.need_groups().form(backend, options, loop.store, survives=loop.link is not None, round_=present)
+        loop.need_groups().connect(loop.check)
         member = Member(
             has_state=loop.has_state,
             device=default_device(),

@@ -130,6 +130,25 @@ def abort_all_groups() -> None:
         c10d._abort_process_group()
 
 
+def forget_all_groups() -> None:
+    """Let torch forget all groups, without a call of their backends."""
+    world = c10d._world
+    c10d._update_default_pg(None)
+    for registry in (world.pg_map, world.pg_names, world.pg_group_ranks, world.pg_backend_config, world.pg_to_tag):
+        registry.clear()
+    world.tags_to_pg.clear()
+    c10d._unregister_all_process_groups()
+
+
+def nccl_error(group: Any) -> str:
+    """Return which error the watchdog of a group has found. Empty: none, or torch is older than 2.7."""
+    error = getattr(cuda_backend(group), "get_error", None)
+    kind = error().name if error is not None else "SUCCESS"
+    if kind == "TIMEOUT":
+        return "Watchdog caught collective operation timeout"
+    return "" if kind == "SUCCESS" else f"NCCL communicator encountered error: {kind}"
+
+
 def forget_meshes() -> None:
     """Let torch forget the meshes of its operations on sharded tensors (DTensors). Otherwise, the result of an
     operation can belong to the mesh of an earlier round, if that had an equal one."""

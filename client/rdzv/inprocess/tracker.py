@@ -244,6 +244,10 @@ class Tracker:
         is_quiet = not self._draws_between and not self.own.positions
         return self.own.read() | own.random_items(states, states if is_quiet else None)
 
+    def holds_state(self) -> bool:
+        """Return whether this worker alone could give others the whole state."""
+        return self.commit.is_whole and not self.remade.were_loaded
+
     def leave_group(self) -> None:
         """Let go of everything that belongs to the last process group."""
         if self._parts is not None:

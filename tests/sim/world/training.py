@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from rdzv.inprocess.newest import newest
-from rdzv.inprocess.rounds import word_limit_s
+from rdzv.inprocess.rounds import WORD_S
 from tests.sim.world.machines import World
 
 if TYPE_CHECKING:
@@ -276,7 +276,7 @@ class Training:
 
     def _fail_after(self, worker: Worker, **how: bool) -> None:
         """Let a worker fail because of others. One that can go on waits some time to learn that its round is over."""
-        self.world.after(word_limit_s(worker.rank) if worker.loop is not None else 0.0, self._give_up, worker, how)
+        self.world.after(WORD_S if worker.loop is not None else 0.0, self._give_up, worker, how)
 
     def _give_up(self, worker: Worker, how: dict[str, bool]) -> None:
         if worker.acts:

@@ -1,0 +1,394 @@
+"""A recovery leaves the training as it is, or a warning names what prevents that. Each rank is a thread."""
+
+import pickle
+import random
+from collections import deque
+from contextlib import suppress
+from types import SimpleNamespace
+
+import numpy
+import pytest
+import torch
+from torch import nn
+
+import rdzv
+from rdzv.inprocess import contents, default_generators, torch_private
+from rdzv.inprocess.repeat import Step
+from rdzv.inprocess.state import State, tracker_of
+from tests.unit.thread_ranks import Threads
+
+LARGE = contents.LARGE_BYTES // 4
+
+
+def step(state):
+    return Step(state, lambda: None, lambda error: error)
+
+
+def break_in(state, change=lambda: None):
+    with suppress(rdzv.RoundBroken), step(state):
+        change()
+        raise rdzv.RoundBroken
+
+
+def learner(**values):
+    model = nn.Linear(2, 2)
+    return State(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), **values)
+
+
+def form(monkeypatch, states, new, **how):
+    """Begin a round. `new`: the ranks of new workers."""
+    threads = Threads(len(states), monkeypatch)
+    threads.run([(state, rank not in new) for rank, state in enumerate(states)], **how)
+    return threads
+
+
+def train(threads, states, body, steps=3):
+    def run(rank):
+        for _ in range(steps):
+            with step(states[rank]):
+                body(states[rank], rank)
+
+    threads.each(run)
+
+
+def warnings_of(caplog):
+    """Return the warnings, except that about random numbers: the threads share the default generators."""
+    return [text for text in dict.fromkeys(caplog.messages) if "random numbers" not in text]
+
+
+def count(state, rank):
+    state.total += rank + 1
+
+
+class Reader:
+    def __init__(self, position):
+        self.position = position
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, saved):
+        self.position = saved["position"]
+
+
+class Batches(Reader):
+    def __iter__(self):
+        while self.position < 4:
+            self.position += 1
+            yield self.position
+        self.position = 0
+
+
+def test_one_survivor_has_the_values_of_all_ranks(monkeypatch, caplog):
+    def new(rank):
+        return State(total=rdzv.PerRank(0), order=rdzv.PerRank({"samples": torch.full((LARGE,), rank)}))
+
+    states = [new(rank) for rank in range(4)]
+    train(form(monkeypatch, states, range(4)), states, count)
+    states = [states[2], new(9), new(9), new(9)]
+    form(monkeypatch, states, {1, 2, 3})
+    assert [(it.step, it.total, int(it.order["samples"][-1])) for it in states] == [(3, 3 * n + 3, n) for n in range(4)]
+    assert warnings_of(caplog) == []
+
+
+@pytest.mark.parametrize("size", [2, 4])
+def test_a_hook_redistributes_the_values_of_another_world_size(monkeypatch, size):
+    def new():
+        return State(total=rdzv.PerRank(0, resize=lambda old, rank, size: sum(old[rank::size])))
+
+    states = [new() for _ in range(3)]
+    train(form(monkeypatch, states, range(3)), states, count)
+    states = [states[1], *(new() for _ in range(size - 1))]
+    form(monkeypatch, states, range(1, size))
+    assert [it.total for it in states] == {2: [12, 6], 4: [3, 6, 9, 0]}[size]
+
+
+def test_another_world_size_without_a_hook_is_reported(monkeypatch, caplog):
+    states = [State(total=rdzv.PerRank(0), same=rdzv.PerRank(7)) for _ in range(2)]
+    train(form(monkeypatch, states, range(2)), states, count)
+    form(monkeypatch, states[1:], ())
+    [warning] = warnings_of(caplog)
+    assert "state.total differs between the ranks, and their number has changed from 2 to 1" in warning
+
+
+def test_undeclared_values_that_differ_at_the_start_are_named(monkeypatch, caplog):
+    states = [learner(reader=Reader(rank), seed=rank, weights=torch.rand(3), tags={"a", "b"}) for rank in range(2)]
+    form(monkeypatch, states, range(2))
+    assert [(it.reader.position, it.seed) for it in states] == [(0, 0), (1, 0)]
+    assert torch.equal(states[0].weights, states[1].weights)
+    assert [text.split()[1] for text in warnings_of(caplog)] == ["state.reader", "state.seed"]
+    states[1] = learner(reader=Reader(5), seed=5, weights=torch.rand(3), tags=set())
+    form(monkeypatch, states, {1})
+    assert states[1].reader.position == 1
+
+
+def test_an_undeclared_value_that_becomes_different_is_named(monkeypatch, caplog):
+    states = [State(total=0) for _ in range(2)]
+    train(form(monkeypatch, states, range(2)), states, count)
+    [warning] = warnings_of(caplog)
+    assert "state.total has become different" in warning
+
+
+def test_workers_of_the_last_release_get_all_values_in_one_broadcast(monkeypatch):
+    states = [State(step=rank, reader=Reader(rank), order=torch.Generator().manual_seed(rank)) for rank in range(3)]
+    monkeypatch.delattr(Threads, "all_gather_single")
+    monkeypatch.delattr(Threads, "isend")
+    train(form(monkeypatch, states, {0}, has_old_peers=lambda: True), states, lambda *_: None)
+    assert {(it.step, it.reader.position, it.order.initial_seed()) for it in states} == {(5, 2, 2)}
+
+
+def test_without_lockstep_a_step_uses_no_collective(monkeypatch):
+    states = [State(total=rdzv.PerRank(0)) for _ in range(2)]
+    form(monkeypatch, states, range(2), keeps_copies=False)
+    with step(states[0]):
+        states[0].total += 1
+    assert [it.step for it in states] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("make", "draw"),
+    [
+        (torch.Generator, lambda it: float(torch.rand(1, generator=it))),
+        (random.Random, random.Random.random),
+        (numpy.random.default_rng, lambda it: it.normal()),
+        (numpy.random.RandomState, lambda it: it.randn()),
+    ],
+)
+def test_a_generator_is_filled_and_draws_the_same_again(make, draw):
+    generator, drawn = make(), []
+    state = State(generator=generator)
+    break_in(state, lambda: drawn.append(draw(generator)))
+    assert (state.generator is generator, [draw(generator)]) == (True, drawn)
+
+
+def test_the_default_generators_keep_a_waiting_normal_variate():
+    def draw():
+        return random.gauss(0, 1), numpy.random.randn(), float(torch.randn(1))
+
+    draw()
+    states, expected = default_generators.read(), draw()
+    default_generators.put(states)
+    assert draw() == expected
+
+
+def test_the_scripts_own_names_see_what_is_put_back():
+    values = {"seen": {1}, "last": deque([1]), "counts": numpy.ones(1), "options": SimpleNamespace(rate=1)}
+    state = State(**values)
+
+    def change():
+        state.seen.add(2)
+        state.last.append(2)
+        state.counts += 1
+        state.options.rate = 2
+        state.seen = set()
+
+    break_in(state, change)
+    assert all(getattr(state, name) is value for name, value in values.items())
+    assert (state.seen, list(state.last), list(state.counts), state.options.rate) == ({1}, [1], [1], 1)
+
+
+def test_a_broken_step_leaves_no_gradient_no_group_and_no_mode():
+    state = learner(scale=nn.Parameter(torch.ones(1)), head=nn.Linear(2, 2))
+    outside = nn.Parameter(torch.ones(1))
+    state.optimizer.add_param_group({"params": [outside]})
+
+    def change():
+        (state.scale * outside).sum().backward()
+        state.optimizer.add_param_group({"params": state.head.parameters()})
+        state.model.eval().requires_grad_(False)
+
+    break_in(state, change)
+    assert (state.scale.grad, outside.grad, len(state.optimizer.param_groups)) == (None, None, 2)
+    assert (state.model.training, state.model.weight.requires_grad) == (True, True)
+
+
+def test_a_new_worker_gets_the_modes_and_groups_of_the_last_step(monkeypatch):
+    old, new = learner(head=nn.Linear(2, 2)), learner(head=nn.Linear(2, 2))
+    with step(old):
+        old.model.eval().bias.requires_grad_(False)
+        old.optimizer.add_param_group({"params": old.head.parameters(), "lr": 3.0})
+    old.head.eval()  # for an evaluation
+    form(monkeypatch, [old, new], {1})
+    assert (new.model.training, new.head.training, new.model.bias.requires_grad) == (False, True, False)
+    assert new.optimizer.param_groups[1]["lr"] == 3.0
+    assert new.optimizer.param_groups[1]["params"][0] is new.head.weight
+
+
+def test_the_batch_of_a_broken_step_is_fetched_again_also_after_an_epoch(monkeypatch):
+    state, trained, breaks = State(loader=Batches(0), epoch=0), [], {2, 4}
+    while state.epoch < 2:
+        form(monkeypatch, [state], () if trained else {0})
+        with suppress(rdzv.RoundBroken):
+            while state.epoch < 2:
+                for batch in state.loader:
+                    with step(state):
+                        if state.step in breaks:
+                            breaks.remove(state.step)
+                            raise rdzv.RoundBroken
+                    trained.append((state.epoch, batch))
+                state.epoch += 1
+    assert trained == [(epoch, batch) for epoch in range(2) for batch in range(1, 5)]
+
+
+def test_a_loader_can_still_be_sent_to_loader_processes():
+    state = State(loader=Batches(2))
+    copy = pickle.loads(pickle.dumps(state.loader))
+    assert (type(copy), list(copy), isinstance(state.loader, Batches)) == (Batches, [3, 4], True)
+
+
+@pytest.fixture
+def clones(monkeypatch):
+    found, clone = [], torch.Tensor.clone
+    monkeypatch.setattr(torch.Tensor, "clone", lambda it: found.append(it.numel()) or clone(it))
+    return found
+
+
+@pytest.mark.parametrize("through_data", [False, True])
+def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(clones, through_data):
+    state = learner(average=torch.zeros(LARGE + 1))
+    state.model.register_buffer("table", torch.zeros(LARGE + 2))
+    state.model.register_buffer("queue", torch.zeros(LARGE + 3))
+
+    def add(tensor):
+        (tensor.data if through_data else tensor).add_(1)
+
+    for _ in range(5):
+        clones.clear()
+        with step(state):
+            add(state.model.queue)
+            state.optimizer.step()
+            add(state.average)
+    assert [size for size in clones if size > LARGE] == [LARGE + 3]
+    break_in(state, lambda: add(state.model.queue))
+    assert ([int(it[0]) for it in (state.model.queue, state.average)], state._is_whole) == ([5, 5], True)
+
+
+def test_a_rare_change_of_a_large_tensor_is_undone_or_tears_the_state():
+    state = learner(average=torch.zeros(LARGE), table=torch.zeros(LARGE))
+    for _ in range(4):
+        with step(state):
+            state.optimizer.step()
+            state.average += 1
+    break_in(state, lambda: state.table.add_(1))
+    assert (int(state.table[0]), state._is_whole) == (0, True)
+    break_in(state, lambda: state.average.add_(1))
+    assert not state._is_whole
+
+
+def test_parameters_that_no_optimizer_changes_are_put_back():
+    """Like the momentum encoder of MoCo."""
+    state = learner(encoder=nn.Linear(200, 200))
+
+    def follow():
+        state.encoder.weight.data = state.encoder.weight.data + 1
+
+    with step(state):
+        follow()
+        state.optimizer.step()
+    before = state.encoder.weight.clone()
+    break_in(state, follow)
+    assert (torch.equal(state.encoder.weight, before), state._is_whole) == (True, True)
+
+
+def test_a_survivor_whose_step_was_cut_short_gets_the_state_of_one_that_finished_it(monkeypatch, caplog):
+    states = [learner(rate=1) for _ in range(2)]
+    break_in(states[0], states[0].optimizer.step)
+    with step(states[1]):
+        states[1].optimizer.step()
+        states[1].rate = 2
+    form(monkeypatch, states, ())
+    assert ([(it.step, it.rate) for it in states], warnings_of(caplog)) == ([(1, 2)] * 2, [])
+
+
+HABITS = {
+    "state.total changes after optimizer.step()": "optimizer count",
+    "random numbers are drawn after": "optimizer draw",
+    "a collective follows state.optimizer.step()": "optimizer collective",
+    "a collective is between state.optimizer.step()": "optimizer collective other",
+    "computed gradients for state.optimizer": "backward",
+    "state.epoch changes between two steps": "optimizer | collective epoch",
+    "state.order belongs to a rank, and 1 MB": "shuffle optimizer",
+    "": "count draw collective backward optimizer other epoch | collective",
+}
+
+
+@pytest.mark.parametrize("warning", HABITS)
+def test_a_habit_that_a_recovery_cannot_repeat_is_named_once(monkeypatch, caplog, warning):
+    state, collectives = learner(total=rdzv.PerRank(0), epoch=0, order=rdzv.PerRank(torch.zeros(1 << 18))), []
+    state.other = torch.optim.SGD(state.model.parameters(), lr=0.1) if "other" in HABITS[warning] else None
+    monkeypatch.setattr(torch_private, "collectives", lambda: len(collectives))
+    actions = {
+        "optimizer": state.optimizer.step,
+        "other": lambda: state.other.step(),
+        "count": lambda: count(state, 0),
+        "draw": random.random,
+        "collective": lambda: collectives.append(1),
+        "backward": lambda: state.model(torch.ones(2)).sum().backward(),
+        "epoch": lambda: setattr(state, "epoch", state.epoch + 1),
+        "shuffle": lambda: state.order.add_(1),
+    }
+    inside, _, after = HABITS[warning].partition("|")
+    for _ in range(4):
+        with step(state):
+            for name in inside.split():
+                actions[name]()
+        for name in after.split():
+            actions[name]()
+    assert [warning in text for text in caplog.messages] == ([True] if warning else [])
+
+
+def test_parameters_outside_of_the_state_are_named(caplog):
+    with step(State(adam=torch.optim.Adam(nn.Linear(1, 1).parameters()))):
+        pass
+    assert "state.adam has parameters that are in no module or tensor of the state" in caplog.text
+
+
+def test_what_cannot_belong_to_a_rank_is_refused():
+    with pytest.raises(TypeError, match=r"state\.head cannot be PerRank"):
+        State(head=rdzv.PerRank(nn.Linear(1, 1)))
+    with pytest.raises(TypeError, match="resize: need a function"):
+        rdzv.PerRank(1, resize=3)
+    with pytest.raises(TypeError, match=r"state\.call cannot be sent"), step(State(call=rdzv.PerRank(lambda: 1))):
+        pass
+
+
+def test_a_checkpoint_has_the_whole_state_and_is_loaded_only_if_it_is_newer(tmp_path):
+    path, old, new = tmp_path / "state.pt", learner(total=rdzv.PerRank(0)), learner(total=rdzv.PerRank(0))
+    assert new.restore(path) == 0
+    with step(old):
+        old.total += 1
+        old.model.eval()
+    old.save(path)
+    expected = torch.rand(1)
+    assert (new.restore(path), new.total, new.model.training, torch.rand(1)) == (1, 1, False, expected)
+    assert torch.equal(new.model.weight, old.model.weight)
+    with step(new):
+        new.total += 1
+    assert (new.restore(path), new.total, [it.name for it in tmp_path.iterdir()]) == (2, 2, ["state.pt"])
+
+
+def test_a_checkpoint_of_version_1_is_read(tmp_path):
+    """Its values are in pickle's protocol 0 here, so that the test shows them."""
+    layout = {"training": {}, "requires_grad": {}, "groups": {}, "gradients": []}
+    ranks = [{"value/total": b"I7\n.", "resume/torch": contents.bytes_of(torch.Generator().manual_seed(5).get_state())}]
+    torch.save(
+        {"rdzv.State": 1, "step": 3, "values": {"epoch": 2}, "layout": layout, "ranks": ranks}, tmp_path / "1.pt"
+    )
+    state = State(epoch=0, total=0)
+    assert (state.restore(tmp_path / "1.pt"), state.epoch, state.total, torch.initial_seed()) == (3, 2, 7, 5)
+
+
+def test_a_wrong_checkpoint_is_refused_and_changes_nothing(tmp_path):
+    path, state = tmp_path / "state.pt", learner()
+    for write, error in [
+        (lambda: path.write_text("text"), "is not a checkpoint of state.save"),
+        (lambda: torch.save({"model": 1}, path), "is not a checkpoint of state.save"),
+        (lambda: torch.save({"rdzv.State": 2}, path), "upgrade rendezvousd"),
+        (lambda: State(step=5).save(path), r"has no state\.model"),
+    ]:
+        write()
+        with pytest.raises(ValueError, match=error):
+            state.restore(path)
+    with pytest.raises(RuntimeError, match="between two steps"), step(state):
+        state.save(path)
+    assert (state.step, tracker_of(state).commit.is_whole) == (0, True)
