@@ -9,6 +9,7 @@ rdzv.rounds()      a loop whose process survives the failure of others; see also
 rdzv.publish()     write a result that appears only if it is complete
 rdzv.join()        take part in a job without a launcher
 rdzv.should_stop() whether this worker must save its state and exit; see also on_stop and leave
+rdzv.StepSampler() the same samples in each step, for each number of workers
 rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
 rdzv.__version__   the version of the installed package
 
@@ -26,6 +27,7 @@ cli/          the command line
 operator/     the commands of rdzvctl
 inprocess/    recovery inside the process
 checkpoints/  which checkpoints are complete
+samples/      which samples each step trains
 net/          addresses, connections, blocking calls
 page/         the memory that a worker shares with its launcher
 secondary.py  which errors follow from the failure of another worker
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from rdzv.inprocess.state import State
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
+    from rdzv.samples.sampler import StepSampler
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
     from rdzv.worker import NotAWorkerError, Round, StateLostError
@@ -63,6 +66,7 @@ __all__ = [
     "RoundOverError",
     "State",
     "StateLostError",
+    "StepSampler",
     "Store",
     "StoreError",
     "StoreLostError",
@@ -100,6 +104,7 @@ _HOMES = {
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),
+    "StepSampler": ("rdzv.samples.sampler", "StepSampler"),
     "Store": ("rdzv.store", "Store"),
     "StoreError": ("rdzv.store", "StoreError"),
     "StoreLostError": ("rdzv.store", "StoreLostError"),
