@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import torch
 
 import rdzv
 from rdzv.launcher.pages import WorkerPage
@@ -19,7 +20,7 @@ from tests.daemon import ROOT
 PACKAGES = {"pytorch_lightning": ("lightning_user", 5), "transformers": ("transformers_user", 2)}
 
 
-# Both trainings are forks of one process, because the imports take most of the time.
+# All trainings are forks of one process, because the imports take most of the time.
 TRAIN = """
 import gc, multiprocessing, os, runpy, sys
 package, script, variable, *directories = sys.argv[1:]
@@ -45,13 +46,17 @@ def test_a_trainer_reports_its_progress_and_stops_at_the_agreed_step(package, tm
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed")
     whole, stopped = tmp_path_factory.mktemp("whole"), tmp_path_factory.mktemp("stopped")
-    first, second = WorkerPage(str(whole / "page")), WorkerPage(str(stopped / "page"))
+    particular = tmp_path_factory.mktemp("stopped") / "particular"  # accumulates, or keeps only the best checkpoint
+    particular.mkdir()
+    first, second, third = (WorkerPage(str(it / "page")) for it in (whole, stopped, particular))
     second.words[Word.GATE] = second.words[Word.STOP_AT] = 4
-    command = [sys.executable, "-c", TRAIN, package, PACKAGES[package][0], PATH, whole, stopped]
+    third.words[Word.GATE] = third.words[Word.STOP_AT] = 4 if package == "transformers" else 1
+    command = [sys.executable, "-c", TRAIN, package, PACKAGES[package][0], PATH, whole, stopped, particular]
     subprocess.run(command, cwd=ROOT, env={**os.environ, "HF_HUB_OFFLINE": "1"}, check=True, timeout=250)
     check_progress(package, first, (whole / "printed").read_text())
     check_torn_files(whole)
-    check_stop(second, stopped)
+    check_stop(second, stopped, 4)
+    check_stop(third, particular, 4 if package == "transformers" else 1)
 
 
 def check_progress(package, page, printed):
@@ -77,7 +82,11 @@ def check_torn_files(directory):
         path.write_bytes(content)
 
 
-def check_stop(page, directory):
-    assert (page.words[Word.STEP], page.words[Word.STOPPED]) == (4, 1)
-    assert (directory / "stopped.ckpt").exists() or (directory / "checkpoint-4").exists()
+def check_stop(page, directory, step):
+    assert (page.words[Word.STEP], page.words[Word.STOPPED]) == (step, 1)
+    assert Path(rdzv.latest_checkpoint(directory)).name in ("stopped.ckpt", "epoch=0-step=4.ckpt", "checkpoint-4")
+    if not (directory / "checkpoint-4").exists():
+        loop = torch.load(directory / "stopped.ckpt", weights_only=False)["loops"]["fit_loop"]
+        assert loop["epoch_loop.batch_progress"]["total"]["processed"] == (3 if step == 1 else 4)
+        assert loop["epoch_progress"]["total"]["processed"] == 0
     assert "goes on after its training" not in (directory / "printed").read_text()

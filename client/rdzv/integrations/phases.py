@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from rdzv.reporting import phase
+from rdzv.reporting import paced_phase, phase
 
 
 class CurrentPhase:
@@ -13,10 +13,11 @@ class CurrentPhase:
     def __init__(self) -> None:
         self._open = ExitStack()
 
-    def begin(self, name: str) -> None:
-        """Begin a phase. It replaces the last one."""
-        self._open.close()
-        self._open.enter_context(phase(name))
+    def begin(self, name: str, *, is_paced: bool = False) -> None:
+        """Begin a phase. It replaces the last one, without a moment between them. `is_paced`: see `paced_phase`."""
+        with self._open:
+            self._open = ExitStack()
+            self._open.enter_context(paced_phase(name) if is_paced else phase(name))
 
     def end(self) -> None:
         self._open.close()

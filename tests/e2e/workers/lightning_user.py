@@ -33,6 +33,8 @@ callbacks = [
 ]
 trainer = Trainer(
     max_epochs=1,
+    min_epochs=1,
+    accumulate_grad_batches=3 if sys.argv[1].endswith("particular") else 1,
     accelerator="cpu",
     callbacks=callbacks,
     logger=False,

@@ -27,15 +27,18 @@ arguments = TrainingArguments(
     eval_strategy="steps",
     eval_steps=3,
     save_steps=3,
+    **({"load_best_model_at_end": True, "save_total_limit": 1} if sys.argv[1].endswith("particular") else {}),
     report_to=[],
     use_cpu=True,
     disable_tqdm=True,
 )
-Trainer(
+trainer = Trainer(
     model=Model(),
     args=arguments,
     train_dataset=data,
     eval_dataset=data,
     callbacks=[RendezvousCallback()],
-).train()
+)
+trainer.train()
+trainer.evaluate()
 print("goes on after its training")
