@@ -43,3 +43,4 @@ class JobWork(Struct, frozen=True, kw_only=True):
     reached: Reached | None = None  # in the last round that has made steps
     went_back: str = ""  # the last time that it did, for people
     went_back_round: int = 0
+    went_back_steps: tuple[int, int] | None = None  # as in Work

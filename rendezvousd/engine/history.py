@@ -15,6 +15,7 @@ from typing import TypeAlias
 from rendezvousd.core.events import Event
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
 from rendezvousd.core.model import CauseKind, Job, JobUid
+from rendezvousd.engine.timeline import Timeline
 
 EVENTS_MAX = 1000  # of one job
 BYTES_MAX = 10 << 20  # of all jobs, about
@@ -82,6 +83,7 @@ class JobHistory:
     last_step: int = NO_STEP  # the greatest one that a worker has reported
     repeats_until: int = NO_STEP  # the greatest step before this round, until the workers have passed it
     repeats: bool = False  # workers have reported a step that an earlier round had finished
+    timeline: Timeline = field(default_factory=Timeline)
 
     def time_spent(self, now: float) -> Spent:
         """Return what the time of the job was spent on, up to now."""
@@ -145,6 +147,7 @@ class History:
         """Record what these events have changed, and return it."""
         found = what_happened(before, job, events)
         history = self._of(job)
+        history.timeline.follow(job, self.unix())
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
         if any(event.kind is JobEventKind.ROUND_FORMED for event in found):
             history.repeats_until, history.repeats = history.last_step, False
@@ -163,6 +166,7 @@ class History:
         if history is None or history.current is None:
             return
         history.last_step = max(history.last_step, step)
+        history.timeline.add_step(step, self.unix())
         doing, cause = history.current
         if step > history.repeats_until:
             history.repeats_until, history.repeats = NO_STEP, False
@@ -171,6 +175,16 @@ class History:
         elif doing is Activity.TRAINING:
             history.repeats = True
             self._turn(history, (Activity.REPEATING, cause))
+
+    def started(self, run_id: str, number: int, phases_ms: dict[str, int]) -> None:
+        """Note how long the phases of a round's start took on one node."""
+        if (history := self._jobs.get(run_id)) is not None:
+            history.timeline.add_start(number, phases_ms)
+
+    def timeline(self, job: Job) -> Timeline:
+        """Return what this daemon has seen of a job's steps and rounds."""
+        history = self._jobs.get(job.run_id)
+        return Timeline() if history is None or history.job_uid != job.uid else history.timeline
 
     def takes_over(self, job: Job, text: str) -> None:
         """Record that this daemon serves a job that another one has served."""
@@ -181,6 +195,7 @@ class History:
             restarts_used=job.watermark.restarts_used,
         )
         self._add(job, self._of(job), event)
+        self._of(job).timeline.follow(job, self.unix())
 
     def all(self) -> list[JobHistory]:
         """Return the histories of all jobs."""

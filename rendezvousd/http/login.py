@@ -16,6 +16,7 @@ COOKIE = "rendezvousd"
 # A function that returns whether the token of an open request is still valid. Missing if the daemon has no tokens.
 STILL_ALLOWED = "still_allowed"
 JOBS = "jobs"  # the pattern of the token for run ids; missing in the same case
+IS_OPERATOR = "is_operator"  # missing in the same case
 OPEN = ("/healthz", "/readyz", "/login", "/static/")  # probes have no token, and the form needs its style
 SEES = frozenset({"reader", "operator"})
 FORM = Path(__file__).with_name("static") / "login.html"
@@ -38,6 +39,7 @@ def protected(tokens: Tokens) -> Middleware:
         if not _covers(request, grant):
             raise web.HTTPForbidden(text=f"Token {grant.token.name} is not for this job.\n")
         jobs = request[JOBS] = grant.token.jobs
+        request[IS_OPERATOR] = "operator" in grant.roles
         request[STILL_ALLOWED] = lambda: (now := _find(tokens, given)) is not None and now.token.jobs == jobs
         return await handler(request)
 
@@ -58,6 +60,7 @@ def _covers(request: web.Request, grant: Grant) -> bool:
 
 def routes(tokens: Tokens) -> list[web.RouteDef]:
     """Return the routes of the login form."""
+    refused = FORM.read_text().replace(" hidden>", ">")
 
     async def form(_: web.Request) -> web.StreamResponse:
         return web.FileResponse(FORM)
@@ -65,7 +68,7 @@ def routes(tokens: Tokens) -> list[web.RouteDef]:
     async def log_in(request: web.Request) -> web.StreamResponse:
         given = str((await request.post()).get("token", "")).strip()
         if _find(tokens, given) is None:
-            return web.FileResponse(FORM, status=401)
+            return web.Response(text=refused, content_type="text/html", status=401)
         reply = web.HTTPSeeOther("/")
         reply.set_cookie(COOKIE, given, httponly=True, samesite="Strict", secure=request.secure)
         return reply

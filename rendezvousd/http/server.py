@@ -19,8 +19,8 @@ from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.http import shown
-from rendezvousd.http.login import JOBS, STILL_ALLOWED, protected, routes
+from rendezvousd.http import rounds, shown
+from rendezvousd.http.login import IS_OPERATOR, JOBS, STILL_ALLOWED, protected, routes
 from rendezvousd.http.metrics import CONTENT_TYPE, Metrics
 from rendezvousd.rpc.tokens import Tokens
 from rendezvousd.rpc.views import Views
@@ -112,6 +112,7 @@ class Pages:
                 web.get("/static/{name}", self.static),
                 web.get(STREAM, self.stream),
                 web.get("/api/job", self.job),
+                web.get("/api/round", self.round),
                 web.get("/metrics", self.metrics),
                 web.get("/healthz", self.healthz),
                 web.get("/readyz", self.readyz),
@@ -168,6 +169,13 @@ class Pages:
         """Reply with the state of the job `id`, or of all jobs without one."""
         return web.Response(body=await self._state(request), content_type="application/json")
 
+    async def round(self, request: web.Request) -> web.StreamResponse:
+        """Reply with the traceback or the stacks of round `number` of the job `id`."""
+        engine, query = self._leader_gate.engine, request.query
+        timeline = engine.history.timeline(engine.job_entry(query.get("id", "")).job)
+        found = rounds.details(timeline, query.get("number", ""), with_stacks=request.get(IS_OPERATOR, True))
+        return web.Response(body=shown.encode(found), content_type="application/json")
+
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """Send the state of the job `id`, or of all jobs, each time that it has changed (server-sent events)."""
         if self._streams >= STREAMS_MAX:
@@ -219,8 +227,9 @@ class Pages:
         job_entry = engine.job_entry(run_id)
         view = await self._views.job(job_entry)
         spent, events = engine.history.time_spent(job_entry.job), engine.history.of(job_entry.job)
+        more = {"timeline": rounds.overview(engine.history.timeline(job_entry.job)), "now": engine.history.unix()}
         # in a thread, because nodes must not wait while thousands of rows are made
-        return await asyncio.to_thread(shown.job_with_nodes, view, spent, events)
+        return await asyncio.to_thread(shown.job_with_nodes, view, spent, events, more)
 
 
 @web.middleware

@@ -38,7 +38,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
     }
 
 
-def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded]) -> bytes:
+def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded], more: dict[str, Any]) -> bytes:
     """Return a job with everything that its page shows. `data`: a JobView."""
     view = pb.JobView.FromString(data)
     return encode(
@@ -49,6 +49,7 @@ def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded])
             "health": health(view),
             "spent": spent(time_spent),
             "events": events(recorded),
+            **more,
         }
     )
 
@@ -107,9 +108,10 @@ def spent(found: Spent) -> list[list[Any]]:
 
 
 def events(found: Iterable[Recorded]) -> list[list[Any]]:
-    """Return a row for each event: its number, unix time, kind, round, text and cause."""
+    """Return a row for each event: its number, unix time, kind, round, text, cause and node."""
     return [
-        [it.seq, round(it.unix_s, 3), it.event.kind.value, it.event.round, it.event.text, _cause(it)] for it in found
+        [it.seq, round(it.unix_s, 3), it.event.kind.value, it.event.round, it.event.text, _cause(it), it.event.node]
+        for it in found
     ]
 
 

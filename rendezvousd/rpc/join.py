@@ -40,6 +40,7 @@ from rendezvousd.rpc.peers import add_check, read_replies
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.progress import read_end
 from rendezvousd.rpc.shared_port import real_peer
+from rendezvousd.rpc.startups import note_startup
 from rendezvousd.rpc.status import refusals, status_text
 from rendezvousd.rpc.work import add_work, read_work
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -282,6 +283,8 @@ class JoinStream:
         if not self._engine.heartbeat(row, self):
             return False
         row.progress, row.startup = progress, startup or row.startup
+        if startup:
+            note_startup(self._engine, self.run_id, startup)
         if progress is not None and progress.step is not None:
             self._engine.history.progress(self.run_id, progress.step)
         self.notify()

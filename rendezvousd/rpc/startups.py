@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.convert import cut
+from rendezvousd.rpc.convert import NUMBER_MAX, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NODES_MAX = 100
@@ -23,6 +23,15 @@ def get_startups(engine: Engine, run_id: str) -> pb.GetStartupsReply:
             it.package, it.reason = (cut(text, TEXT_BYTES, one_line=True) for text in (it.package, it.reason))
         reply.nodes.add(node_name=name, startup=startup)
     return reply
+
+
+def note_startup(engine: Engine, run_id: str, data: bytes) -> None:
+    """Add the phases of a node's serialised Startup to the job's history."""
+    startup = pb.Startup.FromString(data)
+    phases = {
+        it.name.removesuffix("_ms"): min(ms, NUMBER_MAX) for it, ms in startup.ListFields() if it.name.endswith("_ms")
+    }
+    engine.history.started(run_id, startup.round, phases)
 
 
 def _own_ms(it: pb.Startup) -> int:

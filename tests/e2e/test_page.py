@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,8 +12,9 @@ from typing import Any
 
 import pytest
 
+from rendezvousd.http.server import STATIC
 from tests.daemon import daemon
-from tests.e2e.harness import JobHarness
+from tests.e2e.harness import WORKERS, JobHarness
 from tests.ports import free_port
 
 playwright = pytest.importorskip("playwright.sync_api")
@@ -23,7 +27,7 @@ pytestmark = pytest.mark.system("" if CHROMIUM else "chromium is not installed")
 @pytest.fixture
 def browser() -> Iterator[Any]:
     with playwright.sync_playwright() as driver:
-        chromium = driver.chromium.launch(executable_path=CHROMIUM, args=["--no-sandbox"])
+        chromium = driver.chromium.launch(executable_path=CHROMIUM, args=["--disable-background-networking"])
         yield chromium
         chromium.close()
 
@@ -69,6 +73,9 @@ def test_a_token_for_some_jobs_opens_their_pages_only(browser: Any, tmp_path: Pa
     with daemon(tmp_path, f"--token-file={tokens}", f"--http=127.0.0.1:{port}"):
         page = browser.new_page()
         page.goto(f"http://127.0.0.1:{port}/")
+        page.locator("[name=token]").fill("<b>wrong</b>")
+        page.locator("[name=token]").press("Enter")
+        page.get_by_role("alert").filter(has_text="This token is not valid").wait_for()
         page.locator("[name=token]").fill(secret)
         page.locator("[name=token]").press("Enter")
         alert = page.get_by_role("alert")
@@ -77,3 +84,78 @@ def test_a_token_for_some_jobs_opens_their_pages_only(browser: Any, tmp_path: Pa
         alert.filter(has_text="there is no job 'team-1'").wait_for()
         page.evaluate("location.hash = 'other'")
         alert.filter(has_text="Token team is not for this job.").wait_for()
+
+
+def colours_differ(page):
+    """Return whether each legend has another colour for each of its entries."""
+    return page.evaluate("""[...document.querySelectorAll('.legend')].every((legend) => {
+        const colours = [...legend.querySelectorAll('.square')].map((it) => it.style.background);
+        return new Set(colours).size === colours.length;
+    })""")
+
+
+@pytest.mark.torch(False)
+def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser, tmp_path):
+    """With PICTURE=docs/page.png, this test makes the picture of the manual."""
+    port, tokens, picture = free_port(), tmp_path / "tokens", os.environ.get("PICTURE")
+    secrets = {role: role * 4 for role in ("node", "reader", "operator")}
+    tokens.write_text("".join(f"{role}:{role}:*:{secret}\n" for role, secret in secrets.items()))
+    jobs.daemon(f"--http=127.0.0.1:{port}", f"--token-file={tokens}")
+    names = ["gpu-01", "gpu-02" if picture else "<b>gpu-02</b>"]
+    for rank, name in enumerate(names):
+        options = [f"--node-name={name}", f"--node-rank={rank}", "--hang-timeout=3"]
+        worker, env = [str(WORKERS / "troubled.py")], {"RENDEZVOUSD_TOKEN": secrets["node"]}
+        jobs.launch(f"n{rank}", "2", nproc=2, restarts=3, options=options, worker=worker, env=env)
+    pages, problems = {}, []
+    for role in ("reader", "operator"):
+        headers = {"Authorization": f"Bearer {secrets[role]}"}
+        page = pages[role] = browser.new_page(viewport={"width": 1000, "height": 900}, extra_http_headers=headers)
+        page.set_default_timeout(120_000)
+        for event in ("pageerror", "dialog"):
+            page.on(event, lambda it: problems.append(str(it)))
+        page.goto(f"http://127.0.0.1:{port}/#job")
+        page.locator("#cause-title", has_text="Why round 2 hung").wait_for()
+    assert f"rank 2 on {names[1]} hangs at load_batch" in page.locator("#verdict").inner_text()
+    assert page.locator("#evidence h3").all_inner_texts() == [f"rank 2 on {names[1]}", "ranks 0, 1, 3"]
+    assert "wait_for_others" in page.locator("#evidence pre").last.inner_text()
+    assert "role operator shows the stacks" in pages["reader"].locator("#evidence").inner_text()
+    assert (
+        "wait_for_others"
+        not in pages["reader"].request.get(f"http://127.0.0.1:{port}/api/round?id=job&number=2").text()
+    )
+    page.locator("#round-table td", has_text=re.compile(r"^\d+, from step \d+ to 80$")).wait_for()
+    page.locator("#round-table tr", has_text="it runs").get_by_role("img", name=re.compile("first step")).wait_for()
+    page.screenshot(path=tmp_path / "hang.png", full_page=True)
+    page.get_by_role("button", name="rank 1 on gpu-01 exited with code 1").click()
+    output = page.locator("#evidence pre", has_text="ValueError: bad sample <img src=x onerror=alert(1)>")
+    assert "in load_batch" in output.inner_text()
+    assert page.locator("#plot title").count() == 2, "two rounds have lost steps"
+    page.screenshot(path=picture or tmp_path / "failure.png", full_page=True)
+    page.locator("#search").fill("rank 3")
+    assert page.locator("#node-table tbody td").all_inner_texts()[:6:5] == [names[1], "1"]
+    assert (page.locator("main img, main b").count(), problems) == (0, [])
+    assert colours_differ(page)
+
+
+def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(browser, tmp_path):
+    port, states = free_port(), re.findall(r'"?([a-z ]+)"?: "#', (STATIC / "parts.js").read_text())[6:22]
+    rows = [[f"node-{n}", "running", 8 * n, 8 * n + 7, 60, 0.5, "10.0.0.1", "step 5"] for n in range(10_000)]
+    for row, state in zip(rows[9000:], states, strict=False):
+        row[1] = state.strip()
+    job = {"id": "big", "uid": "u", "phase": "running", "explain": "", "min": 1, "max": 1, "restarts": [0, 0], "age": 1}
+    state = {"job": job, "progress": {}, "nodes": rows, "spent": [], "events": [], "now": 0}
+    state |= {"health": {"node-7777": {"unfit": "GPU 3 is lost"}}, "timeline": {"points": [], "rounds": []}}
+    with daemon(tmp_path, f"--http=127.0.0.1:{port}"):
+        page = browser.new_page(bypass_csp=True)
+        body = f"data: {json.dumps(state)}\n\n"
+        page.route("**/api/stream*", lambda route: route.fulfill(body=body, content_type="text/event-stream"))
+        page.goto(f"http://127.0.0.1:{port}/#big")
+        page.get_by_text("1 to 25 of 10000").wait_for()
+        first = page.locator("#node-table tbody tr").first
+        assert re.search(r"node-7777.*GPU 3 is lost", first.inner_text(), re.DOTALL)
+        assert (page.locator("#node-legend li").count(), colours_differ(page)) == (16, True)
+        page.get_by_role("button", name="Next").click()
+        page.get_by_text("26 to 50 of 10000").wait_for()
+        page.locator("#search").fill("rank 79999")
+        assert first.inner_text().startswith("node-9999")
+        page.screenshot(path=tmp_path / "large.png", full_page=True)

@@ -67,4 +67,4 @@ def went_back(job: Job) -> str:
 def _went_back(job: Job, number: int, before: int, after: int) -> Job:
     why = f" when the round before broke: {job.last_cause.text}" if job.last_cause is not None else ""
     text = f"round {number} went back from step {before} to step {after}; no worker kept the state{why}"
-    return replace(job, work=replace(job.work, went_back=text, went_back_round=number))
+    return replace(job, work=replace(job.work, went_back=text, went_back_round=number, went_back_steps=(before, after)))

@@ -1,0 +1,85 @@
+// The table of rounds, and the root cause of the chosen one: its traceback, or the stacks of its hang.
+
+import { $, clock, duration, element, fillBar, isNew, row, short, showLegend } from "./parts.js";
+
+const PHASES = ["stop", "rendezvous", "start", "imports", "first step"];
+const RANKS_NAMED = 8;
+
+let job = "";
+let rounds = [];
+let chosen = null;  // null: the last round that has failed
+
+export function resetRounds() {
+  chosen = null;
+}
+
+export function showRounds(id, uid, all) {
+  [job, rounds] = [id, all];
+  if (isNew("rounds", [uid, rounds])) showTable();
+  showCause(uid);
+}
+
+const seconds = ({ phases }) => PHASES.map((name) => phases[name.replace(" ", "_")] ?? 0);
+const sum = (values) => values.reduce((a, b) => a + b, 0);
+
+function showTable() {
+  const longest = Math.max(0.001, ...rounds.map((it) => sum(seconds(it))));
+  showLegend($("phase-legend"), PHASES.map((name) => [name, name]));
+  $("round-table").tBodies[0].replaceChildren(...rounds.toReversed().map((round) => {
+    const { number, from, to, cause, failed, wentBack } = round;
+    const why = element(failed ? "button" : "span", cause || (to === null ? "it runs" : "the job has ended"), failed ? "link" : "");
+    why.addEventListener("click", () => {
+      if (!failed) return;
+      chosen = number;
+      showCause().then(() => $("cause").scrollIntoView({ block: "nearest" }));
+    });
+    const lost = wentBack ? `${wentBack[0] - wentBack[1]}, from step ${wentBack[0]} to ${wentBack[1]}` : "";
+    const made = row(`${number}`, clock(from), startOf(round, longest), lost, to === null ? "" : duration(to - from), why);
+    made.cells[5].className = "why";
+    return made;
+  }));
+}
+
+function startOf(round, longest) {
+  const times = seconds(round), made = element("div", "", "start-bar");
+  if (sum(times) === 0) return made;
+  const bar = element("div", "", "bar");
+  const parts = PHASES.map((name, at) => [name, times[at]]).filter(([, time]) => time > 0);
+  fillBar(bar, parts.map(([name, time]) => [name, time / longest]));
+  bar.role = "img";
+  bar.ariaLabel = bar.title = parts.map(([name, time]) => `${name} ${short(time)}`).join(", ");
+  made.append(bar, short(sum(times)));
+  return made;
+}
+
+async function showCause(uid) {
+  const round = rounds.findLast((it) => it.failed && [null, it.number].includes(chosen));
+  $("cause").hidden = !round;
+  if (!isNew("cause", [job, uid, round?.number, round?.cause]) || !round) return;
+  const reply = await fetch(`/api/round?id=${encodeURIComponent(job)}&number=${round.number}`).catch(() => null);
+  if (!reply?.ok) {
+    isNew("cause", null);  // the next state tries again
+    return;
+  }
+  const { output, pid, places, hidden } = await reply.json();
+  $("cause-title").textContent = `Why round ${round.number} ${round.kind === "worker hung" ? "hung" : "failed"}`;
+  $("verdict").textContent = round.cause + (pid ? ` (pid ${pid})` : "");
+  $("evidence").replaceChildren(
+    ...(output ? [block(output)] : []),
+    ...places.flatMap((place) => [element("h3", headline(place)), block(place.stack.toReversed().join("\n") || "The stack is unknown.")]),
+    ...(hidden ? [element("p", "A token with the role operator shows the stacks of all workers.")] : []),
+  );
+  for (const it of $("evidence").querySelectorAll("pre")) it.scrollTop = it.scrollHeight;
+}
+
+function block(text) {
+  const made = element("pre", text);
+  made.tabIndex = 0;
+  return made;
+}
+
+function headline({ count, workers }) {
+  if (count === 1) return `rank ${workers[0][0]} on ${workers[0][1]}`;
+  const more = count > RANKS_NAMED ? ` and ${count - RANKS_NAMED} more` : "";
+  return `ranks ${workers.slice(0, RANKS_NAMED).map(([rank]) => rank).join(", ")}${more}`;
+}
