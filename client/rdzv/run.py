@@ -58,7 +58,12 @@ def main() -> int:
     from rdzv.launcher.launcher import Launcher
     from rendezvousd import aio
 
-    aio.run(run_node(options, began_at, Launcher, _terminal if os.isatty(2) else None))
+    make = Launcher
+    if options.self_test:
+        from rdzv.launcher.self_test.node import SelfTestNode, for_self_test
+
+        options, make = for_self_test(options), SelfTestNode
+    aio.run(run_node(options, began_at, make, _terminal if os.isatty(2) else None))
 
 
 def run_joined() -> None:

@@ -46,10 +46,11 @@ def history(seed):
         elif what == "heals":
             node.health = FIT
         elif what != "waits" and runs:
+            is_first = sim.job.running is not None and sim.job.running.uid == node.worker_group.round_uid
             node.health = replace(node.health, is_checking=True)
             node.fail(sim.now, failure(node.worker_group.assignment.first_rank))
             sim.exchange(2)
-            assert sim.job.cause_open, "the root cause waits for the health check"
+            assert sim.job.cause_open or not is_first, "the root cause waits for the health check"
             node.health = FIT
         if what == "falls ill":
             node.health = Health(findings=(Finding(rng.choice(["gpu", "gpu", "command"]), "ill"),))

@@ -8,6 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from rdzv.agent.hardware import Reading
 from rdzv.agent.model import DesiredState, LoopPhase, Watch, WorkerEvidence
 from rdzv.processes.facts import ForkedLife
 
@@ -241,6 +242,29 @@ class ZygoteLearns:
     is_learning: bool
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HardwareRead:
+    """The reply to the ReadHardware with this number."""
+
+    number: int
+    reading: Reading
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommandChecked:
+    """The reply to the RunHealthCommand with this number. `failure`: for people; empty: the command has passed."""
+
+    number: int
+    failure: str
+
+
+@dataclass(frozen=True, slots=True)
+class Unreaped:
+    """This many killed processes have not ended. It comes before WorkersGone, and with 0 when they have."""
+
+    count: int
+
+
 @dataclass(frozen=True, slots=True)
 class TimePassed:
     pass
@@ -280,5 +304,8 @@ Fact: TypeAlias = (
     | LinkClosed
     | LeaseEnds
     | ZygoteLearns
+    | HardwareRead
+    | CommandChecked
+    | Unreaped
     | TimePassed
 )

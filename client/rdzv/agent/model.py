@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TypeAlias
 
+from rdzv.agent.gate_state import Health
+
 # ------------------------------------------------------------------------------------------------ daemon to node
 
 
@@ -385,6 +387,7 @@ class NodeReport:
     offer: Offer | None = None  # only with a port
     leaving: str | None = None  # the reason
     outcome_seen: str = ""
+    health: Health | None = None  # None: the node checks nothing
     reached: Mapping[str, bool] = field(default_factory=dict)  # whether it reaches the store of a peer, by offer id
     drain: tuple[str, float] | None = None  # it leaves after an agreed stop: the reason, and the grace in seconds
     work: Work | None = None  # None: this node cannot look at its workers

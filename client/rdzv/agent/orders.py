@@ -134,6 +134,27 @@ class OpenGate:
     round_uid: str
 
 
+@dataclass(frozen=True, slots=True)
+class ReadHardware:
+    """Read the state of the GPUs and ports. The answer is HardwareRead."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class RunHealthCommand:
+    """Run the site's own check. The answer is CommandChecked."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EndChecks:
+    """Kill the site's check if it runs. `listens`: record Xids for the next reading; otherwise release the GPUs."""
+
+    listens: bool
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SendReport:
     """Send this report to the daemon, at once or with the next heartbeat."""
@@ -172,6 +193,7 @@ class Exit:
     last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round
 
 
+HealthOrder: TypeAlias = ReadHardware | RunHealthCommand | EndChecks
 SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
 
 Order: TypeAlias = (
@@ -185,6 +207,7 @@ Order: TypeAlias = (
     | SignalWorkers
     | SpareWorkers
     | SurvivorOrder
+    | HealthOrder
     | KillNow
     | PrepareStop
     | StopAt

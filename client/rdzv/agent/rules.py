@@ -9,7 +9,7 @@ import signal
 from dataclasses import replace
 from typing import TypeAlias
 
-from rdzv.agent import agreed_stop, first_failure, messages, peers, survivors, work
+from rdzv.agent import agreed_stop, first_failure, gate, messages, peers, survivors, work
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.agent.hangs import collect_evidence, stop_grace_s
@@ -69,6 +69,7 @@ def settle(agent: Agent, now: float) -> Step:
         collect_evidence,
         agreed_stop.take_part,
         _warm_up,
+        gate.check,
         _keep_offer,
         peers.check,
         _end,
@@ -252,7 +253,7 @@ def _keep_offer(agent: Agent, now: float) -> Step:
 def _offerable(agent: Agent) -> str | None:
     """Return the round that an offer has to name, or None if this node may not offer now."""
     worker_group, desired_state = agent.worker_group, agent.desired_state
-    if agent.leaving_for_good or not agent.no_processes or agent.pause_until or agent.warms_up:
+    if agent.leaving_for_good or not agent.no_processes or agent.pause_until or agent.warms_up or agent.gate.unreaped:
         return None
     if desired_state is None:
         return ""
@@ -324,6 +325,7 @@ def wakes_at(agent: Agent) -> float | None:
         agreed_stop.given_up_at(agent),
         survivors.due_at(agent),
         first_failure.due_at(agent),
+        gate.due_at(agent),
         work.phases_due_at(agent),
     )
     instants = [at for at in limits if at is not None]

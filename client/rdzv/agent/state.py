@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from rdzv.agent.facts import DrainRequested, LeaveRequested
+from rdzv.agent.gate_state import Gate, Health, unreaped
+from rdzv.agent.hardware import GPU
 from rdzv.agent.learned_imports import LearnedImports
 from rdzv.agent.lease import WorkerLease
 from rdzv.agent.model import (
@@ -47,6 +49,11 @@ class Config:
     in_process: bool = False  # workers may survive a round (--recovery=inprocess)
     leave_round_s: float = 10.0  # how long they may take to leave it
     waits_for_first_failure: bool = False  # see rdzv.agent.first_failure
+    reads_hardware: bool = False  # see rdzv.agent.gate
+    has_health_command: bool = False
+    enforced_checks: frozenset[str] = frozenset()  # the others only warn
+    check_limit_s: float = 0.0  # the longest time until a check has a result
+    reports_domain: bool = False  # the user has given the node no label
     never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
     watches_work: bool = False  # the launcher gives the facts of rdzv.agent.work
     fails_on_step_loss: bool = False
@@ -113,6 +120,7 @@ class Agent:
     hosted: str = ""  # the offer whose store serves the current round; empty: none
     offers_made: int = 0  # a counter for offer ids
     trouble: StoreTrouble | None = None
+    gate: Gate = field(default_factory=Gate)
     instant_failures: int = 0  # rounds in a row whose workers failed within AT_ONCE_S on this node
     learned_imports: LearnedImports = field(default_factory=LearnedImports)
     learns_since: float | None = None  # None: the zygote is not learning
@@ -170,6 +178,15 @@ class Agent:
         return any(self.loops.get(rank) is LoopPhase.OUT for rank in self.holders)
 
     @property
+    def has_checks(self) -> bool:
+        return self.config.reads_hardware or self.config.has_health_command
+
+    @property
+    def is_checking(self) -> bool:
+        """Return whether the node wants a seat, and its health since its last round is not known yet."""
+        return self.has_checks and not self.gate.is_seated and not self.gate.is_known
+
+    @property
     def lease_s(self) -> float:
         """Return the lease that the daemon has set; 0 before its first reply."""
         return self.desired_state.lease_s if self.desired_state is not None else 0.0
@@ -179,6 +196,8 @@ def report(agent: Agent) -> NodeReport:
     """Return the node's whole state for the daemon."""
     desired_state, offer = agent.desired_state, agent.offer
     ended = isinstance(agent.final_status, Ended)
+    if agent.is_checking:
+        offer = None
     return NodeReport(
         resumed=agent.earlier_term or (desired_state is not None and agent.away is not None),
         lease_s=agent.lease_s,
@@ -189,6 +208,7 @@ def report(agent: Agent) -> NodeReport:
         worker_group=agent.worker_group,
         offer=offer if offer is not None and offer.port is not None and not offer.unconfirmed else None,
         leaving=agent.leaving.reason if agent.leaving is not None else None,
+        health=_health(agent) if agent.has_checks or agent.gate.unreaped else None,
         outcome_seen=desired_state.job_uid if ended and desired_state is not None else "",
         drain=None if agent.drain is None else (agent.drain.reason, agent.drain.grace_s),
         work=_work(agent) if agent.config.watches_work else None,
@@ -207,6 +227,19 @@ def _work(agent: Agent) -> Work:
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,
         went_back=group.went_back,
+    )
+
+
+def _health(agent: Agent) -> Health:
+    gate = agent.gate
+    return Health(
+        findings=(*gate.findings, *([unreaped(gate.unreaped)] if gate.unreaped else [])),
+        warning="; ".join(gate.warnings),
+        is_checking=agent.is_checking,
+        limit_s=agent.config.check_limit_s,
+        event=gate.event,
+        is_fault=gate.is_fault and GPU in agent.config.enforced_checks,
+        domain=gate.domain if agent.config.reports_domain else "",
     )
 
 

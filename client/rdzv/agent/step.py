@@ -21,10 +21,11 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, messages, peers, round_facts, survivors
+from rdzv.agent import agreed_stop, gate, messages, peers, round_facts, survivors
 from rdzv.agent.facts import (
     CannotHost,
     CollectiveFailed,
+    CommandChecked,
     DaemonAway,
     DaemonRefused,
     DesiredStateReceived,
@@ -32,6 +33,7 @@ from rdzv.agent.facts import (
     EvidenceCollected,
     Fact,
     HangSuspected,
+    HardwareRead,
     LeaseEnds,
     LeaveRequested,
     LinkClosed,
@@ -46,6 +48,7 @@ from rdzv.agent.facts import (
     StoreLost,
     StoreOpened,
     TimePassed,
+    Unreaped,
     WorkerEnded,
     WorkersBegan,
     WorkersGone,
@@ -177,6 +180,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return peers.tried(agent, fact), []
         case ZygoteLearns():
             return replace(agent, learns_since=now if fact.is_learning else None), []
+        case HardwareRead() | CommandChecked() | Unreaped():
+            return gate.apply(agent, fact, now)
         case TimePassed():
             return agent, []
         case _:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 from collections.abc import Mapping, Sequence
@@ -50,6 +51,8 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
     --version."""
     head, script, tail = _split(argv)
     parsed = vars(parser().parse_args(head))
+    if "self_test" in parsed:
+        script = _self_test(parsed, script)
     if script is None:
         raise UsageError("no training script: expected rdzvrun [options] script.py [arguments]; see rdzvrun --help")
     given = {dest: Given(text, f"--{ARGUMENTS[dest].name}") for dest, text in parsed.items()}
@@ -58,6 +61,14 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
         if text and dest not in given:
             given[dest] = Given(text, argument.environment)
     return CommandLine(given, script, tuple(tail))
+
+
+def _self_test(parsed: dict[str, str], script: str | None) -> str:
+    """Return the script of the self-test, and let Python run it whatever the other options say."""
+    if script is not None:
+        raise UsageError(f"--self-test takes the place of the script: leave {script} out")
+    parsed.update(module="0", no_python="0")
+    return os.path.join(os.path.dirname(os.path.dirname(__file__)), "launcher", "self_test", "worker.py")
 
 
 def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:

@@ -53,6 +53,16 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "name of this node; a restarted node with this name keeps its ranks (host name)",
             ours=True,
         ),
+        Argument(
+            "node-multiple", "N", "the number of nodes is always a multiple of N; the rest are spares (1)", ours=True
+        ),
+        Argument(
+            "segment-size",
+            "N",
+            "take whole groups of N nodes from one domain, with consecutive ranks; a domain is a topology label or an "
+            "NVLink clique (no groups)",
+            ours=True,
+        ),
         Argument("role", "NAME", "role of this node's workers (default)"),
         Argument("rdzv-conf", "KEY=VALUE,...", "settings of the job, see below"),
         Argument("master-addr", "HOST", "host of node 0, if --rdzv-endpoint is not given (127.0.0.1)"),
@@ -173,6 +183,28 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "chaos",
             "KIND=TIME,...",
             "cause faults at random: kill-worker, stop-worker or kill-node, each TIME apart on average",
+            ours=True,
+        ),
+    ),
+    "health": (
+        Argument(
+            "health-checks",
+            "on|warn|off",
+            "check GPUs and InfiniBand ports before each round; on: a node that fails sits out (on)",
+            ours=True,
+        ),
+        Argument(
+            "health-command",
+            "COMMAND",
+            "run this shell command before each round; the node sits out until it exits with 0",
+            ours=True,
+        ),
+        Argument("health-timeout", "SECONDS", "the command fails if it takes longer (60)", ours=True),
+        Argument(
+            "self-test",
+            None,
+            "in place of a script: check the nodes and their network, recover from two kills, and print a table",
+            variable=False,
             ours=True,
         ),
     ),

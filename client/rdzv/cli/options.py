@@ -14,6 +14,7 @@ from rdzv.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.cli.chaos import Chaos, parse_chaos
 from rdzv.cli.command import Command, describe, scheduler_step
 from rdzv.cli.devices import DeviceError, count_devices, cpu_count, has_plugin_backends
+from rdzv.cli.health import HealthOptions, health_options
 from rdzv.cli.numa import worker_cpus
 from rdzv.cli.rdzv_conf import (
     RdzvConf,
@@ -23,6 +24,7 @@ from rdzv.cli.rdzv_conf import (
     scheduler_submission,
 )
 from rdzv.cli.rendezvous import Rendezvous, find_rendezvous
+from rdzv.cli.shape import Shape, shape_options
 from rdzv.cli.values import (
     COUNT_MAX,
     Values,
@@ -72,6 +74,7 @@ class Options:
 
     min_nodes: int
     max_nodes: int
+    shape: Shape
     nproc_per_node: int
     max_restarts: int
     role: str
@@ -125,6 +128,8 @@ class Options:
     on_step_loss: str
     no_progress_restarts: int  # rounds in a row without a greater step, until the job fails; 0: no limit
     hang_limits: Limits  # how long workers may make no progress
+    health: HealthOptions
+    self_test: bool  # the script is that of rdzv.launcher.self_test
     chaos: Chaos | None  # deliberate faults
     health_check_port: int | None  # replies to HTTP probes
     event_log_handler: str  # torch's name of the handler that gets its events
@@ -156,9 +161,16 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     numa = values.take("numa_binding", "", as_choice("node", "socket", "exclusive", "core-complex"))
     notes += _notes(values, environ)
     notes += certificate_warnings(conf.credentials, environ)
+    shape = shape_options(values, has_label=bool(conf.topology))
+    min_nodes, max_nodes = shape.nodes(*rendezvous.nodes)
+    # Slurm's label differs between all nodes, so it cannot name the domain of a segment.
+    topology = conf.topology or ("" if shape.segment_size else scheduler_place(environ))
     options = Options(
-        min_nodes=rendezvous.nodes[0],
-        max_nodes=rendezvous.nodes[1],
+        min_nodes=min_nodes,
+        max_nodes=max_nodes,
+        shape=shape,
+        health=health_options(values, notes),
+        self_test=values.flag("self_test"),
         max_restarts=values.take("max_restarts", 0, as_whole(0)),
         role=values.take("role", "", as_name) or "default",
         node_rank=values.take("node_rank", None, as_whole(0)),
@@ -171,7 +183,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         command=_command(values, line, rendezvous, environ),
         run_id=run_id or (scheduler_job(environ) if rendezvous.endpoints else _random_id()),
         run_id_given=bool(run_id),
-        rdzv_conf=replace(conf, topology=conf.topology or scheduler_place(environ)),
+        rdzv_conf=replace(conf, topology=topology),
         submission=conf.submission or scheduler_submission(environ),
         node_name=values.take("node_name", conf.node_name or "", as_name),
         local_addr=values.take("local_addr", None, as_address),

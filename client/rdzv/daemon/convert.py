@@ -12,6 +12,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 import rdzv
+from rdzv.agent.gate_state import Health
 from rdzv.agent.model import (
     AgreedStop,
     Assignment,
@@ -102,6 +103,8 @@ def identity(options: Options, node_uid: str) -> Identity:
         role=options.role,
         node_rank=options.node_rank,
         topology=conf.topology,
+        node_multiple=options.shape.node_multiple,
+        segment_size=options.shape.segment_size,
         stop_grace_ms=round(options.shutdown_timeout_s * 1000),
         on_daemon_loss=_DAEMON_LOSSES[options.on_daemon_loss],
         grow=_GROWS[conf.grow],
@@ -135,6 +138,9 @@ def _needs_daemon(options: Options) -> list[str]:
     found = {
         "--drain-grace": bool(options.drain_signals),
         "--hang-timeout": options.hang_limits.exist,
+        "--health-command": bool(options.health.command),
+        "--node-multiple": options.shape.node_multiple > 1,
+        "--segment-size": options.shape.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
     }
@@ -175,6 +181,8 @@ def node_state(
                 port=offer.port,
             )
         )
+    if report.health is not None:
+        state.health.CopyFrom(_health_pb(report.health))
     if report.leaving is not None:
         state.leaving.CopyFrom(pb.Leaving(reason=report.leaving))
     if report.drain is not None:
@@ -327,6 +335,18 @@ def _worker_group_pb(worker_group: WorkerGroup, age_ms: Callable[[Failure], int]
         store_lost=worker_group.store_lost,
         failures=[_failure_pb(failure, age_ms(failure)) for failure in worker_group.failures],
         hang=None if worker_group.hang is None else _hang_pb(worker_group.hang),
+    )
+
+
+def _health_pb(health: Health) -> pb.Health:
+    return pb.Health(
+        findings=[pb.Finding(check=it.check, text=it.text) for it in health.findings],
+        warning=health.warning,
+        checking=health.is_checking,
+        limit_ms=min(round(health.limit_s * 1000), 2**32 - 1),
+        event=health.event,
+        fault=health.is_fault,
+        domain=health.domain,
     )
 
 

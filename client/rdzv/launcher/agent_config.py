@@ -7,13 +7,20 @@ import signal
 from rdzv.agent import step as agents
 from rdzv.cli.options import Options
 from rdzv.hosting.host_plan import host_hint
+from rdzv.launcher.health.checks import HealthChecks
 from rdzv.net.endpoints import Endpoint
 
 JOIN_TIMEOUT_S = 600.0
 
 
 def agent_config(
-    options: Options, node_uid: str, endpoints: tuple[Endpoint, ...], *, serves_stores: bool, never_replaced: bool
+    options: Options,
+    node_uid: str,
+    endpoints: tuple[Endpoint, ...],
+    health: HealthChecks,
+    *,
+    serves_stores: bool,
+    never_replaced: bool,
 ) -> agents.Config:
     """Return the constant settings of a node."""
     return agents.Config(
@@ -35,6 +42,11 @@ def agent_config(
         waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
         leave_round_s=options.inprocess_timeout_s,
         never_replaced=never_replaced,
+        reads_hardware=health.reads_hardware,
+        has_health_command=bool(options.health.command),
+        enforced_checks=options.health.enforced,
+        check_limit_s=health.limit_s,
+        reports_domain=not options.shape.has_label,
         watches_work=True,
         fails_on_step_loss=options.on_step_loss == "fail",
     )

@@ -10,10 +10,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from rdzv.agent import facts, messages
-from rdzv.agent.model import WorkerEvidence, WorkerGroup, WorkerGroupPhase
+from rdzv.agent.model import DesiredState, WorkerEvidence, WorkerGroup, WorkerGroupPhase
 from rdzv.agent.orders import CollectEvidence
 from rdzv.agent.progress_watch import LEARNT_MIN_S, TICK_S, Idle, ProgressWatch
 from rdzv.cli.options import Options
+from rdzv.launcher import nccl_timeouts
 from rdzv.launcher.evidence import collect, outer_pids, process_state
 from rdzv.net.run_blocking import run_blocking
 from rdzv.page.layout import Word
@@ -103,6 +104,30 @@ class HangGuard:
             )
         )
 
+    async def after_timeout(self, desired_state: DesiredState | None) -> None:
+        """If NCCL's timeout has broken the round, report which workers had entered the collective, and where the others
+        are. Call it before they are stopped."""
+        group = self._worker_group()
+        cause = desired_state.cause if desired_state is not None and not desired_state.active_round_uid else None
+        failures = [
+            *(group.failures if group is not None else ()),
+            *([cause.failure] if cause and cause.failure else []),
+        ]
+        if group is None or not any(it.victim and nccl_timeouts.mentions_timeout(it.text) for it in failures):
+            return
+        first_rank, pids, outputs = group.assignment.first_rank, self._pids(), await self._workers.last_errors()
+
+        async def about(rank: int) -> WorkerEvidence | None:
+            calls = nccl_timeouts.pending(outputs[rank])
+            if not calls and rank not in pids:
+                return None
+            found = await self._about(first_rank, rank, 0 if calls else pids[rank], may_signal=True)
+            return replace(found, collectives=calls, answers=nccl_timeouts.mentions_timeout(outputs[rank]))
+
+        workers = tuple(it for it in await asyncio.gather(*map(about, outputs)) if it is not None)
+        step = self._workers.pages.step()
+        self._apply(facts.EvidenceCollected(round_uid=group.round_uid, check=0, workers=workers, step=step))
+
     def _pids(self) -> dict[int, int]:
         """Return the pid of each worker by local rank: of the process that reports progress, if there is one."""
         pids = self._supervisor.pids()
@@ -114,7 +139,7 @@ class HangGuard:
             pids = {rank: outer.get(pid, 0) for rank, pid in pids.items()}
         return pids
 
-    async def _about(self, first_rank: int, local_rank: int, pid: int) -> WorkerEvidence:
+    async def _about(self, first_rank: int, local_rank: int, pid: int, *, may_signal: bool = False) -> WorkerEvidence:
         idle = self._idle.get(local_rank, Idle(idle_s=0.0, limit_s=0.0))
         known = WorkerEvidence(
             rank=first_rank + local_rank, local_rank=local_rank, pid=pid, idle_s=idle.idle_s, limit_s=idle.limit_s
@@ -129,7 +154,7 @@ class HangGuard:
                 with contextlib.suppress(OSError), open(file, "a") as opened:
                     opened.write(f"{time.strftime('%F %T')}, pid {pid}\n{text}\n\n")
 
-        hangs = idle.limit_s > 0 and idle.idle_s >= idle.limit_s / 2
+        hangs = may_signal or (idle.limit_s > 0 and idle.idle_s >= idle.limit_s / 2)
         try:
             found = await run_blocking(
                 lambda: collect(known, page.path, may_signal=hangs, save=save), within_s=COLLECT_S

@@ -30,6 +30,7 @@ from rdzv.launcher import draining, file_timer
 from rdzv.launcher.agent_config import agent_config
 from rdzv.launcher.cpu_wait import CpuWait
 from rdzv.launcher.hang_guard import HangGuard
+from rdzv.launcher.health.checks import HealthChecks
 from rdzv.launcher.health_check import serve_health_check
 from rdzv.launcher.own_address import given_address, take_master_port
 from rdzv.launcher.pages import BASE
@@ -114,6 +115,7 @@ class Launcher(NodeDriver):
             isolate=self._options.isolate == "pid",
             has_worker_lease=self._options.on_daemon_loss == "stop",
         )
+        self._health = HealthChecks(self._options, self._environ, self._supervisor, self._tasks, self._apply)
         try:
             async with self._tasks:
                 await self._prepare()
@@ -177,7 +179,12 @@ class Launcher(NodeDriver):
             self._tasks.create_task(daemon.keep())
         serves = isinstance(self._stores, StoreServer)
         config = agent_config(
-            options, self._node_uid, self._endpoints, serves_stores=serves, never_replaced=self._never_replaced
+            options,
+            self._node_uid,
+            self._endpoints,
+            self._health,
+            serves_stores=serves,
+            never_replaced=self._never_replaced,
         )
         local_addr = await take_master_port(options, self._stores, self._warn)
         local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
@@ -311,6 +318,7 @@ class Launcher(NodeDriver):
                 self._reading.add(reading)
                 reading.add_done_callback(self._reading.discard)
             case process_facts.HelperEnded():
+                self._health.helper_ended(fact)
                 if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
                     self._helper_ended(fact.name)
             case process_facts.LeftBehind():
@@ -358,6 +366,8 @@ class Launcher(NodeDriver):
             case orders.Stop():
                 self._is_urgent = False
                 self._tasks.create_task(self._stop(order))
+            case orders.ReadHardware() | orders.RunHealthCommand() | orders.EndChecks():
+                self._health.execute(order)
             case orders.PrepareStop() | orders.StopAt() | orders.OpenGate():
                 self._tasks.create_task(self._agree_on_stop(order))
             case _:
@@ -454,7 +464,10 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
-            await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s)
+            if self._hang_guard is not None and not self._is_urgent:
+                await self._hang_guard.after_timeout(self._agent.desired_state)
+            if left := await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s):
+                self._health.await_reaping(left, order.survivors)
             if self._reading:
                 await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
             gone, worker_group = self._work_watch.end_round(order.round_uid), self._agent.worker_group
@@ -464,14 +477,17 @@ class Launcher(NodeDriver):
                 )
             self._apply(gone)
 
-    async def _stop_processes(self, order: orders.Stop, grace_s: float) -> None:
+    async def _stop_processes(self, order: orders.Stop, grace_s: float) -> int:
+        """Return how many processes have not ended although they were killed."""
         assert self._workers is not None
         # Workers inherit signals that were ignored when this process started, like SIGINT in background jobs of a
         # script.
         number = signal.SIGTERM if order.signal in self._ignored else order.signal
         if number == signal.SIGTERM:
             self._workers.pages.answer_sigterm(Sigterm.END, order.survivors)
-        await self._supervisor.stop(signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors)
+        return await self._supervisor.stop(
+            signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors
+        )
 
     # -------------------------------------------------------------------------------------------- its own daemon
 

@@ -278,6 +278,15 @@ class Workers:
             step=self.pages.step(),
         )
 
+    async def last_errors(self) -> dict[int, str]:
+        """Return the end of each worker's stderr by local rank. Empty: the log files do not answer."""
+        ranks = range(len(self._error_files))
+        try:
+            tails = await run_blocking(lambda: [self._stdio.last_bytes(rank) for rank in ranks], within_s=TIDY_S)
+        except TimeoutError:
+            return {}
+        return {rank: tail.decode(errors="replace") for rank, tail in zip(ranks, tails, strict=True)}
+
     def has_shown(self, local_rank: int, text: str) -> bool:
         """Return whether the console has shown the end of this text as stderr of this worker."""
         last = text.rstrip().rpartition("\n")[2].strip()

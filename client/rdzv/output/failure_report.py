@@ -129,6 +129,8 @@ def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
 
 _LAST_LINES = 30  # of a worker without a report; a traceback at its end is kept whole
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+_UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
+_CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
 _CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
 _UNINDENTED = re.compile(r"\n(?=\S)")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
@@ -145,8 +147,10 @@ def last_output(tail: bytes) -> str:
     text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
     lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
     lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
+    if any(_UNCAUGHT in line for line in lines):  # as from NCCL's watchdog, whose frames would push its message out
+        lines = [line for line in lines if not _CPP_FRAME.match(line)]
     starts = [i for i, line in enumerate(lines) if TRACEBACK in line]
-    start = max(0, len(lines) - _LAST_LINES)
+    start = max([0, len(lines) - _LAST_LINES, *(i for i, line in enumerate(lines) if _UNCAUGHT in line)])
     if starts:
         start = starts.pop()
         while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):

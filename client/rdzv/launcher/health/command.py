@@ -1,0 +1,64 @@
+"""Run the site's own health check."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from collections.abc import Mapping
+
+from rdzv.agent.text import cut
+from rdzv.output.failure_report import last_output
+from rdzv.processes.facts import HelperEnded
+from rdzv.processes.spawner_process import SpawnError
+from rdzv.processes.supervisor import Supervisor
+from rendezvousd import aio
+
+HELPER = "health command"
+END_S = 1.0  # for the end of a killed command, which may hang in the driver
+TAIL_BYTES = 4096
+TEXT_BYTES = 200
+
+
+class HealthCommand:
+    """A command for `sh -c`. All calls belong to the event loop of the launcher."""
+
+    def __init__(self, command: str, limit_s: float, environ: Mapping[str, str], supervisor: Supervisor) -> None:
+        self._argv = ["/bin/sh", "-c", f"exec >&2\n{command}"]
+        self._limit_s, self._environ, self._supervisor = limit_s, environ, supervisor
+        self._end: asyncio.Future[HelperEnded] | None = None
+
+    def ended(self, fact: HelperEnded) -> None:
+        if fact.name == HELPER and self._end is not None and not self._end.done():
+            self._end.set_result(fact)
+
+    async def run(self) -> str:
+        """Return why the command has failed. Empty: it has passed. If the call is cancelled, the command is killed."""
+        try:
+            with tempfile.TemporaryFile() as output:
+                end = await self._run(output.fileno())
+                size = os.fstat(output.fileno()).st_size
+                tail = os.pread(output.fileno(), TAIL_BYTES, max(0, size - TAIL_BYTES))
+        except TimeoutError:
+            return f"--health-command takes longer than {self._limit_s:g} s"
+        except (OSError, SpawnError) as error:
+            return f"--health-command cannot be started: {error}"
+        if not end.exit_code and not end.signal:
+            return ""
+        how = f"was killed by signal {end.signal}" if end.signal else f"exited with code {end.exit_code}"
+        line = cut(last_output(tail).rpartition("\n")[2].strip(), TEXT_BYTES).replace("\n", " ")
+        return f"--health-command {how}" + (f": {line}" if line else "")
+
+    async def _run(self, output: int) -> HelperEnded:
+        """Raises TimeoutError and SpawnError."""
+        try:
+            async with aio.timeout(self._limit_s):
+                await self._supervisor.stop_helper(HELPER)  # an earlier run may still hang
+                self._end = asyncio.get_running_loop().create_future()
+                await self._supervisor.start_helper(HELPER, self._argv, self._environ, stderr=output)
+                return await self._end
+        finally:
+            with contextlib.suppress(TimeoutError):
+                async with aio.timeout(END_S):
+                    await self._supervisor.stop_helper(HELPER)

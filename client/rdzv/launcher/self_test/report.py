@@ -1,0 +1,59 @@
+"""The result of a self-test, and how it is printed. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+FOLDER = "RENDEZVOUSD_SELF_TEST"  # the variable with the folder that the launcher shares with its workers
+FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
+STEP_S = 20.0  # the limit for one step
+
+HEALTH, PORTS, ALL_REDUCE, RESTART, IN_PROCESS = STEPS = ("health", "ports", "all-reduce", "restart", "in-process")
+OK, FAILED, SKIPPED = "ok", "FAILED", "skipped"
+VERSIONS = "versions"
+NAMES_MAX = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """The result of one step, for all nodes."""
+
+    step: str
+    result: str
+    seconds: float | None
+    text: str
+
+
+def listed(texts: Sequence[str], separator: str = "; ") -> str:
+    """Return the first few texts in one line."""
+    more = f" and {len(texts) - NAMES_MAX} more" if len(texts) > NAMES_MAX else ""
+    return separator.join(texts[:NAMES_MAX]) + more
+
+
+def versions(by_node: Mapping[str, str]) -> str:
+    """Return one line for each set of versions, with its nodes if they differ."""
+    nodes = defaultdict(list)
+    for name, text in by_node.items():
+        nodes[text].append(name)
+    return "\n".join(text if len(nodes) == 1 else f"{listed(names, ', ')}: {text}" for text, names in nodes.items())
+
+
+def table(rows: Sequence[Row], problem: str, own_versions: str) -> tuple[str, bool]:
+    """Return the text for users, and whether the test has passed. `problem`: why the job has failed; empty: it has not.
+    `own_versions`: of this node, in case that the others are unknown."""
+    found = {row.step: row for row in rows}
+    missing = [step for step in STEPS if step not in found]
+    if missing and not any(row.result == FAILED for row in rows):
+        found[missing[0]] = Row(missing[0], FAILED, None, problem or "the job has ended before this step")
+    steps = [found.get(step, Row(step, SKIPPED, None, "")) for step in STEPS]
+    lines = [
+        f"{row.step:<10}  {row.result:<7}  {'' if row.seconds is None else f'{row.seconds:.2f} s':>7}  {row.text}"
+        for row in steps
+    ]
+    faults = [row.text for row in steps if row.result == FAILED] or ([problem] if problem else [])
+    verdict = f"self-test failed: {faults[0]}" if faults else "self-test passed"
+    heading = f"{'STEP':<10}  {'RESULT':<7}  {'TIME':>7}  DETAILS"
+    known = found[VERSIONS].text if VERSIONS in found else own_versions
+    return "\n".join(line.rstrip() for line in (heading, *lines, known, verdict)) + "\n", not faults
