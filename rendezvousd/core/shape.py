@@ -9,6 +9,8 @@ from immutables import Map
 
 from rendezvousd.core.model import Domains, Job, Node, NodeUid, OfferState
 
+_ABLE = (OfferState.READY, OfferState.RUNNING)
+
 
 def seatable(job: Job) -> int:
     """Return the size of the largest round that the ready nodes can form, with the members of a running round."""
@@ -40,17 +42,21 @@ def moved(domains: Domains, size: int, before: Node | None, after: Node | None) 
     old, new = _part(before), _part(after)
     if old == new:
         return domains
-    for part, sign in ((old, -1), (new, 1)):
-        if part is not None:
-            name, is_able = part
-            usable_, able = domains.nodes.get(name, (0, 0))
-            now = usable_ + sign, able + sign * is_able
-            domains = Domains(
-                domains.nodes.set(name, now) if now[0] else domains.nodes.delete(name),
-                domains.usable + (now[0] // size - usable_ // size) * size,
-                domains.able + (now[1] // size - able // size) * size,
-            )
-    return domains
+    if old is not None and new is not None and old[0] == new[0]:
+        return _added(domains, size, new[0], 0, new[1] - old[1])
+    if old is not None:
+        domains = _added(domains, size, old[0], -1, -old[1])
+    return domains if new is None else _added(domains, size, new[0], 1, new[1])
+
+
+def _added(domains: Domains, size: int, name: str, more_usable: int, more_able: int) -> Domains:
+    usable_, able = domains.nodes.get(name, (0, 0))
+    now = usable_ + more_usable, able + more_able
+    return Domains(
+        domains.nodes.set(name, now) if now[0] else domains.nodes.delete(name),
+        domains.usable + (now[0] // size - usable_ // size) * size,
+        domains.able + (now[1] // size - able // size) * size,
+    )
 
 
 def count(nodes: Iterable[Node], size: int) -> Domains:
@@ -66,7 +72,7 @@ def _part(node: Node | None) -> tuple[str, bool] | None:
     """Return the domain of a usable node, and whether the node is ready or runs. None: it is not usable."""
     if node is None or not node.usable:
         return None
-    return node.domain, node.offer_state is OfferState.READY or node.offer_state is OfferState.RUNNING
+    return node.domain, node.offer_state in _ABLE
 
 
 def explain(job: Job) -> str:

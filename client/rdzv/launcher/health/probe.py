@@ -16,7 +16,7 @@ import socket
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
-import pynvml as nvml  # type: ignore[import-untyped, import-not-found, unused-ignore]
+import pynvml as nvml
 
 T = TypeVar("T")
 
@@ -28,6 +28,19 @@ TROUBLES = {nvml.NVML_ERROR_GPU_IS_LOST: "is lost", nvml.NVML_ERROR_RESET_REQUIR
 
 class Trouble(Exception):
     """NVML cannot use a GPU, and this shows a fault. The text is the end of a sentence about the GPU."""
+
+
+class FabricInfo(ctypes.Structure):
+    """nvmlGpuFabricInfo_v2_t. In nvidia-ml-py 12.560 its UUID has a wrong length."""
+
+    _fields_ = (
+        ("version", ctypes.c_uint),
+        ("clusterUuid", ctypes.c_uint8 * 16),
+        ("status", ctypes.c_uint),
+        ("cliqueId", ctypes.c_uint),
+        ("state", ctypes.c_uint8),
+        ("healthMask", ctypes.c_uint),
+    )
 
 
 def ask(function: Callable[..., T], *arguments: object) -> T | None:
@@ -144,8 +157,7 @@ def _state(handle: Any) -> dict[str, Any]:
 
 def _domain(handle: Any) -> str:
     """Return the NVLink domain as NCCL sees it, in the form of Kubernetes' label nvidia.com/gpu.clique. Empty: none."""
-    info = nvml.c_nvmlGpuFabricInfo_v2_t()
-    info.version = nvml.nvmlGpuFabricInfo_v2
+    info = FabricInfo(version=nvml.nvmlGpuFabricInfo_v2)
     ask(nvml.nvmlDeviceGetGpuFabricInfoV, handle, ctypes.byref(info))
     cluster = bytes(info.clusterUuid).hex()
     if info.state != nvml.NVML_GPU_FABRIC_STATE_COMPLETED or info.status != nvml.NVML_SUCCESS or not int(cluster, 16):

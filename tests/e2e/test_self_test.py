@@ -1,0 +1,59 @@
+"""rdzvrun --self-test, on gloo."""
+
+import re
+
+import pytest
+
+from tests.cuda.host import NO_COMPILER, Host
+
+OPTIONS = ("--self-test", "--start-method=zygote")
+
+
+def results(node):
+    """Return the result and the details of each step in the table."""
+    rows = re.findall(r"^([a-z-]+) +(ok|FAILED|skipped) *(?:[\d.]+ s)? *(.*)$", node.text(), re.MULTILINE)
+    return {step: f"{result} {details}".strip() for step, result, details in rows}
+
+
+def test_two_nodes_pass(jobs):
+    jobs.daemon()
+    nodes = [jobs.launch(name, "2", options=[*OPTIONS, f"--node-rank={at}"], worker=()) for at, name in enumerate("ab")]
+    assert [node.ends() for node in nodes] == [0, 0]
+    for node in nodes:
+        found = results(node)
+        assert found.pop("all-reduce").startswith("ok gloo, 2 ranks")
+        assert found == {
+            "health": "ok 2 nodes with nothing to check",
+            "ports": "ok 2 connections",
+            "restart": "ok rank 1 on b was killed; all workers were started again",
+            "in-process": "ok rank 1 on b was killed; all others kept their processes",
+        }
+        assert re.search(r"^rendezvousd \S+, Linux .*, torch .*\nself-test passed$", node.text(), re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_one_worker_skips_what_needs_two(jobs):
+    node = jobs.run("a", *OPTIONS)
+    assert node.ends() == 0
+    assert [step for step, text in results(node).items() if text.startswith("skipped")] == ["ports", "in-process"]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)
+def test_all_nodes_name_the_unfit_one(jobs):
+    jobs.daemon()
+    host = Host(jobs.directory)
+    host.set(0, remap_failed=1)
+    a = jobs.launch("a", "2", options=OPTIONS, worker=())
+    b = jobs.launch("b", "2", options=OPTIONS, worker=(), env=host.env)
+    for node in (a, b):
+        assert node.ends() == 1
+        assert re.search(r"^self-test failed: b: GPU 0 .* has failed to remap", node.text(), re.MULTILINE)
+
+
+@pytest.mark.slow
+def test_a_missing_node_fails_it(jobs):
+    jobs.daemon()
+    node = jobs.launch("a", "2", options=OPTIONS, worker=(), conf={"join_timeout": "2"})
+    assert node.ends() == 1
+    assert "self-test failed: 1 of 2 nodes for 2 s" in node.text()

@@ -1,0 +1,222 @@
+"""What the health checks make of GPUs and ports. The GPUs are read by the real probe, from a stand-in for NVML."""
+
+import asyncio
+import os
+
+import pytest
+
+from rdzv.agent import hardware
+from rdzv.agent.hardware import Baseline, GpuReading, Reading
+from rdzv.launcher.health import gpus as gpus_module
+from rdzv.launcher.health.gpus import Gpus
+from rdzv.launcher.health.infiniband import Ports, is_selected
+from rdzv.processes.supervisor import Supervisor
+from tests.cuda.host import NO_COMPILER, Host, NvmlError
+
+needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)
+
+
+class Checked:
+    """A host whose GPUs are read as a launcher does."""
+
+    def __init__(self, folder, loop):
+        self.host, self._run = Host(folder), loop.run_until_complete
+        self._supervisor = self._run(Supervisor.start(lambda _: None))
+        self._tasks = loop
+        self._gpus = None
+
+    def start(self, count=8, **env):
+        """Make the first reading, and return its findings."""
+        self.release()
+        environ = {**os.environ, **self.host.env, **env}
+        self._gpus, self.baseline = Gpus(environ, count, self._supervisor, self._tasks), Baseline()
+        return self.check()
+
+    def check(self):
+        """Return the texts of the findings."""
+        self.reading = self._run(self._gpus.read())
+        self.event = hardware.events(self.baseline, self.reading)
+        self.warnings = list(hardware.warnings(self.reading))
+        found = hardware.findings(self.baseline, self.reading)
+        self.baseline = self.baseline.after(self.reading, resets_memory=not self.baseline.memory)
+        return [it.text for it in found]
+
+    def name(self, gpu):
+        return f"GPU {gpu} ({self.host.uuid(gpu)[:12]})"
+
+    def release(self):
+        if self._gpus is not None:
+            self._run(self._gpus.release())
+            self._run(asyncio.sleep(0))
+            self._run(self._supervisor.stop_helper(gpus_module.HELPER))
+
+    def close(self):
+        self.release()
+        self._run(self._supervisor.close())
+
+
+@pytest.fixture
+def node(tmp_path):
+    loop = asyncio.new_event_loop()
+    node = Checked(tmp_path, loop)
+    yield node
+    node.close()
+    loop.close()
+
+
+@needs_nvml
+def test_each_fault_makes_a_node_unfit_until_it_is_gone(node):
+    assert node.start() == []
+    for setting, value, why in [
+        ("error", NvmlError.GPU_IS_LOST, "is lost"),
+        ("error", NvmlError.RESET_REQUIRED, "needs a reset"),
+        ("recovery_action", 1, "needs a reset"),
+        ("recovery_action", 2, "needs a reboot"),
+        ("recovery_action", 4, "needs a reset"),
+        ("remap_failed", 1, "has failed to remap a row of its memory"),
+        ("links_down", 2, "has lost NVLink 0, 1"),
+    ]:
+        node.host.set(3, **{setting: value})
+        assert node.check() == [f"{node.name(3)} {why}"]
+        node.host.set(3, **{setting: 0})
+        assert node.check() == []
+
+
+@needs_nvml
+def test_a_gpu_that_disappears_is_missed_although_the_others_move_up(node):
+    node.start()
+    node.release()
+    node.host.set(2, absent=1)
+    assert node.check() == [f"{node.name(2)} has disappeared"]
+
+
+@needs_nvml
+def test_healthy_hosts_raise_no_false_alarm(node):
+    node.host.set(0, links_down=18)  # a PCIe card without a bridge
+    node.host.set(1, links=12)  # an A100 has fewer links than NVML allows
+    node.host.set(2, consumer=1)  # an RTX 4090 has no row remapping, and its recovery action is undefined
+    node.host.set(3, memory_error=NvmlError.NO_PERMISSION)  # under MIG
+    node.host.set(4, fabric_state=1, cluster=7)  # IMEX or the fabric is not ready, and this host does not need it
+    node.host.set(5, ecc_earlier=9, ecc_uncorrected=2, remapped_rows=3)  # history
+    node.host.set(6, error=NvmlError.NO_PERMISSION)
+    node.host.set(7, used_mib=30_000)  # another job
+    assert node.start() == []  # and this machine has none of NVIDIA's device files
+    node.host.set(5, ecc_corrected=1000)
+    assert (node.check(), node.warnings, node.event) == ([], [], ("", False))
+    assert hardware.held_memory(node.baseline, node.reading, frozenset()) is None
+    assert (len(node.reading.gpus), hardware.domain(node.reading)) == (7, "")
+
+
+@needs_nvml
+def test_a_state_that_allows_training_is_only_a_warning(node):
+    node.start()
+    node.host.set(0, recovery_action=3)
+    node.host.set(1, recovery_action=99)
+    node.host.set(2, remap_pending=1)
+    assert (node.check(), len(node.warnings)) == ([], 3)
+
+
+@needs_nvml
+def test_an_xid_explains_a_failure_and_costs_no_seat(node):
+    node.host.xid(0, 79)  # before the job
+    node.start()
+    for xids, text, is_fault in [
+        ([], "", False),
+        ([31], "reported Xid 31, usually a fault of the program", False),
+        ([145], "reported Xid 145", False),  # fatal or not, by a sub-code
+        ([109], "reported Xid 109", False),
+        ([45] * 13_000, "", False),
+        ([45, 79, 79, 13, 154], "reported Xid 79, fell off the bus", True),
+        ([94], "reported Xid 94, contained ECC error", True),
+    ]:
+        node.host.xid(3, *xids)
+        assert (node.check(), node.event) == ([], (text and f"{node.name(3)} {text}", is_fault))
+    node.host.set(3, ecc_uncorrected=1)
+    assert (node.check(), node.event) == ([], (f"{node.name(3)} has new uncorrected ECC errors", True))
+
+
+@needs_nvml
+def test_only_the_gpus_of_the_job_are_checked(node):
+    node.host.set(5, recovery_action=1)
+    assert node.start(count=4) == []
+    assert node.start(CUDA_VISIBLE_DEVICES="6,7,GPU-none,MIG-1") == []
+    for visible in ("5", node.host.uuid(5), node.host.uuid(5)[:12]):
+        assert node.start(CUDA_VISIBLE_DEVICES=visible) == [f"{node.name(5)} needs a reset"]
+    node.host.set(0, model=2)  # CUDA may now count in another order
+    assert node.start(CUDA_VISIBLE_DEVICES="5") == []
+    assert node.start(CUDA_VISIBLE_DEVICES="5", CUDA_DEVICE_ORDER="PCI_BUS_ID") != []
+
+
+@needs_nvml
+def test_unknown_is_not_unfit(node, monkeypatch):
+    node.host.set(nvml_error=NvmlError.DRIVER_NOT_LOADED)
+    assert (node.start(), node.warnings) == ([], []), "a host may only have the library"
+    node.host.set(nvml_error=NvmlError.VERSION_MISMATCH)
+    assert (node.check(), len(node.warnings)) == ([], 1)
+    node.host.set(nvml_error=0)
+    assert (node.check(), len(node.reading.gpus)) == ([], 8)
+    monkeypatch.setattr(gpus_module, "QUERY_S", 1.0)
+    node.host.xid(3, 119)
+    node.host.set(3, hangs=1)
+    assert (node.check(), node.warnings) == ([], ["the GPUs are not checked: NVML does not answer within 1 s"])
+    assert node.event == (f"{node.name(3)} reported Xid 119, firmware timeout", True)
+    node.host.set(3, hangs=0, recovery_action=1)
+    assert node.check() == [f"{node.name(3)} needs a reset"]
+
+
+@needs_nvml
+def test_the_nvlink_domain_is_named_as_kubernetes_does(node):
+    for gpu in range(8):
+        node.host.set(gpu, cluster=7, clique=3)
+    node.start()
+    assert hardware.domain(node.reading) == "00000000-0000-0000-0000-000000000007.3"
+
+
+@pytest.mark.parametrize(
+    ("others", "processes", "survivors", "is_held"),
+    [(0, 0, (), True), (0, 1, (), True), (1, 1, (), False), (0, 1, (0,), False), (0, 1, (1,), False)],
+    ids=["without a process", "by a new process", "a neighbour grew", "its survivor", "a survivor of another GPU"],
+)
+def test_memory_is_compared_with_that_before_the_first_round(others, processes, survivors, is_held):
+    reading = Reading(gpus={0: GpuReading(name="GPU 0", used_bytes=9 << 30, processes=processes)})
+    found = hardware.held_memory(Baseline(memory={0: (1 << 30, others)}), reading, frozenset(survivors))
+    assert (found and found.text) == ("GPU 0 still has 8192 MiB in use" if is_held else None)
+
+
+def set_ports(root, **states):
+    for device, state in states.items():
+        (root / device / "ports" / "1").mkdir(parents=True, exist_ok=True)
+        (root / device / "ports" / "1" / "state").write_text(f"{state}\n")
+
+
+def test_only_a_port_that_was_active_and_that_nccl_uses_counts(tmp_path):
+    set_ports(tmp_path, mlx5_0="4: ACTIVE", mlx5_1="1: DOWN", mlx5_2="4: ACTIVE", mlx5_3="4: ACTIVE")
+    os.mkfifo(tmp_path / "mlx5_0/ports/1/counters")  # a read of anything but `state` would hang
+    ports = Ports({"NCCL_IB_HCA": "^mlx5_2"}, str(tmp_path))
+    baseline = Baseline().after(Reading(ports=ports.read()), resets_memory=True)
+
+    def check():
+        return [it.text for it in hardware.findings(baseline, Reading(ports=ports.read()))]
+
+    set_ports(tmp_path, mlx5_2="1: DOWN")
+    assert check() == []
+    set_ports(tmp_path, mlx5_0="2: INIT")
+    (tmp_path / "mlx5_3").rename(tmp_path / ".gone")
+    assert check() == ["port mlx5_0:1 is down; port mlx5_3:1 is down"]
+    assert not Ports({"NCCL_IB_DISABLE": "1"}, str(tmp_path)).exist
+    assert not Ports({}, str(tmp_path / "none")).exist
+
+
+@pytest.mark.parametrize(
+    ("variable", "selected"),
+    [
+        ("", "mlx5_1:1 mlx5_1:2 mlx5_10:1"),
+        ("mlx5_1", "mlx5_1:1 mlx5_1:2 mlx5_10:1"),
+        ("=mlx5_1:2,mlx5_10", "mlx5_1:2 mlx5_10:1"),
+        ("^=mlx5_1", "mlx5_10:1"),
+        ("=mlx5_1::0:0", "mlx5_1:1 mlx5_1:2"),
+    ],
+)
+def test_ports_are_selected_as_by_nccl(variable, selected):
+    names = ("mlx5_1:1", "mlx5_1:2", "mlx5_10:1")
+    assert [name for name in names if is_selected(variable, *name.split(":"))] == selected.split()
