@@ -6,7 +6,7 @@ import os
 from collections.abc import Mapping
 
 from rdzv import worker
-from rdzv.net.endpoints import parse_endpoints
+from rdzv.net.arbiters import parse_place
 from rdzv.net.store_calls import Declined, NoAnswer, caller
 from rdzv.publishing import is_confirmed
 from rendezvousd.v1 import store_pb2 as pb
@@ -33,18 +33,18 @@ def is_current(timeout_s: float = TIMEOUT_S, environ: Mapping[str, str] = os.env
         job_uid=worker.required(environ, worker.JOB_UID),
         round_uid=worker.required(environ, worker.ROUND_UID),
     )
-    endpoints = parse_endpoints(worker.required(environ, worker.ENDPOINT))
+    daemon = caller(parse_place(worker.required(environ, worker.ENDPOINT)), scope.run_id)
     if not is_confirmed():
         return False
     try:
         # a check without keys: only the round matters
-        caller(endpoints).call("Check", pb.CheckRequest(scope=scope), pb.CheckReply, timeout_s)
+        daemon.call("Check", pb.CheckRequest(scope=scope), pb.CheckReply, timeout_s)
     except Declined as declined:
         if declined.refusal in _OVER:
             return False
-        raise DaemonUnreachableError(f"the daemon at {caller(endpoints)} refused the check: {declined.text}") from None
+        raise DaemonUnreachableError(f"the daemon at {daemon} refused the check: {declined.text}") from None
     except NoAnswer as no_answer:
         raise DaemonUnreachableError(
-            f"no daemon at {caller(endpoints)} within {timeout_s:g} s (last error: {no_answer.text})"
+            f"no daemon at {daemon} within {timeout_s:g} s (last error: {no_answer.text})"
         ) from None
     return True

@@ -117,6 +117,8 @@ async def run_node(
     from rdzv.agent import messages
     from rdzv.agent.orders import LogLine, Topic
     from rdzv.daemon.driver import CallbackFailed
+    from rdzv.hosting.host_plan import find_meeting
+    from rdzv.hosting.host_rule import CannotHost
     from rdzv.hosting.own_daemon import NotServing
     from rdzv.net import credentials
     from rdzv.net.node_name import host_name
@@ -124,7 +126,7 @@ async def run_node(
     from rdzv.output.writer import Writer
     from rdzv.processes.spawner_process import SpawnError
 
-    job = options.run_id or str(options.endpoints[0])
+    job = options.run_id or str(options.arbiter or options.endpoints[0])
     credentials.use(options.rdzv_conf.credentials)
     if options.standalone:
         credentials.use_own()
@@ -132,6 +134,7 @@ async def run_node(
     name = "rdzvrun" if options.standalone else options.node_name
     console = Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal)
     try:
+        options, meeting = await find_meeting(options, lambda text: console.log(LogLine(Topic.WARN, text), began_at))
         # First of all lines, because nodes of one job that were given different ids are found by comparing it.
         if not options.standalone and options.run_id:
             why = "" if options.run_id_given else " (the scheduler's job id; no --rdzv-id given)"
@@ -140,13 +143,16 @@ async def run_node(
             console.log(LogLine(Topic.NEWS, messages.default_endpoint(str(options.endpoints[0]))), began_at)
         for note in options.notes:
             console.log(LogLine(Topic.WARN, note), began_at)
-        end = await make(options, os.environ, console, began_at).run()
+        end = await make(options, os.environ, console, began_at, meeting).run()
         code = end.code
         if end.is_outcome and options.outcome_file is not None:
             await _write_outcome(options.outcome_file, in_style(code, options.exit_codes), console)
     except (NotServing, SpawnError, CallbackFailed) as error:
         console.log(LogLine(Topic.WARN, str(error)), began_at)
         code = RUN_AGAIN
+    except CannotHost as error:
+        console.log(LogLine(Topic.WARN, str(error)), began_at)
+        code = USAGE
     finally:
         console.close()
     # Exit here, where signals still have handlers. The event loop restores the default actions when it closes, and a

@@ -25,7 +25,7 @@ import torch.distributed
 from torch.distributed.rendezvous import register_rendezvous_handler
 
 from rdzv import worker
-from rdzv.net.endpoints import Endpoint, parse_endpoints
+from rdzv.net.arbiters import Place, parse_place
 from rdzv.net.store_calls import Declined, NoAnswer, caller
 from rendezvousd.v1 import store_pb2 as pb
 
@@ -56,7 +56,7 @@ class StoreLostError(StoreError):
 class _Address:
     """One namespace of one daemon."""
 
-    endpoints: tuple[Endpoint, ...]
+    place: Place
     run_id: str
     job_uid: str
     round_uid: str  # empty: the job's namespace
@@ -80,7 +80,7 @@ def _address(
         return worker.required(os.environ, variable, option) if value is None else value
 
     return _Address(
-        endpoints=parse_endpoints(found(endpoint, worker.ENDPOINT, "endpoint")),
+        place=parse_place(found(endpoint, worker.ENDPOINT, "endpoint")),
         run_id=found(run_id, worker.RUN_ID, "run_id"),
         job_uid=found(job_uid, worker.JOB_UID, "job_uid"),
         round_uid=found(round_uid, worker.ROUND_UID, "round_uid") if scope == "round" else "",
@@ -127,7 +127,7 @@ class Store(torch.distributed.Store, metaclass=_OneOfEach):  # type: ignore[misc
 
     Options: `scope` is "round" or "job". `prefix` is put before each key, with a slash. `timeout` applies to each call.
     All other values come from the environment that rdzvrun gives to workers, or from `endpoint` ("host:port", several
-    separated by commas), `run_id`, `job_uid`, `round_uid` and `generation`.
+    separated by commas, "etcd://..." or "file://..."), `run_id`, `job_uid`, `round_uid` and `generation`.
 
     Equal options return the same object, so `set_timeout` applies to every user of it. Use a few fixed prefixes, and
     torch.distributed.PrefixStore for more. The store is thread-safe. A forked child opens its own connections. It
@@ -159,7 +159,7 @@ class Store(torch.distributed.Store, metaclass=_OneOfEach):  # type: ignore[misc
     def enter_round(self) -> None:
         """Use the present round, if this store was not given another one. See `rdzv.rounds()`."""
         self.address = it = _address(*self._places)
-        self._caller = caller(it.endpoints)
+        self._caller = caller(it.place, it.run_id)
         self._scope = pb.Scope(run_id=it.run_id, job_uid=it.job_uid, round_uid=it.round_uid, generation=it.generation)
 
     def __repr__(self) -> str:

@@ -96,7 +96,7 @@ async def running(
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
     leader_gate, health = LeaderGate(), Health()
-    hosting = Hosting(run_id=config.only_job, node=config.hosted_by, command=config.host_command)
+    hosting = Hosting(run_id=config.only_job, node=config.hosted_by, command=config.host_command, moves=config.moves)
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, hosting, shares)
     store = StoreService(leader_gate, _store_limits(config.limits))
@@ -216,7 +216,7 @@ def _store_limits(limits: Limits) -> KvLimits:
 def announce(config: Config, addresses: list[Address]) -> None:
     """Print that the daemon answers calls, and write the bound addresses to the ready descriptor.
 
-    With etcd, a daemon does not serve yet at this moment. It prints another line when it leads.
+    With an arbiter, a daemon does not serve yet at this moment. It prints another line when it leads.
     """
     _print_state("serves" if config.backend == "memory" else "listens", config, addresses)
     if config.ready_fd is not None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -20,6 +20,14 @@ class Shared:
     revision: Callable[[], int] = lambda: 0  # the newest of the backend that is known
 
 
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """A job that was loaded, and the revision of its record."""
+
+    job: Job
+    revision: int
+
+
 class Backend(Protocol):
     """One record for each run id, written by compare-and-set on its revision."""
 
@@ -32,6 +40,16 @@ class Backend(Protocol):
 
     async def delete(self, run_id: str, *, expected: int) -> None:
         """Remove the record. Raises NotLeader as `write` does."""
+
+
+class DurableBackend(Backend, Protocol):
+    """A backend that outlives the daemon. Each term needs a new object."""
+
+    unreadable: dict[str, str]  # by run id: why `load` left the record unchanged, and how to repair it
+
+    async def load(self, now: float, overlap_s: float = 0.0) -> list[Stored]:
+        """Return all jobs, their timers started at `now`. The earlier leader may believe for `overlap_s` that it still
+        leads. Call it first."""
 
 
 class Stores(Protocol):
@@ -52,3 +70,13 @@ class Stores(Protocol):
 
     def no_space(self) -> str:
         """Return that the backend is full, for people. Empty: it is not known to be."""
+
+
+class DurableStores(Stores, Protocol):
+    """The stores of a backend that outlives the daemon."""
+
+    async def load_all(self) -> dict[JobUid, dict[str, bytes]]:
+        """Return the records of all jobs."""
+
+    async def sweep(self, keep: Iterable[JobUid]) -> None:
+        """Remove the stores of all other jobs, which an earlier daemon did not remove."""

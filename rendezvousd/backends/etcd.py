@@ -25,6 +25,7 @@ from typing import Any, Protocol
 import msgspec
 
 from rendezvousd import legacy
+from rendezvousd.backends.base import Stored
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdCompacted
 from rendezvousd.core import record_reader, record_writer, records
@@ -52,14 +53,6 @@ class LeaderKey(Protocol):
 
     @property
     def revision(self) -> int: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Stored:
-    """A job that was loaded, and the revision of its record."""
-
-    job: Job
-    revision: int
 
 
 @dataclass(slots=True)

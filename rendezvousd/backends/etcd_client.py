@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from typing import Any, TypeVar
@@ -45,6 +46,7 @@ _TXN = Method("/etcdserverpb.KV/Txn", pb.TxnResponse)
 _COMPACT = Method("/etcdserverpb.KV/Compact", pb.CompactionResponse)
 _GRANT = Method("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantResponse)
 _REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeResponse)
+_TIME_TO_LIVE = Method("/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveResponse)
 _KEEP_ALIVE = Method("/etcdserverpb.Lease/LeaseKeepAlive", pb.LeaseKeepAliveResponse)
 _WATCH = Method("/etcdserverpb.Watch/Watch", pb.WatchResponse)
 
@@ -99,6 +101,12 @@ class EtcdClient:
         """End a lease, and remove its keys. Raises EtcdError."""
         with contextlib.suppress(EtcdRefused):  # it has expired
             await self._call(_REVOKE, pb.LeaseRevokeRequest(id=lease))
+
+    async def lease_age_s(self, lease: int) -> float:
+        """Return the seconds since a lease was granted or renewed, rounded up. A new leader of etcd renews all leases.
+        Raises EtcdError."""
+        answer = await self._call(_TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(id=lease))
+        return answer.granted_ttl - answer.ttl if answer.ttl >= 0 else math.inf
 
     async def keep_alive(self, lease: int, timeout_s: float = CALL_S) -> int:
         """Renew the lease and return its time to live in seconds. 0: it has expired. Raises EtcdError."""

@@ -250,6 +250,7 @@ def _check(config: Config, given: Mapping[str, _Given]) -> None:
                 "lower one, or raise the other"
             )
     _check_etcd(config, given)
+    _check_folder(config, given)
     _check_clients(config)
     if config.timing.lease_s > LEASE_MAX_S:
         raise ConfigError(
@@ -283,6 +284,14 @@ def _check_etcd(config: Config, given: Mapping[str, _Given]) -> None:
         raise ConfigError("--etcd-user and --etcd-password-file go together: give both or none")
     _check_tls(("--etcd-ca", etcd.ca), ("--etcd-cert", etcd.cert), ("--etcd-key", etcd.key))
     _check_file("--etcd-password-file", etcd.password_file)
+
+
+def _check_folder(config: Config, given: Mapping[str, _Given]) -> None:
+    if config.backend == "folder" and not config.folder:
+        raise ConfigError("--backend=folder needs --folder=PATH")
+    for name in ("folder", "folder-ttl", "trust-folder"):
+        if config.backend != "folder" and _value(config, name):
+            raise ConfigError(f"{_setting(config, given, name)} needs --backend=folder")
 
 
 def _check_clients(config: Config) -> None:

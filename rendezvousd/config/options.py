@@ -81,7 +81,10 @@ class Config:
     listen: tuple[Address, ...] = ()  # empty: see `addresses`
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     log_format: Literal["text", "json"] = "text"
-    backend: Literal["memory", "etcd"] = "memory"
+    backend: Literal["memory", "etcd", "folder"] = "memory"
+    folder: str = ""
+    folder_ttl_s: float | None = None  # None: by the file system
+    trust_folder: bool = False
     http: Address | None = None  # of the page, metrics and health checks; None: off
     event_log: str = ""  # file for the events of all jobs; empty: none
     secure: bool = False  # make a token file if there is none
@@ -107,6 +110,11 @@ class Config:
     def is_protected(self) -> bool:
         """Return whether clients must prove who they are."""
         return bool(self.token or self.token_file or self.tls_client_ca)
+
+    @property
+    def moves(self) -> bool:
+        """Return whether a launcher hosts this daemon, and the daemon of another launcher can take over."""
+        return bool(self.hosted_by and self.only_job) and self.backend != "memory"
 
     @property
     def addresses(self) -> tuple[Address, ...]:
@@ -280,8 +288,22 @@ OPTIONS: tuple[Option, ...] = (
     ),
     Option("log-format", "log_format", "FORMAT", "text or json", _choice("text", "json")),
     Option(
-        "backend", "backend", "NAME", "where the state of jobs is stored: memory or etcd", _choice("memory", "etcd")
+        "backend",
+        "backend",
+        "NAME",
+        "where the state of jobs is stored: memory, etcd or folder",
+        _choice("memory", "etcd", "folder"),
     ),
+    Option("folder", "folder", "PATH", "the folder of --backend=folder; shared, if several daemons use it", _text),
+    Option(
+        "folder-ttl",
+        "folder_ttl_s",
+        "SECONDS",
+        "time until another daemon takes over from a dead leader in the folder (5; on Lustre 20)",
+        _seconds(0.5),
+        number=True,
+    ),
+    Option("trust-folder", "trust_folder", "", "accept a folder whose file system is not known to be safe", _yes),
     Option("http", "http", "HOST:PORT", "serve a page, metrics and health checks here (off)", _http),
     Option("event-log", "event_log", "FILE", "append what happens to jobs to this file, as lines of JSON (off)", _text),
     Option("secure", "secure", "", "let other machines connect, with a token; make one if there is none", _yes),

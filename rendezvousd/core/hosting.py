@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from rendezvousd.core.command import Command, is_other_user, is_same
 from rendezvousd.core.errors import BadRequest, NotServed
+from rendezvousd.core.model import NodeReport
 
 NO_RUN_ID = "--rdzv-id is missing: name this job, with the same name on all of its nodes"
 OTHER_PORT = "choose another one (--master-port, --rdzv-endpoint)"
@@ -17,6 +18,11 @@ class Hosting(Struct, frozen=True, kw_only=True):
     run_id: str = ""  # the only job that it serves; empty: all jobs
     node: str = ""  # name of the node whose launcher started it
     command: Command | None = None  # of that node; None: unknown
+    moves: bool = False  # the daemon of another node can take over
+
+    def stays_with(self, report: NodeReport) -> bool:
+        """Return whether the reporting node hosts this daemon, and no other node can replace it."""
+        return report.name == self.node and (not self.moves or report.job_spec.is_alone)
 
     def refusal(self, command: Command | None) -> str:
         """Return why a node with this command does not belong to the job of the host. Empty: it does."""
@@ -37,6 +43,8 @@ class Hosting(Struct, frozen=True, kw_only=True):
         if not run_id and not self.run_id:
             raise BadRequest(NO_RUN_ID)
         if run_id and self.run_id and run_id != self.run_id:
+            if self.moves:
+                raise NotServed(f"another command runs as job {self.run_id!r}: give each one its own --rdzv-id")
             whose = f"node {self.node} hosts this daemon for" if self.node else "this daemon serves only"
             raise NotServed(f"{whose} job {self.run_id!r}: use another port for job {run_id!r}")
         return run_id or self.run_id

@@ -13,7 +13,7 @@ import logging
 import math
 import secrets
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -44,6 +44,7 @@ from rendezvousd.engine.job_limit import JobLimit, next_look_at
 from rendezvousd.engine.job_log import log_changes, log_overlap
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
 from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.successors import Successors
 from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
 
 log = logging.getLogger("rendezvousd.engine")
@@ -70,7 +71,7 @@ class Engine:
         self.daemon_id = self.term if shared is None else shared.daemon_id  # a new term has no memory
         self.takeover_s = 0.0 if shared is None else shared.takeover_s
         self.timing, self.limits = timing, limits
-        self._leases = NodeLeases(timing)
+        self._leases = self.leases = NodeLeases(timing)
         self._delivery = Delivery(self._clock, self._leases, timing, limits)
         self.job_entries: dict[str, JobEntry] = {}
         self._backend = backend
@@ -88,6 +89,9 @@ class Engine:
         self._job_limit = JobLimit(limits.jobs, self.job_entries, self._faults.unserved)
         self.history = History()
         self.cordons = Cordons()
+        self.successors = Successors()
+        self.host_uid = NodeUid("")  # the node whose launcher hosts this daemon, once it has reported
+        self.before_losses: Callable[[list[NodeLease]], None] = lambda _: None  # may end the term with NotLeader
         self._waiting_at = 0.0  # when the waiting nodes are checked next
 
     def check_lead(self) -> None:
@@ -182,6 +186,11 @@ class Engine:
         lease."""
         lease = self._leases.get(run_id, uid)
         return (0.0, None) if lease is None else (self._clock.now() - lease.reported_at, lease.progress)
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a change may be stored that `job_entries` lacks."""
+        return bool(self._serving)
 
     def last_startup(self, run_id: str, uid: NodeUid) -> bytes:
         """Return the node's last Startup, serialised; empty: none."""
@@ -282,7 +291,9 @@ class Engine:
         while True:
             await asyncio.sleep(TICK_S)
             now = self._clock.tick()
-            for row in self._leases.expire(now):
+            if expired := self._leases.expire(now):
+                self.before_losses(expired)
+            for row in expired:
                 row.stream.forget()
                 self._waiting.discard(row.run_id, row.uid)
                 step_no = None if row.progress is None else row.progress.step

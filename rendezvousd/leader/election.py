@@ -107,7 +107,7 @@ class Election:
                     renewing.cancel()
         except aio.BaseExceptionGroup as errors:  # raise what the task group's exception contains
             _, others = errors.split(NotLeader)
-            raise _first(others or errors) from None
+            raise first_error(others or errors) from None
         finally:
             self.leader = "" if self.leader == self._address else self.leader
             await self._resign()
@@ -231,7 +231,7 @@ class Election:
                     await self._client.revoke(lease.number)
 
 
-def _first(group: aio.BaseExceptionGroup[BaseException]) -> BaseException:
+def first_error(group: aio.BaseExceptionGroup[BaseException]) -> BaseException:
     """Return the first exception that is not a group."""
     error: BaseException = group
     while isinstance(error, aio.BaseExceptionGroup):

@@ -1,4 +1,4 @@
-"""Keeps the histories of jobs in etcd, so that the next leader has them.
+"""Keeps the histories of jobs in the arbiter, so that the next leader has them.
 
     <prefix>/history/<job uid>/state        numbers, and what the time was spent on
     <prefix>/history/<job uid>/<number>     the events from this number on
@@ -19,8 +19,8 @@ from typing import TypeAlias
 import msgspec
 
 from rendezvousd import aio
+from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
-from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.history import Activity, JobEvent
 from rendezvousd.core.model import Job, JobUid
@@ -63,7 +63,7 @@ class State(Versioned, frozen=True, kw_only=True):
 class KeptHistories:
     """Writes the histories of a term, and loads those of the last one."""
 
-    def __init__(self, history: History, stores: EtcdStores) -> None:
+    def __init__(self, history: History, stores: DurableStores) -> None:
         self._history = history
         self._stores = stores
         self._versions: dict[JobUid, tuple[int, float]] = {}  # of the histories that are written

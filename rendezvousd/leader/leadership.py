@@ -1,13 +1,12 @@
 """What a daemon does while it leads.
 
-A term is one period of leadership. With the memory backend a daemon has one term, with etcd one for each time that it
-leads. The engine, the streams of nodes and the content of the store belong to a term and end with it.
+A term is one period of leadership. With the memory backend a daemon has one term, with an arbiter one for each time
+that it leads. The engine, the streams of nodes and the content of the store belong to a term and end with it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -16,23 +15,20 @@ from dataclasses import dataclass
 
 from rendezvousd import aio
 from rendezvousd.backends.base import Shared, Stores
-from rendezvousd.backends.etcd import EtcdBackend
-from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets
-from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.backends.memory import MemoryBackend
-from rendezvousd.config.load import Address, Config, ConfigError, EtcdOptions
-from rendezvousd.config.tls_files import ca_warning
+from rendezvousd.config.load import Address, Config
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.lease_math import leader_overlap_s
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import RECORDS, Cordons
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.leader.election import Election, takeover_s
+from rendezvousd.leader.arbiter import Arbiter
+from rendezvousd.leader.etcd_arbiter import EtcdArbiter
+from rendezvousd.leader.folder_arbiter import FolderArbiter
 from rendezvousd.leader.kept_history import KeptHistories
+from rendezvousd.leader.tenure import START_S, HandOver, Tenure
 from rendezvousd.rpc.join import RendezvousStreams
 from rendezvousd.rpc.server import Health
 from rendezvousd.rpc.store import StoreService
-from rendezvousd.text_files import read_ascii, read_text
 
 log = logging.getLogger("rendezvousd.leadership")
 
@@ -58,49 +54,52 @@ async def serve_terms(config: Config, services: Services, address: str) -> None:
     if config.backend == "memory":
         async with _serving(services, Engine(MemoryBackend(), config.timing, config.limits), None) as engine:
             await engine.run()
+    elif config.backend == "etcd":
+        await serve_elected(config, services, EtcdArbiter(config.etcd, address, services.on_etcd_call), address)
     else:
-        await _serve_elected(config, services, address)
+        await serve_elected(config, services, await FolderArbiter.open(config, services.leader_gate.close), address)
 
 
-async def _serve_elected(config: Config, services: Services, address: str) -> None:
-    etcd = config.etcd
-    client = EtcdClient(access(etcd), services.on_etcd_call)
+async def serve_elected(config: Config, services: Services, arbiter: Arbiter, address: str) -> None:
+    """Serve whenever the arbiter lets this daemon lead, until cancelled."""
     try:
-        election = Election(client, address=address, prefix=etcd.prefix, ttl_s=etcd.leader_ttl_s)
-        services.leader_gate.share(shared_id(config), lambda: election.leader, client.health.describe)
+        services.leader_gate.share(arbiter.daemon_id, arbiter.leader, arbiter.trouble)
         while True:
             services.leader_gate.close("no daemon leads yet")
             # Each term has its own task, because a task group whose task fails at its end leaves `cancelling()` above 0
             # before Python 3.13. That would look like the end of the daemon.
-            term = asyncio.create_task(_serve_term(config, services, client, election))
+            term = asyncio.create_task(_serve_term(config, services, arbiter, address))
             try:
                 await term
             except NotLeader as reason:
-                log.warning("no longer leads: %s", reason)
+                is_planned = isinstance(reason, HandOver) and reason.is_planned
+                log.log(logging.INFO if is_planned else logging.WARNING, "no longer leads: %s", reason)
                 # the end of the term has hidden a cancellation at the same moment
                 if aio.is_cancelling():
                     raise asyncio.CancelledError from reason
+                if isinstance(reason, HandOver):
+                    services.leader_gate.close(str(reason))
+                    await asyncio.sleep(reason.pause_s)
     finally:
-        await client.close()
+        await arbiter.close()
 
 
-async def _serve_term(config: Config, services: Services, client: EtcdClient, election: Election) -> None:
+async def _serve_term(config: Config, services: Services, arbiter: Arbiter, address: str) -> None:
     """Wait until this daemon is elected, and serve until the term ends. Raises NotLeader."""
-    etcd = config.etcd
-    async with election.term() as term:
-        backend = EtcdBackend(client, term, etcd.prefix)
+    async with arbiter.term() as storage:
         shared = Shared(
-            daemon_id=shared_id(config),
-            takeover_s=takeover_s(etcd.leader_ttl_s),
-            check_lead=term.check,
-            trouble=client.health.describe,
-            revision=lambda: client.revision,
+            daemon_id=arbiter.daemon_id,
+            takeover_s=arbiter.takeover_s + START_S * config.moves,
+            check_lead=storage.check,
+            trouble=arbiter.trouble,
+            revision=arbiter.revision,
         )
+        backend, stores = storage.backend, storage.stores("stores")
         engine = Engine(backend, config.timing, config.limits, shared)
-        stores = EtcdStores(client, term, etcd.prefix)
-        histories = KeptHistories(engine.history, EtcdStores(client, term, etcd.prefix, "history"))
+        histories = KeptHistories(engine.history, storage.stores("history"))
+        tenure = Tenure(config, engine, storage, arbiter.ttl_s, address)
         now = engine.now()
-        found = await backend.load(now, leader_overlap_s(etcd.leader_ttl_s))
+        found = await tenure.begin(await backend.load(now, arbiter.overlap_s))
         # an unreadable record does not show which store and history belong to its job
         uids = None if backend.unreadable else [stored.job.uid for stored in found]
         if uids is not None:
@@ -110,12 +109,12 @@ async def _serve_term(config: Config, services: Services, client: EtcdClient, el
             engine.set_aside(run_id, problem)
         for stored in found:
             engine.take_over(stored.job, stored.revision, now)
-        engine.cordons = Cordons(stores, EtcdStores(client, term, etcd.prefix, "formats"))
+        engine.cordons = Cordons(stores, storage.stores("formats"))
         await engine.cordons.load()
-        term.check()
-        async with histories.kept(uids), _serving(services, engine, stores):
+        storage.check()
+        async with tenure.kept(), histories.kept(uids), _serving(services, engine, stores):
             services.leads()
-            await engine.run()
+            await tenure.serve()
 
 
 @asynccontextmanager
@@ -139,34 +138,6 @@ async def _serving(services: Services, engine: Engine, stores: Stores | None) ->
         services.store.close(NotLeader(why))
         await services.health.set(serving=False)
         await services.streams.end_all(why)
-
-
-def access(etcd: EtcdOptions) -> Access:
-    """Return how to connect to etcd. Raises ConfigError if a file cannot be read."""
-
-    def read(path: str) -> bytes | None:
-        return read_ascii(path).encode() if path else None
-
-    def secrets() -> Secrets:
-        return Secrets(
-            ca=read(etcd.ca),
-            cert=read(etcd.cert),
-            key=read(etcd.key),
-            password=read_text(etcd.password_file).strip() if etcd.password_file else "",
-        )
-
-    try:
-        secrets()
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"cannot read the files for etcd: {error}") from error
-    if etcd.cert and (warning := ca_warning(etcd.cert)):
-        log.warning("%s", warning)
-    return Access(endpoints=etcd.endpoints, tls=bool(etcd.ca or etcd.cert), user=etcd.user, secrets=secrets)
-
-
-def shared_id(config: Config) -> str:
-    """Return the daemon_id that all daemons on one etcd prefix share. Nodes treat them as one daemon."""
-    return "etcd-" + hashlib.blake2b(config.etcd.prefix.encode(), digest_size=6).hexdigest()
 
 
 def advertised(config: Config, bound: list[Address]) -> str:

@@ -31,6 +31,7 @@ from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.job_log import describe
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.engine.node_leases import NodeLease
+from rendezvousd.engine.successors import is_unconfirmed
 from rendezvousd.engine.waiting import Waiter
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
@@ -162,6 +163,8 @@ class Renderer:
         message.active_round_uid = active_round_uid(job)
         message.hang_check = hang_check(job)
         add_check(message, job)
+        if self.hosting.moves:
+            message.successors.extend(self.engine.successors.of(job))
         add_work(message, job)
         message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
         if job.running is not None and job.running.stop is not None:
@@ -257,6 +260,7 @@ class JoinStream:
         if self._row is not None:
             self._engine.stream_ended(self._row, self)
         self._renderer.forget(self.run_id, self.uid)
+        self._engine.successors.discard(self.uid, self)
         if self._writer is not None:
             self._writer.cancel()
 
@@ -300,12 +304,14 @@ class JoinStream:
         engine = self._engine
         if state.HasField("spec"):
             self._specs = read_spec(state.spec, engine.timing, engine.limits, engine.takeover_s)
+            if self._renderer.hosting.moves:
+                self._meet(state)
         if self._specs is None:
             raise BadRequest("the first message of a stream must have a spec")
         report = read_report(state, self._specs, engine.limits, self._host)
         reached = read_replies(state) if state.HasField("peers") else None
         work = read_work(state.work) if state.HasField("work") else None
-        report = replace(report, reached=reached, work=work, hosts_daemon=report.name == self._renderer.hosting.node)
+        report = replace(report, reached=reached, work=work, hosts_daemon=self._renderer.hosting.stays_with(report))
         if state.HasField("health"):
             report = replace(report, health=read_health(state.health))
         if log.isEnabledFor(logging.DEBUG):
@@ -324,6 +330,18 @@ class JoinStream:
             return
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
+
+    def _meet(self, state: pb.NodeReport) -> None:
+        """Note what a node means for a daemon that moves. Raises NotServed."""
+        engine, entry = self._engine, self._engine.job_entries.get(self.run_id)
+        is_new = not self.was_served and entry is not None and self.uid not in entry.job.nodes
+        if is_new and entry is not None and is_unconfirmed(entry.job, engine.leases):
+            self._passing = True  # its options must not be compared with those of a job that may be dead
+            raise NotServed(f"job {self.run_id!r} was interrupted, and its nodes have a few seconds to return")
+        if state.node_name == self._renderer.hosting.node:
+            engine.host_uid = self.uid
+        elif state.spec.may_host:
+            engine.successors.add(self.uid, self)
 
     def _check_command(self, command: Command | None) -> bool:
         """Return whether a new node with this command may report to the job of its run id. Raises NotServed."""

@@ -17,7 +17,7 @@ from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix
 from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
 from rendezvousd.config.load import ConfigError, load
 from rendezvousd.config.options import EtcdOptions
-from rendezvousd.leader.leadership import access
+from rendezvousd.leader.etcd_arbiter import access
 from tests import needs
 from tests.daemon import DaemonProcess, daemon
 from tests.etcd import (

@@ -23,6 +23,7 @@ class DaemonAway:
     """An attempt to reach a daemon failed, or the stream to it broke. `text` has the endpoint and the error."""
 
     text: str
+    later_round: int = 0  # the arbiter shows that this round was sealed without this node; 0: it shows none
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

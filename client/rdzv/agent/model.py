@@ -192,6 +192,7 @@ class DesiredState:
     explain: str = ""
     run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher
+    successors: tuple[str, ...] = ()  # if the daemon moves: see candidacy.py
     hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
     agreed_stop: AgreedStop | None = None
     checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`

@@ -314,7 +314,11 @@ def success_wait_s(agent: Agent) -> float:
     hosted it, and this node is the only one left, no other node depends on the outcome."""
     assert agent.worker_group is not None
     hosted = agent.desired_state is not None and agent.desired_state.hosted_by not in ("", agent.config.node_name)
-    return 0.0 if hosted and agent.worker_group.assignment.group_size == 1 else SUCCESS_WAIT_S
+    return (
+        0.0
+        if hosted and not agent.config.daemon_moves and agent.worker_group.assignment.group_size == 1
+        else SUCCESS_WAIT_S
+    )
 
 
 def wakes_at(agent: Agent) -> float | None:

@@ -35,6 +35,7 @@ class Config:
     endpoints: str  # to print
     node_name: str = ""
     run_id: str = ""  # empty: a daemon that serves only one job knows it
+    daemon_moves: bool = False  # another node takes over if the hosting node is lost
     host_hint: str = ""  # who hosts the daemon, if none answers; to print
     serves_stores: bool = True  # False: an offer is only a free port
     stop_grace_s: float = 30.0

@@ -21,7 +21,7 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from rdzv.agent import agreed_stop, gate, messages, peers, round_facts, survivors
+from rdzv.agent import agreed_stop, gate, left_out, messages, peers, round_facts, survivors
 from rdzv.agent.facts import (
     CannotHost,
     CollectiveFailed,
@@ -308,6 +308,8 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
 
 
 def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
+    if fact.later_round:
+        return left_out.note(agent, fact.later_round)
     if agent.offer is not None and agent.offer.port is not None:
         agent = replace(agent, offer=replace(agent.offer, unconfirmed=True))
     away = agent.away or Away(since=now, text=fact.text)

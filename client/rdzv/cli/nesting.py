@@ -58,7 +58,9 @@ def check_own_job(options: Options, outer: str, environ: Mapping[str, str]) -> N
     """Raises UsageError if these options would join the outer job, which would wait for this node's parent."""
     # One daemon may have several names, so only the ports are compared.
     ports = {text.rpartition(":")[2] for text in environ.get("RENDEZVOUSD_ENDPOINT", "").split(",")}
-    if outer and options.run_id in ("", outer) and any(str(it.port) in ports for it in options.endpoints):
+    is_same = any(str(it.port) in ports for it in options.endpoints)
+    is_same = is_same or str(options.arbiter) == environ.get("RENDEZVOUSD_ENDPOINT")
+    if outer and options.run_id in ("", outer) and is_same:
         raise UsageError(
             f"this launcher is nested in a worker of job {outer!r}, and would join that job: "
             "give it --standalone, another --rdzv-id or another port"

@@ -37,7 +37,12 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "nproc-per-node", "N|auto|cpu|gpu|xpu", "workers on this node; auto: one for each GPU, or else each CPU (1)"
         ),
         Argument("max-restarts", "N", "worker failures that the whole job survives (0)"),
-        Argument("rdzv-endpoint", "HOST[:PORT],...", "address of the daemon, or of a node that hosts it (port 29400)"),
+        Argument(
+            "rdzv-endpoint",
+            "HOST[:PORT],...",
+            "address of the daemon, or of a node that hosts it (port 29400); "
+            "with etcd://HOST[:PORT],... or file:///FOLDER, any node hosts it and another takes over",
+        ),
         Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
         Argument("standalone", None, "run one node without a daemon; the default for one node without an endpoint"),
         Argument("module", None, "run a module, like python -m", short="-m"),

@@ -23,7 +23,7 @@ from rdzv.cli.rdzv_conf import (
     scheduler_place,
     scheduler_submission,
 )
-from rdzv.cli.rendezvous import Rendezvous, find_rendezvous
+from rdzv.cli.rendezvous import ETCD_BACKENDS, Rendezvous, find_rendezvous
 from rdzv.cli.shape import Shape, shape_options
 from rdzv.cli.values import (
     COUNT_MAX,
@@ -53,6 +53,7 @@ from rdzv.cli.values import (
     reading,
     uninterruptible_limit,
 )
+from rdzv.net.arbiters import Arbiter, Etcd
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.own_certificate import certificate_warnings
 
@@ -65,7 +66,6 @@ _SIGNALS = "SIGTERM,SIGINT,SIGHUP,SIGQUIT"  # torchrun's
 # DistributedDataParallel and torch.optim import this at their first use. It takes about as long as torch itself.
 _PRELOAD_LATER = ("torch._dynamo",)
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
-_ETCD_BACKENDS = ("etcd", "etcd-v2")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +80,9 @@ class Options:
     role: str
     node_rank: int | None  # preferred group rank in a first round
     standalone: bool  # the daemon runs inside this launcher
-    endpoints: tuple[Endpoint, ...]  # of the daemon; empty if standalone
+    endpoints: tuple[Endpoint, ...]  # of the daemon; empty if standalone, or with an arbiter
+    arbiter: Arbiter | None  # in which the daemons of the nodes elect their leader
+    maybe_etcd: Etcd | None  # the arbiter, if an etcd answers at `endpoints`
     host_daemon: Literal["auto", "always", "never"]
     is_master_addr: bool  # the endpoint was given as the master's address, which is the host of node rank 0
     is_default_endpoint: bool  # the user has named no host, so the nodes meet on this one
@@ -147,14 +149,14 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     values = Values(line.given)
     notes: list[str] = []
     nodes = values.take("nnodes", (1, 1), as_nnodes)
-    rendezvous = find_rendezvous(values, environ, nodes, notes)
     conf = values.take("rdzv_conf", RdzvConf(), reading(parse_rdzv_conf))
     notes += [f"--rdzv-conf: {note}" for note in conf.notes]
+    rendezvous = find_rendezvous(values, environ, nodes, conf, notes)
     if conf.node_name is not None:
         notes.append("--rdzv-conf: node_name is deprecated here: use --node-name")
     run_id = values.take("rdzv_id", "", as_name)
     on_daemon_loss = _on_daemon_loss(values, conf)
-    if on_daemon_loss == "stop" and not rendezvous.endpoints:
+    if on_daemon_loss == "stop" and rendezvous.is_standalone:
         on_daemon_loss = "continue"
         notes.append("--on-daemon-loss=stop has no effect: the daemon runs inside this launcher")
     how = _how(values, line, notes)
@@ -174,14 +176,16 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         max_restarts=values.take("max_restarts", 0, as_whole(0)),
         role=values.take("role", "", as_name) or "default",
         node_rank=values.take("node_rank", None, as_whole(0)),
-        standalone=not rendezvous.endpoints,
+        standalone=rendezvous.is_standalone,
+        arbiter=rendezvous.arbiter,
+        maybe_etcd=rendezvous.maybe_etcd,
         endpoints=rendezvous.endpoints,
         host_daemon=_host_daemon(values, conf),
         is_master_addr=rendezvous.is_master_addr,
         is_default_endpoint=rendezvous.is_default,
         master=rendezvous.master,
         command=_command(values, line, rendezvous, environ),
-        run_id=run_id or (scheduler_job(environ) if rendezvous.endpoints else _random_id()),
+        run_id=run_id or (_random_id() if rendezvous.is_standalone else scheduler_job(environ)),
         run_id_given=bool(run_id),
         rdzv_conf=replace(conf, topology=topology),
         submission=conf.submission or scheduler_submission(environ),
@@ -460,8 +464,8 @@ def _notes(values: Values, environ: Mapping[str, str]) -> list[str]:
         found.append(f"{given['monitor_interval'].source} has no effect: the end of a worker is noticed at once")
     if environ.get("TORCH_DISABLE_SHARE_RDZV_TCP_STORE") == "1":
         found.append("TORCH_DISABLE_SHARE_RDZV_TCP_STORE has no effect: every round has its own store")
-    backend = values.take("rdzv_backend", "rendezvousd", as_choice("rendezvousd", *_HOSTED_BACKENDS, *_ETCD_BACKENDS))
-    if backend in _ETCD_BACKENDS:
+    backend = values.take("rdzv_backend", "rendezvousd", as_choice("rendezvousd", *_HOSTED_BACKENDS, *ETCD_BACKENDS))
+    if backend in ETCD_BACKENDS:
         found.append(f"{given['rdzv_backend'].source}={backend}: the rendezvousd daemon is used instead")
     return found
 

@@ -13,6 +13,10 @@ from rdzv.cli.spelling import closest
 
 CREDENTIALS = ("token_file", "tls_ca", "tls_cert", "tls_key")  # as in net/credentials.py, which needs gRPC
 
+# torchrun's keys for the TLS of etcd, by the names of net/arbiters.py
+ETCD_FILES = {"ca_cert": "ca", "cacert": "ca", "ssl_cert": "cert", "cert": "cert", "ssl_cert_key": "key", "key": "key"}
+TORCH_STORE = ("store_type", "etcd_prefix", "protocol", *ETCD_FILES)
+
 Grow = Literal["quiet", "polite", "now", "never"]
 
 # Durations are sent as 32 bits of milliseconds, where 0 means "the daemon's default".
@@ -56,6 +60,9 @@ class RdzvConf:
     master_port_range: tuple[int, int] | None = None
     is_host: bool | None = None  # whether this node hosts the daemon; None: see --host-daemon
     credentials: Mapping[str, str] = field(default_factory=dict)  # paths by key, see net/credentials.py
+    leader_ttl_s: float | None = None  # None: by the arbiter
+    trusts_folder: bool = False
+    torch_store: Mapping[str, str] = field(default_factory=dict)  # torchrun's keys that describe its etcd or file
     notes: tuple[str, ...] = ()
 
     def timeouts(self) -> dict[str, int]:
@@ -91,7 +98,7 @@ def parse_rdzv_conf(text: str) -> RdzvConf:
         else:
             raise ValueError(_unknown(key))
     conf, more = _assemble(values)
-    return _check(replace(conf, notes=(*notes, *more)))
+    return _check(replace(conf, notes=(*notes, *more), torch_store={k: v for k, v in pairs if k in TORCH_STORE}))
 
 
 def scheduler_submission(environ: Mapping[str, str]) -> str:
@@ -265,6 +272,8 @@ _READERS: dict[str, Callable[[str, str], Any]] = {
     "topology": _text,
     "node_name": _text,
     "master_port_range": _port_range,
+    "leader_ttl": _seconds,
+    "trust_folder": _boolean,
     **dict.fromkeys(CREDENTIALS, _file),
 }
 
@@ -283,6 +292,8 @@ KEYS = {
     "token_file": "file with the token that the daemon requires",
     "tls_ca": "CA certificate of the daemon; turns on TLS",
     "master_port_range": "FIRST-LAST: ports for the workers' bootstrap store",
+    "leader_ttl": "replace a silent daemon after this (etcd 2, file 5)",
+    "trust_folder": "1: accept a folder on any file system",
 }
 
 # torchrun's keys without an effect here. They are accepted, so that existing commands run, and explained.
@@ -338,6 +349,8 @@ def _assemble(values: Mapping[str, Any]) -> tuple[RdzvConf, list[str]]:
         node_name=values.get("node_name"),
         master_port_range=values.get("master_port_range"),
         is_host=values.get("is_host"),
+        leader_ttl_s=values.get("leader_ttl"),
+        trusts_folder=values.get("trust_folder", False),
         credentials={key: values[key] for key in CREDENTIALS if key in values},
     )
     return conf, notes
@@ -372,6 +385,8 @@ def _liveness(values: Mapping[str, Any]) -> tuple[float | None, float | None, li
 
 
 def _check(conf: RdzvConf) -> RdzvConf:
+    if conf.leader_ttl_s is not None and not 0.5 <= conf.leader_ttl_s <= 3600:
+        raise ValueError(f"leader_ttl={conf.leader_ttl_s:g}: expected 0.5 to 3600 seconds")
     if conf.last_call_s is not None and conf.last_call_max_s is not None and conf.last_call_s > conf.last_call_max_s:
         raise ValueError(
             f"last_call_max={conf.last_call_max_s:g} is below last_call_timeout={conf.last_call_s:g}: raise it"

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
 
 from rdzv.cli.arguments import Given, UsageError
+from rdzv.cli.rdzv_conf import ETCD_FILES, RdzvConf, scheduler_job
 from rdzv.cli.values import Values, as_whole, reading
-from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint, parse_endpoints
+from rdzv.net.arbiters import ETCD_PORT, Arbiter, Etcd, Folder, etcd, parse_place
+from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint
 
+ETCD_BACKENDS = ("etcd", "etcd-v2")
+NO_RUN_ID = "none"  # torchrun's default, for its lines that name an arbiter
 MASTER = Endpoint("127.0.0.1", 29500)  # torchrun's defaults of --master-addr and --master-port
 
 
@@ -20,9 +24,17 @@ class Rendezvous:
     is_master_addr: bool = False
     is_default: bool = False  # the user has named no host
     master: Endpoint | None = None  # if standalone, where the workers must meet; None: on any free port
+    arbiter: Arbiter | None = None  # in place of `endpoints`
+    maybe_etcd: Etcd | None = None  # the arbiter, if an etcd answers at `endpoints`
+
+    @property
+    def is_standalone(self) -> bool:
+        return not self.endpoints and self.arbiter is None
 
 
-def find_rendezvous(values: Values, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> Rendezvous:
+def find_rendezvous(
+    values: Values, environ: Mapping[str, str], nodes: tuple[int, int], conf: RdzvConf, notes: list[str]
+) -> Rendezvous:
     """Return the daemon's endpoints, and how many nodes meet there."""
     endpoints = values.text("rdzv_endpoint")
     if values.flag("standalone"):
@@ -39,12 +51,47 @@ def find_rendezvous(values: Values, environ: Mapping[str, str], nodes: tuple[int
             for dest in ("master_addr", "master_port")
             if dest in values.given
         ]
-        return _at_endpoints(values.given["rdzv_endpoint"], nodes)
+        given = values.given["rdzv_endpoint"]
+        if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
+            notes[:] = without_notes(notes, ("store_type",))
+            path = os.path.abspath(endpoints)
+            # torchrun may have left its file there
+            return Rendezvous(nodes, (), arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
+        found = _at_endpoints(given, nodes)
+        if found.arbiter is not None and not values.text("rdzv_id") and not scheduler_job(environ):
+            given.refuse("many jobs may meet there: name this one with --rdzv-id, the same on all of its nodes")
+        if found.endpoints and values.text("rdzv_backend") in ETCD_BACKENDS:
+            return replace(found, maybe_etcd=reading(lambda text: _torchs_etcd(text, conf.torch_store))(given))
+        return found
     return _at_master(values, environ, nodes, notes)
 
 
+def without_notes(notes: Iterable[str], keys: Iterable[str]) -> list[str]:
+    """Return the notes, except that these keys of --rdzv-conf have no effect."""
+    starts = tuple(f"--rdzv-conf: {key} has no effect" for key in keys)
+    return [note for note in notes if not note.startswith(starts)]
+
+
+def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
+    """Return the etcd that torchrun's etcd backends would use. None: the keys describe none, so they are ignored."""
+    access = {ours: keys[theirs] for theirs, ours in ETCD_FILES.items() if theirs in keys}
+    if keys.get("protocol") == "https" and "ca" not in access:
+        import ssl
+
+        access["ca"] = ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"
+    if "cert" in access:
+        access.setdefault("key", access["cert"])  # one file may have both
+    members = tuple(parse_endpoint(item, ETCD_PORT) for item in text.split(","))
+    try:
+        return etcd(members, keys.get("etcd_prefix", ""), access)
+    except ValueError:
+        return None
+
+
 def _at_endpoints(given: Given, nodes: tuple[int, int]) -> Rendezvous:
-    found = reading(lambda text: parse_endpoints(text, port_min=0))(given)
+    found = reading(lambda text: parse_place(text, port_min=0))(given)
+    if not isinstance(found, tuple):
+        return Rendezvous(nodes, (), arbiter=found)
     if all(endpoint.port for endpoint in found):
         return Rendezvous(nodes, found)
     # torchrun's users write localhost:0 for a rendezvous of one node on any free port.

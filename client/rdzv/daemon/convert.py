@@ -235,6 +235,7 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         explain=message.explain,
         run_id=message.run_id,
         hosted_by=message.hosted_by,
+        successors=tuple(message.successors),
         hang_check=message.hang_check,
         work=_job_work(message.work),
         checkers=tuple(message.peer_check.node_uids),

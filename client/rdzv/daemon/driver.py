@@ -106,6 +106,9 @@ class NodeDriver(ABC):
                 self._apply(facts.StoreLost(offer_id=offer.offer_id, text=text))
         self._apply(facts.DaemonAway(text=text))
 
+    def _left_out(self, later_round: int) -> None:
+        self._apply(facts.DaemonAway(text="", later_round=later_round))
+
     async def _ended(self) -> None:
         """Return after the agent has ordered the exit, the last report was sent and the session has ended."""
         end = await self._exit
@@ -115,7 +118,8 @@ class NodeDriver(ABC):
     @property
     def _end(self) -> orders.Exit | None:
         """The exit that the agent has ordered. None: it has ordered none, or the node has failed."""
-        return self._exit.result() if self._exit.done() and self._exit.exception() is None else None
+        has_result = self._exit.done() and not self._exit.cancelled() and self._exit.exception() is None
+        return self._exit.result() if has_result else None
 
     # -------------------------------------------------------------------------------------------- facts
 

@@ -25,10 +25,12 @@ from rdzv.agent.lease import SentHeartbeats
 from rdzv.agent.model import DesiredState, Failure, NodeReport, Progress, Startup
 from rdzv.daemon import convert
 from rdzv.daemon.convert import Identity
+from rdzv.daemon.leader_watch import LeaderWatch
 from rdzv.daemon.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.daemon.tls_check import find_tls_problem
 from rdzv.net import channels, credentials
 from rdzv.net.address import local_address
+from rdzv.net.arbiters import ETCD_PORT
 from rdzv.net.channels import CONNECT_S
 from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint
@@ -112,9 +114,11 @@ class Session:
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
+        watch: LeaderWatch | None = None,
     ) -> None:
         """`progress`, `startup`: return what heartbeats carry for people. `streams_before`: how many streams this
-        node may have opened in an earlier process."""
+        node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
+        self._watch = watch
         self._endpoints = tuple(endpoints)
         self._identity = identity
         self._own_run_id = ""  # set if another command has the run id of `identity`
@@ -131,6 +135,7 @@ class Session:
         self._send_due = False  # send the report without waiting for the heartbeat
         self._wake = asyncio.Event()  # wakes the writer
         self._retry = asyncio.Event()  # ends the pause before the next attempt
+        self._errors: dict[Endpoint, str] = {}  # the last one of each endpoint
         self._tries = 0  # in a row without a reply
         self._version = 0  # of the report
         self._heartbeat_s = HEARTBEAT_S
@@ -161,7 +166,8 @@ class Session:
         self._send_now()
         with contextlib.suppress(TimeoutError):
             async with aio.timeout(within_s), self._progress:
-                await self._progress.wait_for(lambda: self._acknowledged >= wanted or not self._open)
+                waits = self._watch is not None and bool(self._leader.daemon_id)  # the daemon may be moving
+                await self._progress.wait_for(lambda: self._acknowledged >= wanted or not (self._open or waits))
         return self._acknowledged >= wanted
 
     def retry(self) -> None:
@@ -171,41 +177,65 @@ class Session:
     async def run(self) -> None:
         """Keep a stream to a daemon until cancelled, or refused by a daemon."""
         try:
-            await self._run_streams()
+            await (self._run_streams() if self._watch is None else self._follow(self._watch))
         finally:
             if self._probing is not None:
                 self._probing.cancel()
 
     async def _run_streams(self) -> None:
-        errors: dict[Endpoint, str] = {}  # the last one of each endpoint
         turn = 0
-        while True:
-            endpoint = self._endpoints[turn % len(self._endpoints)]
-            self._answered = False
-            try:
-                await self._run_stream(endpoint)
-            except _Refused as refused:
-                self._on_refused(str(refused))
-                return
-            except credentials.CredentialsError as error:
-                if self._tries >= TLS_TRIES and not self._leader.daemon_id:
-                    self._on_refused(str(error))
-                    return
-                self._on_away(str(error))  # files may be replaced while a job runs
-            except (OSError, _Left) as error:
-                text = messages.problem(error)
-                if text == UNEXPLAINED:
-                    text = "it ended the stream" if self._answered else errors.get(endpoint, "it ended the stream")
-                errors = {endpoint: text} if self._answered else {**errors, endpoint: text}
-                self._on_away("; ".join(f"{e}: {errors[e]}" for e in self._endpoints if e in errors))
-            self._tries = 0 if self._answered else self._tries + 1
+        while await self._attempt(self._endpoints[turn % len(self._endpoints)]):
             turn += 1
-            rounds = self._tries // len(self._endpoints)  # only a full round over all endpoints increases the delay
-            delay_s = RETRY_MIN_S * 1.5 ** min(rounds, RETRY_GROWTHS_MAX)
-            self._retry.clear()
-            with contextlib.suppress(TimeoutError):
-                async with aio.timeout(random.uniform(0.1, 1.0) * min(self._retry_max_s, delay_s)):
-                    await self._retry.wait()
+            await self._pause()
+
+    async def _follow(self, watch: LeaderWatch) -> None:
+        """Keep a stream to the daemon that leads. An attempt at an old address is given up."""
+        self._identity.spec.may_host = watch.may_host
+        async with watch.running():
+            while True:
+                try:
+                    self._endpoints = (await watch.endpoint(),)
+                except OSError as error:
+                    self._on_away(str(error))
+                    continue
+                self._tries = 0
+                if await watch.until_moved(self._run_streams()):
+                    return
+
+    async def _attempt(self, endpoint: Endpoint) -> bool:
+        """Run one stream. Return False if this node was refused."""
+        self._answered = False
+        try:
+            await self._run_stream(endpoint)
+        except _Refused as refused:
+            if self._watch is None or self._watch.is_confirmed:
+                self._on_refused(str(refused))
+                return False
+            self._away(str(refused))
+        except credentials.CredentialsError as error:
+            if self._tries >= TLS_TRIES and not self._leader.daemon_id:
+                self._on_refused(str(error))
+                return False
+            self._away(str(error))  # files may be replaced while a job runs
+        except (OSError, _Left) as error:
+            text, errors = messages.problem(error), self._errors
+            if text == UNEXPLAINED:
+                text = "it ended the stream" if self._answered else errors.get(endpoint, "it ended the stream")
+            errors = self._errors = {endpoint: text} if self._answered else {**errors, endpoint: text}
+            self._away("; ".join(f"{e}: {errors[e]}" for e in self._endpoints if e in errors))
+        self._tries = 0 if self._answered else self._tries + 1
+        return True
+
+    def _away(self, text: str) -> None:
+        self._on_away(text if self._watch is None else self._watch.lost(text))
+
+    async def _pause(self) -> None:
+        rounds = self._tries // len(self._endpoints)  # only a full round over all endpoints increases the delay
+        delay_s = RETRY_MIN_S * 1.5 ** min(rounds, RETRY_GROWTHS_MAX)
+        self._retry.clear()
+        with contextlib.suppress(TimeoutError):
+            async with aio.timeout(random.uniform(0.1, 1.0) * min(self._retry_max_s, delay_s)):
+                await self._retry.wait()
 
     # -------------------------------------------------------------------------------------------- one stream
 
@@ -328,7 +358,7 @@ class Session:
                 self._send_now()  # the writer still waits for the longer interval
         if first:
             self._wake.set()  # starts the heartbeats
-            if self._probing is None:
+            if self._probing is None and self._watch is None:
                 self._probing = asyncio.create_task(self._look_for_other_daemons(message.daemon_id))
         if message.retry_max_ms and self._retry_given_s is None:
             self._retry_max_s = message.retry_max_ms / 1000
@@ -339,7 +369,12 @@ class Session:
         sent_at = None if self._sent_heartbeats is None else self._sent_heartbeats.answered(message.ack_seq)
         desired_state = convert.desired_state(message, time.monotonic(), sent_at)
         if desired_state is not None:
-            self._on_desired_state(desired_state)
+            self._serve(desired_state)
+
+    def _serve(self, desired_state: DesiredState) -> None:
+        if self._watch is not None:
+            self._watch.served(desired_state)
+        self._on_desired_state(desired_state)
 
     def _follow_run_id(self, message: pb.DesiredState) -> None:
         """Change to this command's own run id if the daemon asks for it, and raise _Left. Add it to later replies."""
@@ -435,7 +470,9 @@ async def _ends(reading: asyncio.Future[Any], within_s: float) -> bool:
 def _end(error: Any, endpoint: Endpoint, *, served: bool) -> _Left | _Refused:
     text = error.details() or error.code().name
     if error.code() is grpc.StatusCode.UNIMPLEMENTED or any(sign in text for sign in _NO_GRPC):
-        return _Left("another server answers there, not rendezvousd")
+        is_etcd = error.code() is grpc.StatusCode.UNIMPLEMENTED and endpoint.port == ETCD_PORT
+        advice = f"; for an etcd, give --rdzv-endpoint=etcd://{endpoint}" if is_etcd else ""
+        return _Left(f"another server answers there, not rendezvousd{advice}")
     if any(sign in text for sign in _NO_ADDRESS):
         return _Left(f"cannot look up {endpoint.host}")
     if text.startswith("failed to connect to all addresses"):

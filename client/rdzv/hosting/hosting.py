@@ -130,11 +130,7 @@ class DaemonHost:
         if self._running is not None:
             self._running.cancel()
         if self._own is not None:
-            ending = asyncio.ensure_future(self._own.end())
-            hurried = asyncio.ensure_future(self._hurried.wait())
-            await asyncio.wait({ending, hurried}, return_when=asyncio.FIRST_COMPLETED)
-            ending.cancel()
-            hurried.cancel()
+            await self._own.end(self._hurried)
 
     def hurry(self) -> None:
         """Do not wait for other nodes."""

@@ -40,13 +40,18 @@ class OwnDaemon:
     """`start` starts the daemon, `keep` restarts it on the same port after it has died, and `end` ends it."""
 
     def __init__(
-        self, start: Start, listen: Sequence[Endpoint], options: Sequence[str], log: Callable[[str], None]
+        self,
+        start: Start,
+        listen: Sequence[Endpoint],
+        options: Sequence[str],
+        log: Callable[[str], None],
+        on_end: Callable[[], None] = lambda: None,
     ) -> None:
         """`listen`: port 0 is any free port. `log` is called with each line of the daemon's log."""
         self._start_process = start
         self._listen = tuple(listen)
         self._options = tuple(options)
-        self._log = log
+        self._log, self._on_end = log, on_end
         self._last_line = ""
         self._held = -1  # our end of the pipe that starts and ends the daemon; -1: there is no process
         self._ready = -1  # the pipe for its address, until `start` has read it
@@ -99,12 +104,25 @@ class OwnDaemon:
             except NotServing:
                 await asyncio.sleep(RESTART_S)
 
-    async def end(self) -> None:
-        """End the daemon. Return when it has ended, after END_S at most."""
+    @property
+    def has_ended(self) -> bool:
+        """Whether there is no process."""
+        return self._ended.is_set()
+
+    @property
+    def last_line(self) -> str:
+        """The last line of its log."""
+        return self._last_line
+
+    async def end(self, hurried: asyncio.Event) -> None:
+        """End the daemon. Return when it has ended or `hurried` is set, after END_S at most."""
         self.let_go()
-        with contextlib.suppress(TimeoutError):
-            async with aio.timeout(END_S):
-                await self._ended.wait()
+        waits = [asyncio.ensure_future(event.wait()) for event in (self._ended, hurried)]
+        try:
+            await asyncio.wait(waits, timeout=END_S, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
 
     def let_go(self) -> None:
         """Let the daemon end by itself, after the other nodes have received their last messages."""
@@ -138,6 +156,7 @@ class OwnDaemon:
                 os.close(fd)
                 self.let_go()
                 self._ended.set()
+                self._on_end()
 
         loop.add_reader(fd, more)
 

@@ -8,6 +8,7 @@ from rdzv.agent import step as agents
 from rdzv.cli.options import Options
 from rdzv.hosting.host_plan import host_hint
 from rdzv.launcher.health.checks import HealthChecks
+from rdzv.net.arbiters import format_place
 from rdzv.net.endpoints import Endpoint
 
 JOIN_TIMEOUT_S = 600.0
@@ -26,7 +27,8 @@ def agent_config(
     return agents.Config(
         node_uid=node_uid,
         serves_stores=serves_stores,
-        endpoints=", ".join(map(str, endpoints)),
+        endpoints=format_place(options.arbiter or endpoints, ", "),
+        daemon_moves=options.arbiter is not None,
         node_name=options.node_name,
         run_id=options.run_id,
         host_hint=host_hint(options),

@@ -16,22 +16,20 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rdzv.agent import facts, messages, model, orders
+from rdzv.agent import facts, messages, orders
 from rdzv.agent import step as agents
 from rdzv.cli.chaos import run_chaos
 from rdzv.cli.options import Options
-from rdzv.daemon.driver import CallbackFailed, NodeDriver, WorkerOrder
-from rdzv.hosting.daemon_log import DaemonLog
-from rdzv.hosting.host_plan import host_plan
-from rdzv.hosting.host_rule import CannotHost
-from rdzv.hosting.hosting import DaemonHost
-from rdzv.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
+from rdzv.daemon.driver import CallbackFailed, WorkerOrder
+from rdzv.hosting.moving import Meeting
+from rdzv.hosting.own_daemon import NotServing, OwnDaemon, alone
 from rdzv.launcher import draining, file_timer
 from rdzv.launcher.agent_config import agent_config
 from rdzv.launcher.cpu_wait import CpuWait
 from rdzv.launcher.hang_guard import HangGuard
 from rdzv.launcher.health.checks import HealthChecks
 from rdzv.launcher.health_check import serve_health_check
+from rdzv.launcher.hosting_node import HostingNode
 from rdzv.launcher.own_address import given_address, take_master_port
 from rdzv.launcher.pages import BASE
 from rdzv.launcher.startup import StartupWatch
@@ -39,9 +37,10 @@ from rdzv.launcher.train_job import report_progress
 from rdzv.launcher.work_watch import WorkWatch
 from rdzv.launcher.worker_env import zygote_plan
 from rdzv.net.address import store_address
+from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
 from rdzv.net.clock import boottime
-from rdzv.net.endpoints import Endpoint, is_loopback
+from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.output.console import Console
 from rdzv.page.layout import Sigterm
@@ -56,12 +55,9 @@ from rdzv.processes.stores import StoreServer, StoresUnavailable
 from rendezvousd import aio
 
 if TYPE_CHECKING:
-    from rdzv.daemon.session import Session
     from rdzv.launcher.workers import Workers
 
-LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
-OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
@@ -70,16 +66,21 @@ class _Finished(Exception):
     """Cancels all tasks of the node."""
 
 
-class Launcher(NodeDriver):
+class Launcher(HostingNode):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
-    _session: Session
     _work_watch: WorkWatch
     _never_replaced = False  # see the agent's Config
 
-    def __init__(self, options: Options, environ: Mapping[str, str], console: Console, began_at: float) -> None:
-        super().__init__()
-        self._options = options
+    def __init__(
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        console: Console,
+        began_at: float,
+        meeting: Meeting | None = None,
+    ) -> None:
+        super().__init__(options, meeting)
         self._environ = dict(environ)  # for the workers; later changes to this process's environment do not count
         self._console = console
         self._timers = file_timer.timers(self._environ, self._warn)
@@ -93,10 +94,6 @@ class Launcher(NodeDriver):
         self._processing = asyncio.Lock()
         self._startup = StartupWatch(self._apply_soon, self._warn)
         self._cpu_wait = CpuWait()
-        self._daemon_log = DaemonLog(options.log_dir, self._warn)
-        self._host = self._daemon_host()
-        self._endpoints: tuple[Endpoint, ...] = options.endpoints
-        self._early: list[facts.Fact] | None = []  # facts from before the agent existed
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
         self._lease_end: float | None = None  # then all workers are killed
@@ -188,6 +185,7 @@ class Launcher(NodeDriver):
         )
         local_addr = await take_master_port(options, self._stores, self._warn)
         local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
+        local_addr = local_addr if self._meeting is None else self._meeting.address
         connect = partial(
             Session,
             self._endpoints,
@@ -196,6 +194,7 @@ class Launcher(NodeDriver):
             progress=self._workers.pages.progress,
             startup=partial(self._startup.report, self._workers.pages),
             local_addr=local_addr,
+            watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
@@ -216,7 +215,7 @@ class Launcher(NodeDriver):
         self._tasks.create_task(self._clear_up())
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._watch_for_drain())
-        if options.max_nodes > 1 and not options.is_default_endpoint:
+        if options.max_nodes > 1 and options.endpoints and not options.is_default_endpoint:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(hang_guard.watch())
         self._tasks.create_task(self._work_watch.run())
@@ -301,13 +300,6 @@ class Launcher(NodeDriver):
     async def _watch_for_drain(self) -> None:
         if reason := await draining.asked_for(self._options.drain_file, self._options.drain_notices, self._warn):
             self._drain(reason)
-
-    def _apply_soon(self, fact: facts.Fact) -> None:
-        """Apply a fact, or keep it until there is an agent."""
-        if self._early is not None:
-            self._early.append(fact)
-        else:
-            self._apply(fact)
 
     def _process_fact(self, fact: process_facts.ProcessFact) -> None:
         if self._exit.done():
@@ -399,12 +391,6 @@ class Launcher(NodeDriver):
             return  # this node does not wait for a daemon that it is about to start
         self._console.log(self._cpu_wait.explained(line, self._node_uid), self._loop.time())
 
-    def _warn(self, text: str) -> None:
-        self._log(orders.LogLine(orders.Topic.WARN, text))
-
-    def _inform(self, text: str) -> None:
-        self._log(orders.LogLine(orders.Topic.NEWS, text))
-
     async def _serve_store(self, offer_id: str, address: str) -> int:
         ports = self._options.rdzv_conf.master_port_range
         try:
@@ -429,7 +415,7 @@ class Launcher(NodeDriver):
                 commands = await self._workers.commands(
                     order,
                     run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
-                    endpoint=",".join(map(str, self._endpoints)),
+                    endpoint=format_place(self._options.arbiter or self._endpoints),
                     job_uid=self._agent.watermark.job_uid,
                     address=self._session.address,
                 )
@@ -488,40 +474,3 @@ class Launcher(NodeDriver):
         return await self._supervisor.stop(
             signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors
         )
-
-    # -------------------------------------------------------------------------------------------- its own daemon
-
-    def _daemon_host(self) -> DaemonHost | None:
-        """Return what may host the daemon here. None: this node never does."""
-        plan, log = host_plan(self._options), self._daemon_log.put
-        if plan is None:
-            return None
-        return DaemonHost(plan, self._start_daemon, log=log, news=self._inform, serves=self._retry)
-
-    async def _warn_of_loopback(self) -> None:
-        """Warn if this node waits for others that cannot reach the daemon."""
-        await asyncio.sleep(LONELY_S)
-        desired_state = self._agent.desired_state
-        status = desired_state.status if desired_state is not None else None
-        gathers = isinstance(status, model.Waiting) and status.reason is model.WaitReason.GATHERING
-        if gathers and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
-            self._warn(messages.only_local(str(self._endpoints[0])))
-
-    def _retry(self) -> None:
-        if self._early is None:
-            self._session.retry()
-
-    async def _start_daemon(self, command: Command, stderr: int, pass_fds: tuple[int, int]) -> None:
-        await self._supervisor.stop_helper(OWN_DAEMON)  # its end may not be known yet
-        try:
-            await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), os.environ, pass_fds, stderr=stderr)
-        except SpawnError as error:
-            raise NotServing(str(error)) from error
-
-    async def _host_daemon(self, host: DaemonHost) -> None:
-        with contextlib.suppress(TimeoutError):
-            await run_blocking(self._daemon_log.open, within_s=TIDY_S)
-        try:
-            await host.run()
-        except CannotHost as error:
-            self._apply_soon(facts.CannotHost(text=str(error)))

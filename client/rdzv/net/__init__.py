@@ -1,6 +1,9 @@
 """Addresses, connections and blocking calls.
 
 endpoints.py      parse and format `host:port`
+arbiters.py       parse and format `etcd://` and `file://`
+resolver.py       finds the leader of a job in its arbiter
+etcd_reader.py    reads keys of etcd
 address.py        the address at which other nodes reach this host
 interfaces.py     the network interface for gloo and TensorPipe
 node_name.py      the default name of a node

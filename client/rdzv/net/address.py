@@ -33,7 +33,7 @@ def local_address(endpoint: Endpoint) -> str:
             problem = error
             continue
         if _is_loopback(local) and not is_loopback(endpoint.host):
-            return _outward() or local
+            return outward_address() or local
         return local
     raise problem
 
@@ -92,7 +92,8 @@ def _towards(family: int, remote: tuple[object, ...]) -> str:
         return str(probe.getsockname()[0])
 
 
-def _outward() -> str | None:
+def outward_address() -> str | None:
+    """Return the address of this host on its default route. None: there is none."""
     try:
         local = _towards(socket.AF_INET, _OUTSIDE)
     except OSError:

@@ -6,12 +6,13 @@ gloo and TensorPipe look up the host name to find their own address. Debian and 
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
 
-from rdzv.net.address import is_ours
+from rdzv.net.address import is_ours, outward_address
 
 # Variables that set the interface of each library.
 VARIABLES = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
@@ -53,6 +54,25 @@ def interface_of(address: str) -> str:
         return "" if index is None else socket.if_indextoname(index)
     except (OSError, ValueError, struct.error):
         return ""  # in a sandbox without netlink
+
+
+def host_address() -> str:
+    """Return an address at which other hosts probably reach this one: that of its name, of its default route, or of its
+    first interface. Empty: it has only loopback. Blocks."""
+    candidates: list[str] = []
+    with contextlib.suppress(OSError):
+        named = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
+        candidates += [str(it[4][0]) for it in sorted(named, key=lambda it: it[0] != socket.AF_INET)]
+    candidates += filter(None, [outward_address()])
+    with contextlib.suppress(OSError, ValueError, struct.error):
+        candidates += [
+            str(ipaddress.ip_address(it)) for it in sorted((it for _, it in _interface_addresses()), key=len)
+        ]
+    for candidate in candidates:
+        address = ipaddress.ip_address(candidate.partition("%")[0])
+        if not address.is_loopback and not address.is_link_local and is_ours(candidate):
+            return candidate
+    return ""
 
 
 def _name_leads_to_loopback() -> bool:

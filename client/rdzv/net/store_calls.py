@@ -14,7 +14,9 @@ from typing import Any, TypeVar
 import grpc
 
 from rdzv.net import channels, credentials
+from rdzv.net.arbiters import Place, format_place
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.resolver import LOOK_S, Resolver
 
 Reply = TypeVar("Reply")
 
@@ -61,14 +63,18 @@ class Declined(Exception):
 class Caller:
     """Calls the leading daemon of several."""
 
-    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
-        self._endpoints = tuple(endpoints)
+    def __init__(self, place: Place, run_id: str = "") -> None:
+        """`run_id`: the job whose leader an arbiter names."""
+        self._place = place
+        self._resolver = None if isinstance(place, tuple) else Resolver(place, run_id)
+        self._endpoints = list(place) if isinstance(place, tuple) else []  # with an arbiter: all leaders so far
         self._at = 0  # index of the endpoint that answered last; a race between threads only costs an attempt
+        self._is_stale = self._resolver is not None  # the arbiter must be read before the next attempt
         self._positions: dict[str, str] = {}  # by job uid
         self._connections = _Connections(self._endpoints)
 
     def __str__(self) -> str:
-        return ", ".join(map(str, self._endpoints))
+        return format_place(self._place, ", ")
 
     def call(self, method: str, request: Any, reply: type[Reply], timeout_s: float) -> Reply:
         """Return the daemon's reply. Raises Declined and NoAnswer.
@@ -90,13 +96,14 @@ class Caller:
                 attempt_s = min(max(left_s, ATTEMPT_MIN_S), ATTEMPT_S)
             at = self._at
             try:
+                at = self._leader(attempt_s)
                 answer = self._try(at, method, request, reply, attempt_s)
             except grpc.RpcError as error:
                 denied = error.code() is grpc.StatusCode.UNAUTHENTICATED and credentials.may_be_replaced()
                 new_token_by = (new_token_by or time.monotonic() + NEW_TOKEN_S) if denied else 0.0
                 refusal, text = ("", _text(error)) if time.monotonic() < new_token_by else _read(error)
                 no_room[at] = text if _trailing(error, REFUSAL_KEY) == "NoRoom" else ""
-            except credentials.CredentialsError as error:  # a file is just being replaced
+            except OSError as error:  # a file is just being replaced, or the arbiter names no leader
                 refusal, text = "", str(error)
             else:
                 return answer
@@ -108,6 +115,22 @@ class Caller:
                 tries += 1
                 self._move_on(at, tries, left_s)
 
+    def _leader(self, within_s: float) -> int:
+        """Return the index of the endpoint to try. Raises OSError."""
+        if self._resolver is not None and self._is_stale:
+            try:
+                leader = self._resolver.leader(min(within_s, LOOK_S))
+            except OSError:
+                if not self._endpoints:
+                    raise
+                leader = self._endpoints[self._at]  # it may serve although this host cannot read the arbiter
+            if leader not in self._endpoints:
+                self._endpoints.append(leader)
+            before, self._at, self._is_stale = self._at, self._endpoints.index(leader), False
+            if before != self._at:
+                self._connections.close(before)
+        return self._at
+
     def _try(self, at: int, method: str, request: Any, reply: type[Reply], timeout_s: float) -> Reply:
         """Raises grpc.RpcError and CredentialsError."""
         stub = self._connections.stub(at, method, request, reply)
@@ -115,11 +138,11 @@ class Caller:
         request.scope.position = self._positions.get(job_uid, "")
         answer: Reply
         try:
-            answer, call = stub(request, timeout=timeout_s, metadata=credentials.metadata())
+            answer, call = stub(request, timeout=timeout_s, metadata=(self._resolver or credentials).metadata())
         except ValueError:
             if stub is self._connections.stub(at, method, request, reply):
                 raise
-            text = "another thread has closed the connection, because the certificates were replaced"
+            text = "another thread has closed the connection, because the certificates or the leader have changed"
             raise credentials.CredentialsError(text) from None
         if position := _trailing(call, POSITION_KEY):
             self._positions[job_uid] = max(position, self._positions.get(job_uid, ""))
@@ -127,8 +150,11 @@ class Caller:
 
     def _move_on(self, at: int, tries: int, left_s: float) -> None:
         """Switch to the next endpoint, and pause after each full round."""
-        self._at = (at + 1) % len(self._endpoints)
-        rounds, rest = divmod(tries, len(self._endpoints))
+        if self._resolver is None:
+            self._at = (at + 1) % len(self._endpoints)
+            rounds, rest = divmod(tries, len(self._endpoints))
+        else:
+            self._is_stale, rounds, rest = True, tries - 1, 0
         if rest == 0:
             delay_s = min(RETRY_MAX_S, RETRY_MIN_S * 2 ** min(rounds, 10)) * random.uniform(0.5, 1)
             time.sleep(min(delay_s, left_s))
@@ -177,7 +203,12 @@ class _Connections:
         """Open a new connection for the next call if the certificates were replaced. gRPC keeps those with which a
         channel was made, and they may have expired. Calls of other threads are cancelled and retried, because the old
         channel would try to connect for ever."""
-        if self._files.get(at) == credentials.certificates():
+        if self._files.get(at) != credentials.certificates():
+            self.close(at)
+
+    def close(self, at: int) -> None:
+        """Close the connection to one endpoint. Calls of other threads are cancelled and retried."""
+        if self._pid != os.getpid():
             return
         old = self._channels.pop(at, None)
         self._stubs = {key: stub for key, stub in self._stubs.items() if key[0] != at}
@@ -185,10 +216,12 @@ class _Connections:
             old.close()
 
 
-@functools.cache
-def caller(endpoints: tuple[Endpoint, ...]) -> Caller:
-    """Return this process's only Caller for these endpoints. All its stores share the connections."""
-    return Caller(endpoints)
+def caller(place: Place, run_id: str) -> Caller:
+    """Return this process's only Caller for the daemon of this job. All its stores share the connections."""
+    return _caller(place, "" if isinstance(place, tuple) else run_id)
+
+
+_caller = functools.cache(Caller)
 
 
 def _read(error: Any) -> tuple[str, str]:

@@ -15,8 +15,10 @@ import grpc
 
 from rdzv.net import credentials
 from rdzv.net.address import addresses
+from rdzv.net.arbiters import Place
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
+from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -25,6 +27,7 @@ Reply = TypeVar("Reply")
 
 LOOK_S = 3.0  # for the answer of a daemon that is up
 FAILOVER_S = 5.0  # another daemon leads within this time
+MOVE_S = 12.0  # the same for a daemon that moves between nodes
 RETRY_S = 0.3
 CALL_S = 30.0
 REFUSAL_KEY = "refusal"  # trailing metadata with the type of refusal
@@ -51,17 +54,48 @@ class Answer:
 class Client:
     """Calls the leading daemon. All methods raise Failure."""
 
-    def __init__(self, endpoints: Sequence[Endpoint]) -> None:
-        self._endpoints = tuple(endpoints)
+    def __init__(self, place: Place, run_id: str = "") -> None:
+        """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader."""
+        self._place, self._run_id = place, run_id
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
 
     @cached_property
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         try:
-            return credentials.metadata()
-        except credentials.CredentialsError as error:
+            return (self._resolver or credentials).metadata()
+        except OSError as error:
             raise Failure(ExitCode.USAGE, str(error)) from None
+
+    @cached_property
+    def _resolver(self) -> Resolver | None:
+        if isinstance(self._place, tuple):
+            return None
+        try:
+            ids = [self._run_id] if self._run_id else Resolver(self._place, "").run_ids()
+        except OSError as error:
+            raise Failure(ExitCode.UNREACHABLE, str(error)) from None
+        if len(ids) != 1:
+            what = f"name one of {', '.join(ids)}" if ids else f"none has a daemon at {self._place}"
+            raise Failure(ExitCode.USAGE if ids else ExitCode.NOT_FOUND, f"no job is given: {what}")
+        return Resolver(self._place, ids[0])
+
+    @property
+    def _endpoints(self) -> tuple[Endpoint, ...]:
+        """The endpoints to ask. With an arbiter, this waits for a failover."""
+        if isinstance(self._place, tuple):
+            return self._place
+        assert self._resolver is not None
+        give_up_at = time.monotonic() + FAILOVER_S
+        while True:
+            try:
+                return (self._resolver.leader(),)
+            except OSError as error:
+                if time.monotonic() >= give_up_at:
+                    raise Failure(
+                        ExitCode.UNREACHABLE, f"{error}. A job has a daemon only while its launchers run."
+                    ) from None
+            time.sleep(RETRY_S)
 
     def close(self) -> None:
         for channel in self._channels.values():
@@ -69,11 +103,12 @@ class Client:
 
     def leader(self) -> Answer:
         """Return the daemon that leads. Waits for a failover."""
-        give_up_at = time.monotonic() + FAILOVER_S
+        moves = self._resolver is not None  # the address of a dead leader stays until the next one leads
+        give_up_at = time.monotonic() + (MOVE_S if moves else FAILOVER_S)
         while self._leader is None:
             answers = self.look()
             self._leader = next((it for it in answers if it.view is not None and it.view.leads), None)
-            away = all(it.view is None for it in answers)
+            away = not moves and all(it.view is None for it in answers)
             if self._leader is None and (away or time.monotonic() >= give_up_at):
                 raise Failure(ExitCode.UNREACHABLE, no_leader(answers))
             if self._leader is None:

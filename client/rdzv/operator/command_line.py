@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 import rdzv
 from rdzv.cli.argument_parser import ArgumentParser
 from rdzv.cli.spelling import closest
-from rdzv.net.endpoints import parse_endpoints
+from rdzv.net.arbiters import parse_place
 from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 
@@ -85,7 +85,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> argparse.Namespace
         if not text:
             source, text = variable, environ.get(variable, "")
     try:
-        given.endpoints = parse_endpoints(text or DEFAULT_ENDPOINT)
+        given.endpoints = parse_place(text or DEFAULT_ENDPOINT)
     except ValueError as error:
         raise Failure(ExitCode.USAGE, f"{source}: {error}") from None
     given.format = getattr(given, "format", "table")
@@ -130,7 +130,9 @@ def options() -> set[str]:
 def _common() -> argparse.ArgumentParser:
     common = _Parser(add_help=False, argument_default=argparse.SUPPRESS)
     common.add_argument(
-        "--endpoint", metavar="HOST[:PORT],...", help="daemons; the one that leads is used (localhost:29400)"
+        "--endpoint",
+        metavar="HOST[:PORT],...",
+        help="daemons, etcd://... or file://...; the daemon that leads is used (localhost:29400)",
     )
     return common
 

@@ -20,6 +20,7 @@ from rdzv.daemon.driver import NodeDriver, WorkerOrder
 from rdzv.daemon.worker_token import WorkerTokenFile
 from rdzv.net import credentials
 from rdzv.net.address import store_address
+from rdzv.net.arbiters import format_place
 from rdzv.net.run_blocking import run_blocking
 from rdzv.processes.ports import StoreError
 from rdzv.processes.scratch import Scratch
@@ -66,6 +67,8 @@ class TorchNode(NodeDriver):
             local_addr=settings.local_addr,
             retry_max_s=settings.conf.retry_max_s,
             host=settings.host,
+            meeting=settings.meeting,
+            on_later_round=self._left_out,
             on_host=self._host_reported,
         )
         self._begin(_config(settings), connect, partial(store_address, settings.local_addr, settings.endpoints))
@@ -249,7 +252,8 @@ class TorchNode(NodeDriver):
 def _config(settings: Settings) -> agents.Config:
     return agents.Config(
         node_uid=settings.identity.node_uid,
-        endpoints=", ".join(map(str, settings.endpoints)),
+        endpoints=format_place(settings.place, ", "),
+        daemon_moves=settings.meeting is not None,
         node_name=settings.identity.node_name,
         run_id=settings.identity.run_id,
         stop_grace_s=settings.stop_grace_s,

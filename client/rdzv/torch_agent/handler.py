@@ -22,6 +22,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousStoreInfo
 from rdzv import worker
 from rdzv.agent.model import Assignment, Ended, Outcome
 from rdzv.net import credentials
+from rdzv.net.arbiters import format_place
 from rdzv.processes.exits import describe_exit
 from rdzv.torch_agent import BACKEND
 from rdzv.torch_agent.agent_store import AgentStore
@@ -118,7 +119,7 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
         os.environ.update(
             {
                 **{name: found[name] for name in (credentials.TOKEN, credentials.TOKEN_FILE) if name in found},
-                worker.ENDPOINT: ",".join(map(str, self._settings.endpoints)),
+                worker.ENDPOINT: format_place(self._settings.place),
                 worker.RUN_ID: self.get_run_id(),
                 worker.JOB_UID: self._node.job_uid,
                 worker.ROUND: str(seat.round),

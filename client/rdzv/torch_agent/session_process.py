@@ -4,8 +4,8 @@ Programs that launch from Python may fork their workers (`start_method="fork"`).
 sometimes crashes, and gRPC does not work in the child. So only the other process imports gRPC.
 
 The two processes exchange frames over a socket: a length, and a pickled tuple whose first item is its type. To the
-other process: start (with its arguments), report, flush, end. From it: desired_state, away, refused, flushed, and
-news, warning and cannot_host from the daemon that it may host.
+other process: start (with its arguments), report, flush, end. From it: desired_state, away, later_round, refused,
+flushed, and news, warning and cannot_host from the daemon that it may host.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 from rdzv.agent.model import DesiredState, NodeReport
 from rdzv.hosting.host_rule import CannotHost
 from rdzv.hosting.hosting import DaemonHost, HostPlan
+from rdzv.hosting.moving import Meeting, MovingHost, watch_leader
 from rdzv.hosting.own_daemon import END_S, Command, NotServing, Warnings
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint
@@ -57,6 +58,7 @@ class _Start:
     retry_max_s: float | None
     streams_before: int
     host: HostPlan | None
+    meeting: Meeting | None
 
 
 class SessionProcess:
@@ -74,13 +76,15 @@ class SessionProcess:
         on_refused: Callable[[str], None],
         on_host: Callable[[str, str], None],
         host: HostPlan | None = None,
+        meeting: Meeting | None = None,
+        on_later_round: Callable[[int], None] = lambda _: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
     ) -> None:
         """`host`: when this node hosts the daemon. `on_host` is called with what happens to it: "news", "warning" or
         "cannot_host", and a text."""
-        self._start = _Start(tuple(endpoints), identity, report, began_at, local_addr, retry_max_s, 0, host)
-        self._on_host = on_host
+        self._start = _Start(tuple(endpoints), identity, report, began_at, local_addr, retry_max_s, 0, host, meeting)
+        self._on_host, self._on_later_round = on_host, on_later_round
         self._environ = dict(os.environ)  # before the variables of workers are set, which have another token
         self._report = report
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
@@ -133,6 +137,8 @@ class SessionProcess:
                         self._on_desired_state(desired_state)
                     case ("away", text):
                         self._on_away(text)
+                    case ("later_round", number):
+                        self._on_later_round(number)
                     case ("refused", text):
                         self._on_refused(text)
                         return False
@@ -150,7 +156,7 @@ class SessionProcess:
     async def _end(self, process: subprocess.Popen[bytes]) -> None:
         """End the process. If it hosts the daemon, the other nodes receive their last messages before."""
         self._post("end")
-        if self._start.host is not None:
+        if self._start.host is not None or self._start.meeting is not None:
             with contextlib.suppress(TimeoutError):
                 await run_blocking(process.wait, within_s=END_S)
         if self._writer is not None:
@@ -235,7 +241,11 @@ async def _serve_parent(sock: socket.socket) -> None:
     if first is None:
         return
     start: _Start = first[1]
-    host: DaemonHost | None = None
+    host: DaemonHost | MovingHost | None = None
+    log, news = Warnings(partial(post, "warning")).put, partial(post, "news")
+    watch = watch_leader(start.meeting, partial(post, "later_round"))
+    if start.meeting is not None and watch is not None and start.meeting.may_host:
+        host = MovingHost(start.meeting, watch, _start_daemon, log=log, news=news)
 
     def answered(desired_state: DesiredState) -> None:
         if host is not None:
@@ -253,16 +263,12 @@ async def _serve_parent(sock: socket.socket) -> None:
         local_addr=start.local_addr,
         retry_max_s=start.retry_max_s,
         streams_before=start.streams_before,
+        watch=watch,
     )
     running = [asyncio.create_task(session.run())]
     if start.host is not None:
-        host = DaemonHost(
-            start.host,
-            _start_daemon,
-            log=Warnings(partial(post, "warning")).put,
-            news=partial(post, "news"),
-            serves=session.retry,
-        )
+        host = DaemonHost(start.host, _start_daemon, log=log, news=news, serves=session.retry)
+    if host is not None:
         running.append(asyncio.create_task(_host(host, post)))
     await _execute(reader, session, running, post)
     if host is not None:
@@ -299,7 +305,7 @@ async def _execute(
                 task.result()  # raises if there is a bug
 
 
-async def _host(host: DaemonHost, post: Callable[..., None]) -> None:
+async def _host(host: DaemonHost | MovingHost, post: Callable[..., None]) -> None:
     try:
         await host.run()
     except CannotHost as error:

@@ -20,11 +20,14 @@ from rdzv.cli.rdzv_conf import (
     scheduler_submission,
 )
 from rdzv.daemon.convert import Identity
-from rdzv.hosting.host_rule import HostRule
+from rdzv.hosting.host_rule import CannotHost, HostRule
 from rdzv.hosting.hosting import HostPlan
+from rdzv.hosting.meeting import meet
+from rdzv.hosting.moving import Meeting
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
-from rdzv.net.endpoints import Endpoint, parse_endpoints
+from rdzv.net.arbiters import Place, parse_place
+from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
 from rdzv.net.own_certificate import certificate_warnings
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -43,13 +46,19 @@ SLOTS, MAX_RESTARTS, ROLE = "slots", "max_restarts", "role"
 class Settings:
     """Durations are in seconds."""
 
-    endpoints: tuple[Endpoint, ...]
+    endpoints: tuple[Endpoint, ...]  # empty: see `meeting`
     identity: Identity
     conf: RdzvConf
     local_addr: str | None
     stop_grace_s: float  # from the request to stop until the workers are killed
     join_timeout_s: float
     host: HostPlan | None  # when this node hosts the daemon; None: never
+    meeting: Meeting | None = None  # if the daemon moves
+
+    @property
+    def place(self) -> Place:
+        """Return where the daemon is found."""
+        return self.endpoints if self.meeting is None else self.meeting.arbiter
 
     @property
     def slots(self) -> int:
@@ -99,8 +108,26 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
         version=rdzv.__version__,
         options=["--rdzv-conf=grow=polite"] if conf.grow == "polite" else [],
     )
-    endpoints = _endpoints(params.endpoint)
+    place = _place(params.endpoint)
+    endpoints = place if isinstance(place, tuple) else ()
+    if not endpoints and not run_id:
+        raise ValueError(f"many jobs may meet at {place}: name this one with --rdzv-id, the same on all of its nodes")
     node_name = conf.node_name or host_name(run_id or str(endpoints[0]))
+    local_addr = _local_addr(params.local_addr, endpoints if params.max_nodes > 1 else ())
+    meeting = None
+    if not isinstance(place, tuple):
+        try:
+            meeting = meet(
+                place,
+                conf,
+                run_id=run_id,
+                node_name=node_name,
+                max_nodes=params.max_nodes,
+                local_addr=local_addr,
+                may_host=conf.is_host is not False,
+            )
+        except CannotHost as error:
+            raise ValueError(str(error)) from None
     return Settings(
         endpoints=endpoints,
         identity=Identity(
@@ -112,7 +139,8 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
             spec=spec,
         ),
         conf=conf,
-        local_addr=_local_addr(params.local_addr, endpoints if params.max_nodes > 1 else ()),
+        local_addr=local_addr if meeting is None else meeting.address,
+        meeting=meeting,
         stop_grace_s=grace_s,
         join_timeout_s=conf.join_s or DEFAULT_JOIN_S,
         host=_host_plan(endpoints, conf, run_id, node_name, one_node=params.max_nodes == 1),
@@ -122,7 +150,7 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
 def _host_plan(
     endpoints: tuple[Endpoint, ...], conf: RdzvConf, run_id: str, node_name: str, *, one_node: bool
 ) -> HostPlan | None:
-    if conf.is_host is False:
+    if conf.is_host is False or not endpoints:
         return None
     rank = os.environ.get("PET_NODE_RANK", "")  # torchrun does not pass --node-rank on
     rule = HostRule(
@@ -150,11 +178,11 @@ def _split(config: Mapping[str, Any]) -> tuple[dict[str, Any], RdzvConf]:
         raise ValueError(f"--rdzv-conf: {error}") from None
 
 
-def _endpoints(text: str) -> tuple[Endpoint, ...]:
+def _place(text: str) -> Place:
     if not (text or "").strip():
         raise ValueError("--rdzv-backend=rendezvousd needs the address of rendezvousd: --rdzv-endpoint=HOST[:PORT]")
     try:
-        return parse_endpoints(text)
+        return parse_place(text)
     except ValueError as error:
         raise ValueError(f"--rdzv-endpoint: {error}") from None
 

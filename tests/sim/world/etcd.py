@@ -157,6 +157,11 @@ class Etcd:
         else:
             end.refuse(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
 
+    def _do_leasetimetolive(self, end: MemberCall, data: bytes) -> None:
+        lease = self.leases.get(pb.LeaseTimeToLiveRequest.FromString(data).id)
+        left_s, ttl_s = (-1, 0) if lease is None else (min(lease.ttl_s, int(lease.until - self.world.now)), lease.ttl_s)
+        end.answer(pb.LeaseTimeToLiveResponse(header=self._header(), ttl=left_s, granted_ttl=ttl_s))
+
     def _do_leasekeepalive(self, end: MemberCall, data: bytes) -> None:
         number = pb.LeaseKeepAliveRequest.FromString(data).id
         lease = self.leases.get(number)

@@ -41,6 +41,9 @@ class HangGuard:
                 self._suspected = group.round_uid
                 self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=True))
 
+    async def after_timeout(self, desired_state: Any) -> None:
+        """Do nothing, because no simulated collective times out."""
+
     async def reply(self, order: orders.CollectEvidence) -> None:
         await asyncio.sleep(self._node.chance.uniform(*EVIDENCE_S))
         workers = tuple(

@@ -14,6 +14,7 @@ import rdzv
 from rdzv.agent import orders
 from rdzv.agent.model import Waiting, WaitReason
 from rdzv.cli.options import Options
+from rdzv.hosting.moving import Meeting
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.self_test import report
 from rdzv.launcher.self_test.report import FOLDER, FOUND_FAULT, STEP_S
@@ -47,10 +48,17 @@ def for_self_test(options: Options) -> Options:
 class SelfTestNode(Launcher):
     """`run` returns 0 if the test has passed, and 1 or the launcher's own exit code if not."""
 
-    def __init__(self, options: Options, environ: Mapping[str, str], console: Console, began_at: float) -> None:
+    def __init__(
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        console: Console,
+        began_at: float,
+        meeting: Meeting | None = None,
+    ) -> None:
         self._folder = TemporaryDirectory(prefix="rdzv-self-test-")
         self._was_spare = False
-        super().__init__(options, {**environ, FOLDER: self._folder.name}, console, began_at)
+        super().__init__(options, {**environ, FOLDER: self._folder.name}, console, began_at, meeting)
 
     async def run(self) -> orders.Exit:
         with self._folder:

@@ -1,0 +1,91 @@
+"""Read a few keys from etcd. No connection stays open, so a job that is well costs etcd nothing for each node."""
+
+from __future__ import annotations
+
+import random
+import socket
+from typing import Any
+
+import grpc
+
+from rdzv.net.arbiters import Etcd
+from rdzv.net.channels import OPTIONS
+from rdzv.net.endpoints import Endpoint, grpc_target
+from rendezvousd.etcd_pb import etcd_pb2 as pb
+from rendezvousd.text_files import read_ascii, read_text
+
+CALL_S = 1.0  # a healthy member answers in milliseconds, and another one may be healthy
+_DENIED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)
+
+
+class EtcdReader:
+    """Its calls block."""
+
+    def __init__(self, etcd: Etcd) -> None:
+        self._etcd = etcd
+        self._answered: Endpoint | None = None  # the address that is tried first
+        self._token = ""
+
+    def range(self, key: bytes, end: bytes = b"", *, limit: int = 0) -> dict[bytes, bytes]:
+        """Return a key, or the keys up to `end`, from the first member that answers at any of its addresses. Raises
+        OSError with a text for users."""
+        errors = {}
+        targets = [(member, address) for member in self._etcd.members for address in _addresses(member)]
+        random.shuffle(targets)
+        for member, address in sorted(targets, key=lambda it: it[1] != self._answered):
+            try:
+                with self._channel(member, address) as channel:
+                    found = self._range(channel, pb.RangeRequest(key=key, range_end=end, limit=limit))
+            except grpc.RpcError as error:
+                errors[member] = _text(error)
+            else:
+                self._answered = address
+                return {kv.key: kv.value for kv in found.kvs}
+        self._answered = None
+        raise OSError("; ".join(f"etcd at {member}: {errors[member]}" for member in self._etcd.members))
+
+    def _range(self, channel: Any, request: pb.RangeRequest) -> pb.RangeResponse:
+        call = channel.unary_unary("/etcdserverpb.KV/Range", _serialize, pb.RangeResponse.FromString)
+        if self._etcd.user and not self._token:
+            password = read_text(self._etcd.password_file).strip()
+            ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", _serialize, pb.AuthenticateResponse.FromString)
+            self._token = ask(pb.AuthenticateRequest(name=self._etcd.user, password=password), timeout=3 * CALL_S).token
+        try:
+            found: pb.RangeResponse = call(
+                request, timeout=CALL_S, metadata=[("token", self._token)] * bool(self._token)
+            )
+        except grpc.RpcError as error:
+            if error.code() in _DENIED:
+                self._token = ""  # it may have expired
+            raise
+        return found
+
+    def _channel(self, member: Endpoint, address: Endpoint) -> Any:
+        etcd = self._etcd
+        if not (etcd.ca or etcd.cert):
+            return grpc.insecure_channel(grpc_target(address), options=OPTIONS)
+        files = (read_ascii(path).encode() if path else None for path in (etcd.ca, etcd.key, etcd.cert))
+        options = (*OPTIONS, ("grpc.ssl_target_name_override", str(member)))  # the certificate has the name
+        return grpc.secure_channel(grpc_target(address), grpc.ssl_channel_credentials(*files), options=options)
+
+
+def _addresses(member: Endpoint) -> list[Endpoint]:
+    try:
+        found = socket.getaddrinfo(member.host, member.port, type=socket.SOCK_STREAM)
+    except OSError:
+        return [member]  # the connection attempt reports the error
+    return list(dict.fromkeys(Endpoint(str(remote[0]), member.port) for *_, remote in found))
+
+
+def _serialize(message: Any) -> bytes:
+    data: bytes = message.SerializeToString()
+    return data
+
+
+def _text(error: Any) -> str:
+    text = str(error.details() or error.code().name)
+    if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+        return "another server answers there, or an etcd without the v3 API"
+    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+        return "no answer in time"
+    return text.rpartition(": ")[2] if text.startswith("failed to connect to all addresses") else text

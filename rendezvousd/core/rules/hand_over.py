@@ -1,0 +1,34 @@
+"""When a hosted daemon gives the lead to another node (Hand over, Lead moves first).
+
+A leader that reaches the arbiter but not its peers would keep the lead, lose all other nodes, and fail a healthy job or
+train alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from rendezvousd.core.model import Job, Node, NodeUid
+
+
+def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], bool], handed_over: str) -> bool:
+    """Return whether the leader must resign instead of storing these losses: it hears fewer than half of the members.
+    `handed_over`: the last round in which a leader has done so. It happens once for each round, so that a true last
+    survivor goes on."""
+    round_ = job.round
+    if round_ is None or job.ending is not None or round_.uid == handed_over:
+        return False
+    if not any(uid in round_.index and uid not in round_.given_up for uid in lost):
+        return False
+    members = [seat.uid for seat in round_.seats if seat.uid not in round_.given_up or seat.uid in lost]
+    return 2 * sum(map(hears, members)) < len(members)
+
+
+def may_succeed(node: Node | None) -> bool:
+    """Return whether the daemon may move to this node."""
+    return node is not None and node.leaving is None and node.drain is None
+
+
+def moves_first(job: Job, host: Node | None) -> bool:
+    """Return whether the lead must leave the hosting node now, because this node is drained."""
+    return job.ending is None and host is not None and host.drain is not None and host.leaving is None

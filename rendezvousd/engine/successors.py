@@ -1,0 +1,37 @@
+"""The nodes of a daemon that moves: which have returned, and which start a daemon when this one is lost."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.rules.hand_over import may_succeed
+from rendezvousd.engine.delivery import ABSENT
+from rendezvousd.engine.node_leases import NodeLeases
+
+COUNT = 3
+
+
+def is_unconfirmed(job: Job, leases: NodeLeases) -> bool:
+    """Return whether a live job was taken over, and none of its nodes has reported since."""
+    rows = (leases.get(job.run_id, uid) for uid in job.nodes)
+    return job.ending is None and bool(job.nodes) and all(row is None or row.stream is ABSENT for row in rows)
+
+
+class Successors:
+    """The connected nodes that may host a daemon. The oldest are chosen, so the choice rarely changes."""
+
+    def __init__(self) -> None:
+        self._streams: dict[NodeUid, object] = {}
+
+    def add(self, uid: NodeUid, stream: object) -> None:
+        self._streams[uid] = stream
+
+    def discard(self, uid: NodeUid, stream: object) -> None:
+        """Forget a node, unless it has a newer stream."""
+        if self._streams.get(uid) is stream:
+            del self._streams[uid]
+
+    def of(self, job: Job) -> list[str]:
+        """Return the names of the successors."""
+        return list(islice((job.nodes[uid].name for uid in self._streams if may_succeed(job.nodes.get(uid))), COUNT))

@@ -1,0 +1,53 @@
+"""What the leader of a job publishes in its arbiter, so that clients find it. Daemons write it, and clients read it."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import urllib.parse
+from dataclasses import dataclass
+
+HINTS_PER_S = 200  # looks of all nodes of a job that have lost their daemon
+NAME_MAX = 200  # file systems allow 255 bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Hint:
+    """The leader's address, and the newest round that it has stored. It may be stale."""
+
+    address: str = ""  # host:port; empty: no daemon leads
+    job: str = ""  # see `job_tag`
+    round: int = 0
+    beat: int = 0  # grows while the leader lives; 0: the hint disappears with its leader
+
+    def __str__(self) -> str:
+        return f"{self.beat},{self.round},{self.job},{urllib.parse.quote(self.address, safe='')}"
+
+
+def parse_hint(text: str) -> Hint | None:
+    """Return the hint that a text stands for, or None. Later versions may add fields."""
+    found = re.match(r"([0-9]{1,20}),([0-9]{1,20}),([0-9a-f]*),([^,]*)", text)
+    return found and Hint(urllib.parse.unquote(found[4]), found[3], int(found[2]), int(found[1]))
+
+
+def job_tag(job_uid: str) -> str:
+    """Return a short text that identifies a job in a hint."""
+    return hashlib.blake2b(job_uid.encode(), digest_size=6).hexdigest()
+
+
+def escaped(run_id: str) -> str:
+    """Return the name of a job's directory, and the last part of its prefix in etcd. It never begins with `.x`."""
+    name = re.sub(rb"[^A-Za-z0-9_-]", lambda it: b".%02x" % it[0][0], run_id.encode(errors="replace")).decode()
+    if len(name) <= NAME_MAX:
+        return name
+    return f"{name[: NAME_MAX - 34]}.z{hashlib.blake2b(name.encode(), digest_size=16).hexdigest()}"
+
+
+def unescaped(name: str) -> str:
+    """Return the run id that `escaped` has made this name of, unless it was cut."""
+    return re.sub(rb"\.([0-9a-f]{2})", lambda it: bytes([int(it[1], 16)]), name.encode()).decode(errors="replace")
+
+
+def etcd_prefix(prefix: str, run_id: str) -> str:
+    """Return the prefix of all keys of a job whose daemon moves."""
+    return f"{prefix.rstrip('/')}/hosted/{escaped(run_id)}"

@@ -1,0 +1,208 @@
+"""What a daemon that moves between the nodes of its job adds to a term: it lets clients find it, hands over, and cleans
+up after the job. For other daemons, `Tenure` only runs the engine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+import zlib
+from collections.abc import AsyncIterator, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from rendezvousd import aio
+from rendezvousd.backends.base import Stored
+from rendezvousd.config.load import Config
+from rendezvousd.core import record_reader, record_writer
+from rendezvousd.core.errors import NotLeader
+from rendezvousd.core.model import Job, JobUid, Node, NodeUid
+from rendezvousd.core.records import RecordError
+from rendezvousd.core.rules import hand_over
+from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import ABSENT
+from rendezvousd.engine.node_leases import NodeLease
+from rendezvousd.hints import HINTS_PER_S, Hint, job_tag
+from rendezvousd.leader.arbiter import Storage
+from rendezvousd.leader.election import first_error
+
+log = logging.getLogger(__name__)
+
+START_S = 4.0  # until a launcher has noticed a silent daemon, and its own one campaigns
+FIND_S = 0.5  # until the launcher of the former leader has read the next one's address
+LOOK_S = 0.05
+PAUSE_TTLS = 3  # a leader that has handed over does not stand for this many times to live
+HEARD_HEARTBEATS = 2.5  # a node that is silent for longer has given up its stream
+LAST_WRITE_S = 2.0
+CLOCKS_S = 1.0  # added to the age of an outcome, so that a new submission never receives it
+RECORDS = JobUid("leader")
+VERSION = 1  # of _Outcome
+
+
+class HandOver(NotLeader):
+    """This daemon resigns, and does not stand for `pause_s`."""
+
+    def __init__(self, text: str, pause_s: float, *, is_planned: bool) -> None:
+        super().__init__(text)
+        self.pause_s, self.is_planned = pause_s, is_planned
+
+
+class _Outcome(msgspec.Struct, kw_only=True):
+    """The record of an ended job, at `unix_s`."""
+
+    version: int
+    unix_s: float
+    ended_s: float  # since the end
+    head: bytes
+    parts: dict[str, bytes]
+
+
+class Tenure:
+    """One term. Call `begin`, and then `serve` inside `kept`."""
+
+    def __init__(self, config: Config, engine: Engine, storage: Storage, ttl_s: float, address: str) -> None:
+        self._moves, self._run_id, self._host = config.moves, config.only_job, config.hosted_by
+        self._engine, self._storage, self._ttl_s, self._address = engine, storage, ttl_s, address
+        self._records = storage.stores("tenure")
+        self._former_host = self._handed_over = self._hands_over = ""
+
+    async def begin(self, found: list[Stored]) -> list[Stored]:
+        """Return the jobs to serve: the stored ones, or one that has ended a short time ago."""
+        if not self._moves:
+            return found
+        records = await self._records.load(RECORDS)
+        self._former_host, self._handed_over = (
+            records.get(it, b"").decode(errors="replace") for it in ("host", "handed-over")
+        )
+        await self._records.write(RECORDS, {"host": self._host.encode()})
+        if (outcome := await self._storage.outcome()) is not None:
+            now = self._engine.now()
+            if not found and not self._storage.backend.unreadable and (job := _ended_job(*outcome, now)) is not None:
+                found = [Stored(job, await self._storage.backend.write(job, expected=0))]
+            await self._storage.drop_outcome()
+        return found
+
+    async def serve(self) -> None:
+        """Run the engine until cancelled. Raises NotLeader."""
+        if not self._moves:
+            return await self._engine.run()
+        self._engine.before_losses = self._before_losses
+        if (job := self._job) is not None:
+            self._expect(job)
+        try:
+            async with aio.TaskGroup() as group:
+                group.create_task(self._engine.run())
+                group.create_task(self._publish_for_ever())
+                group.create_task(self._follow_drain())
+        except aio.BaseExceptionGroup as errors:
+            raise first_error(errors.split(NotLeader)[1] or errors) from None
+
+    @contextlib.asynccontextmanager
+    async def kept(self) -> AsyncIterator[None]:
+        """Make the last writes of the term after this scope, in which the engine serves."""
+        try:
+            yield
+        except (HandOver, asyncio.CancelledError):
+            if self._moves:
+                with contextlib.suppress(NotLeader, OSError):  # TimeoutError is one
+                    self._storage.check()
+                    await aio.wait_for(self._last_write(), LAST_WRITE_S)
+            raise
+
+    async def _last_write(self) -> None:
+        job, now = self._job, self._engine.now()
+        if self._hands_over:
+            await self._records.write(RECORDS, {"handed-over": self._hands_over.encode()})
+        elif self._engine.unserved or self._engine.is_writing:
+            return
+        elif job is None:
+            await self._storage.retire(b"", 0.0)
+        elif job.ending is not None:
+            record = record_writer.dump(job)
+            ended_s = now - job.ending.at if job.ending.timed else job.spec.timing.ended_job_ttl_s / 2
+            outcome = _Outcome(
+                version=VERSION, unix_s=time.time(), ended_s=ended_s, head=record.head, parts=dict(record.parts)
+            )
+            await self._storage.retire(zlib.compress(msgspec.msgpack.encode(outcome)), job.spec.timing.ended_job_ttl_s)
+
+    @property
+    def _job(self) -> Job | None:
+        job_entry = self._engine.job_entries.get(self._run_id)
+        return None if job_entry is None else job_entry.job
+
+    def _host_node(self, job: Job) -> Node | None:
+        """Return the node of this daemon's launcher, once it has reported."""
+        return job.nodes.get(self._engine.host_uid)
+
+    def _expect(self, job: Job) -> None:
+        """Set how long the nodes of a stored job may take to return. The former leader's node is probably dead, and
+        looks for the next leader often if it is not. The others share a limited rate of looks."""
+        timing = job.spec.timing
+        others_s = max(self._engine.pace(job.run_id).lease_s, timing.recovery_s) + len(job.nodes) / HINTS_PER_S
+        for node in job.nodes.values():
+            was_host = node.name == self._former_host != self._host
+            pace = replace(self._engine.pace(job.run_id), lease_s=timing.grace_s + FIND_S if was_host else others_s)
+            self._engine.leases.renew(job.run_id, node.uid, ABSENT, self._engine.now(), pace)
+
+    def _before_losses(self, lost: Sequence[NodeLease]) -> None:
+        """Raises HandOver if this daemon may be the one that is cut off."""
+        engine, job = self._engine, self._job
+        if job is None or self._host_node(job) is None:
+            return  # a new launcher has found the remains of a job whose nodes have all died
+        within_s = HEARD_HEARTBEATS * engine.pace(job.run_id).heartbeat_s
+
+        def hears(uid: NodeUid) -> bool:
+            """Return whether the node has reported lately, waits for an answer, or is still expected."""
+            lease, now = engine.leases.get(job.run_id, uid), engine.now()
+            if lease is None or lease.broken:
+                return False
+            return lease.stream is ABSENT or lease.may_wait(now) or now < lease.alive_at + within_s
+
+        if job.round is not None and hand_over.is_cut_off(job, {it.uid for it in lost}, hears, self._handed_over):
+            self._hands_over = job.round.uid
+            # nodes whose connections broke are mostly dead, so this node is the one to go on
+            ttls = 1 if all(it.broken for it in lost) else PAUSE_TTLS
+            text = "it reaches fewer than half of the job's nodes, so another node may take over"
+            raise HandOver(text, ttls * self._ttl_s, is_planned=False)
+
+    async def _follow_drain(self) -> None:
+        """Raises HandOver when this node is drained and another one can lead."""
+        if self._former_host == self._host and any(it.drain for it in self._nodes_named(self._host)):
+            return  # no other node has taken over
+        while True:
+            await asyncio.sleep(LOOK_S)
+            job = self._job
+            if job is not None and hand_over.moves_first(job, self._host_node(job)) and self._engine.successors.of(job):
+                raise HandOver("its node is drained", PAUSE_TTLS * self._ttl_s, is_planned=True)
+
+    def _nodes_named(self, name: str) -> list[Node]:
+        return [] if self._job is None else [node for node in self._job.nodes.values() if node.name == name]
+
+    async def _publish_for_ever(self) -> None:
+        published = None
+        while True:
+            job = self._job
+            hint = Hint(self._address) if job is None else Hint(self._address, job_tag(job.uid), job.watermark.round)
+            if hint != published:
+                await self._storage.publish(published := hint)
+            await asyncio.sleep(LOOK_S)
+
+
+def _ended_job(data: bytes, vacant_s: float, now: float) -> Job | None:
+    """Return the job of an outcome, with the time of its end. None: it cannot be read, or is too old."""
+    try:
+        outcome = msgspec.msgpack.decode(zlib.decompress(data), type=_Outcome)
+        if outcome.version != VERSION:
+            return None
+        job = record_reader.load(outcome.head, outcome.parts, seed=secrets.token_hex(16), now=now)
+    except (ValueError, zlib.error, RecordError) as error:
+        log.warning("the outcome of the last job cannot be read, so a new job begins: %s", error)
+        return None
+    # Only launchers that were started before the end receive the outcome. Either clock may show too little time.
+    age_s = outcome.ended_s + max(vacant_s, time.time() - outcome.unix_s) + CLOCKS_S
+    if job.ending is None or age_s >= job.spec.timing.ended_job_ttl_s:
+        return None
+    return replace(job, ending=replace(job.ending, at=now - age_s, timed=True))

@@ -1,0 +1,295 @@
+"""The daemon of a job moves between its nodes, with etcd or a folder as the arbiter."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from rdzv.agent.exit_codes import DRAINED, USAGE
+from rdzv.net.arbiters import parse_place
+from rdzv.net.resolver import Resolver
+from tests.e2e.harness import STAND_IN, WORKERS, frozen
+from tests.etcd import etcd
+from tests.slow import slow
+
+pytestmark = pytest.mark.torch(False)
+
+BIN = Path(sys.executable).parent
+HERE = "--local-addr=127.0.0.1"
+FAST = {"trust_folder": "1", "leader_ttl": "2"}
+
+
+class Site:
+    """An arbiter, and the nodes of one job that meet there."""
+
+    def __init__(self, jobs, endpoint, cluster=None):
+        self.jobs, self.endpoint, self.cluster = jobs, endpoint, cluster
+        self.nodes = {}
+
+    def launch(self, names, nnodes, **more):
+        conf = {**FAST, **more.pop("conf", {})}
+        more["options"] = [HERE, *more.get("options", ())]
+        for name in names:
+            self.nodes[name] = self.jobs.launch(name, nnodes, endpoint=self.endpoint, conf=conf, **more)
+
+    def ctl(self, *arguments):
+        command = [BIN / "rdzvctl", f"--endpoint={self.endpoint}", *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def host(self):
+        return self.nodes[json.loads(self.ctl("daemon", "-o", "json"))[0]["hosted_by"]]
+
+    def hint(self):
+        return Resolver(parse_place(self.endpoint), "job").hint()
+
+    def remains(self):
+        """Return the keys or the state files that are left of the job."""
+        if self.cluster is None:
+            return os.listdir(self.jobs.directory / "meet/job/data")
+        return self.cluster.members[0].ask("kv/range", key="AA==", range_end="AA==").get("kvs", [])
+
+
+@pytest.fixture
+def site(jobs, request):
+    if request.param == "folder":
+        yield Site(jobs, f"file://{jobs.directory}/meet")
+    else:
+        with etcd(jobs.directory) as cluster:
+            yield Site(jobs, f"etcd://{','.join(cluster.endpoints)}", cluster)
+
+
+def with_arbiters(*arbiters):
+    return pytest.mark.parametrize("site", arbiters or [slow("etcd"), slow("folder")], indirect=True)
+
+
+@with_arbiters(slow("etcd"), "folder")
+def test_hosts_die_one_after_another_and_the_job_keeps_its_state(jobs, site):
+    site.launch("abc", "1:3", restarts=2)
+    world = jobs.world(3)
+    jobs.order("rank-1", "exit 1")
+    world = jobs.world(3, after=world)
+    for size in (2, 1):
+        host = site.host()
+        host.kill()
+        later = jobs.world(size, after=world)
+        assert later.restart == 1
+        assert host.name not in later.nodes
+        assert all(name in (later.nodes[rank], host.name) for rank, name in enumerate(world.nodes[:size]))
+        world = later
+    assert "was lost" in site.ctl("events", "job")
+    jobs.order("finish")
+    assert site.nodes[world.nodes[0]].ends() == 0
+    assert len(site.remains()) == 1, "only the outcome is kept"
+    assert not site.hint().address
+
+
+@with_arbiters()
+@pytest.mark.parametrize("on_daemon_loss", ["continue", "stop"])
+def test_no_worker_restarts_if_only_the_daemon_dies(jobs, site, on_daemon_loss):
+    site.launch("ab", "2", options=[f"--on-daemon-loss={on_daemon_loss}"])
+    world = jobs.world(2)
+    for _ in range(2):
+        before = site.hint().address
+        (daemon,) = jobs.alive(site.host().name, "--hosted-by")
+        daemon.kill()
+        jobs.until(lambda: site.hint().address not in ("", before), "another daemon leads")  # noqa: B023
+        for _ in range(10):  # longer than the former host has to return
+            jobs.goes_on(world)
+    jobs.order("finish")
+    assert [node.ends() for node in site.nodes.values()] == [0, 0]
+
+
+@with_arbiters()
+def test_the_lead_leaves_a_drained_node_first(jobs, site):
+    site.launch("ab", "1:2", options=["--drain-grace=60"], worker=[str(WORKERS / "saver.py")])
+    world = jobs.world(2)
+    host = site.host()
+    host.send(signal.SIGTERM)
+    (other,) = (node for node in site.nodes.values() if node is not host)
+    assert jobs.world(1, after=world).restart == 0
+    other.prints("hosting the rendezvous here")
+    assert host.ends() == DRAINED
+    assert not other.printed("was lost")
+
+
+@with_arbiters()
+def test_a_late_launcher_learns_the_outcome_and_a_new_submission_runs(jobs, site):
+    site.launch("a", "1:1")
+    world = jobs.world(1)
+    site.launch("b", "1:1")
+    site.nodes["b"].prints("spare")
+    with frozen(site.nodes["b"]):
+        jobs.order("rank-0", "exit 7")
+        assert site.nodes["a"].ends() == 7
+    assert site.nodes["b"].ends() == 7
+    site.launch("c", "1:1")
+    jobs.world(1, after=world)
+    jobs.order("finish")
+    assert site.nodes["c"].ends() == 0
+
+
+@with_arbiters()
+def test_a_launcher_that_started_before_the_end_and_never_joined_learns_the_outcome(jobs, site):
+    site.launch("a", "1:2")
+    world = jobs.world(1)
+    site.launch("b", "1:2")
+    site.nodes["b"].prints("^run id")
+    with frozen(site.nodes["b"]):
+        time.sleep(3)  # longer than the margin between two clocks
+        jobs.goes_on(world)
+        jobs.order("finish")
+        assert site.nodes["a"].ends() == 0
+    assert site.nodes["b"].ends() == 0
+    assert not jobs.progress(node="b")
+
+
+@with_arbiters()
+def test_other_options_start_a_new_job_after_all_nodes_were_killed(jobs, site):
+    site.launch("ab", "2")
+    world = jobs.world(2)
+    for node in site.nodes.values():
+        node.kill()
+    site.launch("c", "1")
+    jobs.world(1, after=world)
+
+
+@with_arbiters()
+@pytest.mark.torch(True)
+def test_the_job_store_and_is_current_follow_the_leader(jobs, site):
+    script = jobs.directory / "count.py"
+    script.write_text(
+        "import os, time, rdzv\n"
+        "store = rdzv.Store(scope='job')\n"
+        "while not os.path.exists(os.environ['HARNESS_DIR'] + '/orders/finish'):\n"
+        "    print('count', store.add(os.environ['HARNESS_NODE'], 1), rdzv.is_current(), flush=True)\n"
+        "    time.sleep(0.05)\n"
+    )
+    site.launch("ab", "1:2", worker=[str(script)])
+
+    def counts(node):
+        return [int(line.split()[-2]) for line in node.text().splitlines() if "count " in line]
+
+    jobs.until(lambda: all(map(counts, site.nodes.values())), "both count")
+    jobs.alive(site.host().name, "--hosted-by")[0].kill()
+    seen = len(counts(site.nodes["a"]))
+    jobs.until(lambda: len(counts(site.nodes["a"])) > seen + 40, "the count goes on")
+    assert counts(site.nodes["a"])[: seen + 40] == list(range(1, seen + 41))
+    host = site.host()
+    host.kill()
+    (other,) = (node for node in site.nodes.values() if node is not host)
+    other.prints(r"^round \d+: 1 node")
+    seen = len(counts(other))
+    jobs.until(lambda: len(counts(other)) > seen, "the next worker counts")
+    assert counts(other) == sorted(set(counts(other)))
+
+
+@with_arbiters()
+@pytest.mark.torch(True)
+def test_stock_torchrun_follows_the_leader(jobs, site):
+    line = ["--rdzv-backend=rendezvousd", f"--rdzv-endpoint={site.endpoint}", "--rdzv-id=job", "--nnodes=1:2", HERE]
+    for name in "ab":
+        conf = f"--rdzv-conf=trust_folder=1,leader_ttl=2,node_name={name},last_call_timeout=20"
+        env = {"PET_START_METHOD": "spawn"}
+        site.nodes[name] = jobs.start(name, str(BIN / "torchrun"), *line, conf, "--max-restarts=3", *STAND_IN, env=env)
+    world = jobs.world(2)
+    host = site.host()
+    for process in jobs.alive(host.name):
+        process.kill()
+    assert host.name not in jobs.world(1, after=world).nodes
+    jobs.order("finish")
+    assert [node.ends() for node in site.nodes.values() if node is not host] == [0]
+
+
+@with_arbiters()
+@pytest.mark.torch(True)
+def test_a_process_that_joins_by_itself_follows_the_leader(jobs, site):
+    code = (
+        "import os, time, rdzv, torch.distributed as dist\n"
+        f"rdzv.join({site.endpoint!r}, 'job', min_nodes=1, max_nodes=2, node_name=os.environ['HARNESS_NODE'],\n"
+        "          local_addr='127.0.0.1', conf='trust_folder=1,leader_ttl=2,last_call_timeout=20')\n"
+        "for world in rdzv.rounds():\n"
+        "    with world.process_group('gloo'):\n"
+        "        print('size', dist.get_world_size(), flush=True)\n"
+        "        while dist.get_world_size() == 2:\n"
+        "            dist.barrier(); time.sleep(0.05)\n"
+    )
+    site.nodes = {name: jobs.start(name, sys.executable, "-c", code) for name in "ab"}
+    jobs.until(lambda: all("size 2" in node.text() for node in site.nodes.values()), "both train")
+    host = site.host()
+    for process in jobs.alive(host.name):
+        process.kill()
+    (other,) = (node for node in site.nodes.values() if node is not host)
+    assert other.ends() == 0
+    assert "size 1" in other.text()
+
+
+@pytest.mark.parametrize("backend", ["etcd", slow("etcd-v2")])
+def test_torchruns_line_for_etcd_uses_this_etcd(jobs, backend):
+    with etcd(jobs.directory) as cluster:
+        line = [f"--rdzv-backend={backend}", f"--rdzv-endpoint={cluster.endpoints[0]}", "--rdzv-conf=etcd_prefix=/t"]
+        node = jobs.run("a", *line, "--no-python", "printenv", "RENDEZVOUSD_ENDPOINT")
+        assert node.ends() == 0
+        assert f"etcd://{cluster.endpoints[0]}/t\n" in node.text()
+        assert not node.printed("warning")
+
+
+@pytest.mark.slow
+def test_torchruns_line_for_etcd_still_finds_a_daemon(jobs):
+    endpoint = jobs.daemon().endpoint
+    line = ["--rdzv-backend=etcd", f"--rdzv-endpoint={endpoint}", "--rdzv-id=job"]
+    assert jobs.run("a", *line, "--no-python", "true").ends() == 0
+    assert jobs.job().run_id == "job"
+
+
+@pytest.mark.slow
+def test_torchruns_line_for_a_file_uses_a_folder(jobs):
+    line = ["--rdzv-backend=c10d", f"--rdzv-endpoint={jobs.directory}/store", "--rdzv-conf=store_type=file"]
+    node = jobs.run("a", *line, "--no-python", "true")
+    assert node.ends() == 0
+    assert (jobs.directory / "store/none/format").exists()
+    assert not node.printed("warning")
+
+
+@with_arbiters(slow("folder"))
+def test_a_job_in_a_folder_is_closed_to_strangers(jobs, site):
+    site.launch("a", "1:2")
+    jobs.world(1)
+    stranger = jobs.launch("x", "1:2", endpoint=site.hint().address, options=["--host-daemon=never"])
+    assert stranger.ends() == USAGE
+    assert stranger.printed("token")
+    (start,) = jobs.progress(event="start")
+    assert next((jobs.directory / "meet").glob(".xsecret-*")).read_text().strip() not in json.dumps(start)
+
+
+@pytest.mark.slow
+def test_a_folder_that_is_missing_or_local_is_refused(jobs):
+    missing = jobs.launch("a", "1", endpoint=f"file://{jobs.directory}/no/such")
+    local = jobs.launch("b", "2", endpoint="file:///dev/shm/rendezvous")
+    assert [missing.ends(), local.ends()] == [USAGE, USAGE]
+    assert missing.printed("No such file or directory; check the path")
+    assert local.printed("is on tmpfs, which is local.*trust_folder=1")
+
+
+@with_arbiters(slow("folder"))
+def test_workers_train_on_while_the_folder_is_away(jobs, site):
+    site.launch("ab", "2", restarts=1)
+    world = jobs.world(2)
+    (jobs.directory / "meet").rename(jobs.directory / "away")
+    for node in site.nodes.values():
+        node.prints("no daemon, training continues.*cannot be used: No such file")
+    jobs.goes_on(world)
+    (jobs.directory / "away").rename(jobs.directory / "meet")
+    for node in site.nodes.values():
+        node.prints("the daemon is back")
+    jobs.goes_on(world)
+    jobs.order("finish")
+    assert [node.ends() for node in site.nodes.values()] == [0, 0]

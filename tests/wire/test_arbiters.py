@@ -1,0 +1,159 @@
+"""What every arbiter promises, on a real etcd and in a real folder."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import pytest
+from msgspec.structs import replace
+
+from rdzv.net.arbiters import parse_place
+from rdzv.net.resolver import Resolver
+from rendezvousd import aio
+from rendezvousd.config.load import load
+from rendezvousd.core.errors import NotLeader
+from rendezvousd.hints import Hint, etcd_prefix
+from rendezvousd.leader.etcd_arbiter import EtcdArbiter
+from rendezvousd.leader.folder_arbiter import FolderArbiter
+from tests.etcd import etcd, until
+from tests.in_thread import in_thread
+from tests.wire.etcd_records import job
+
+
+class Place:
+    """Where the candidates of one test meet."""
+
+    def __init__(self, url, options):
+        self.resolver = Resolver(parse_place(url), "run")
+        self._config = load(["--only-job=run", *options], {})
+
+    @contextlib.asynccontextmanager
+    async def term(self):
+        config = self._config
+        if config.backend == "etcd":
+            arbiter = EtcdArbiter(config.etcd, "here:1", lambda *_: None)
+        else:
+            arbiter = await FolderArbiter.open(config, print)
+        try:
+            async with arbiter.term() as storage:
+                storage.found = {it.job.run_id: it for it in await storage.backend.load(7.0)}
+                yield storage
+        finally:
+            await arbiter.close()
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with etcd(tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture(params=["etcd", "folder"])
+def place(request, tmp_path):
+    if request.param == "folder":
+        return Place(f"file://{tmp_path}", ["--backend=folder", f"--folder={tmp_path}", "--trust-folder"])
+    (endpoint,), prefix = request.getfixturevalue("cluster").endpoints, f"/{tmp_path.name}"
+    options = ["--backend=etcd", f"--etcd-endpoints={endpoint}", f"--etcd-prefix={etcd_prefix(prefix, 'run')}"]
+    return Place(f"etcd://{endpoint}{prefix}", options)
+
+
+def test_jobs_are_written_found_again_and_removed(place):
+    async def story():
+        names = ["a", "a/1", "a%2F1", "", "jobs/a/head", "ü\n", "../a"]
+        async with place.term() as storage:
+            for name in names:
+                await storage.backend.write(job(name, nodes=2), expected=0)
+        while names:
+            async with place.term() as storage:
+                assert {name: it.job.uid for name, it in storage.found.items()} == {it: f"uid of {it}" for it in names}
+                assert all(it.job.running.sealed_at == 7.0 for it in storage.found.values())
+                name = names.pop()
+                await storage.backend.delete(name, expected=storage.found[name].revision)
+        async with place.term() as storage:
+            assert storage.found == {}
+
+    aio.run(story())
+
+
+@pytest.mark.parametrize("nodes", [3, 1000])
+def test_each_write_builds_on_the_last_and_an_unchanged_job_causes_none(place, nodes):
+    async def story():
+        async with place.term() as storage:
+            now, revision = job(nodes=nodes), 0
+            for restarts in range(40):
+                now = replace(now, watermark=replace(now.watermark, restarts_used=restarts))
+                revision = await storage.backend.write(now, expected=revision)
+            assert await storage.backend.write(replace(now, began_at=3.0), expected=revision) == revision
+            with pytest.raises(NotLeader, match=f"is at revision {revision}, not 3"):
+                await storage.backend.write(now, expected=3)
+        async with place.term() as storage:
+            assert storage.found["run"].job.watermark == now.watermark
+            assert storage.found["run"].job.round.seats == now.round.seats
+
+    aio.run(story())
+
+
+def test_stores_are_separate_and_are_removed_with_their_jobs(place):
+    async def story():
+        async with place.term() as storage:
+            stores = storage.stores("stores")
+            await asyncio.gather(*(stores.write(uid, {"a": b"1", "b": b"\0\xff", "": b""}) for uid in "wxyz"))
+            await storage.stores("history").write("w", {"a": b"other"})
+            await stores.write("x", {"a": None, "c": b"3", "never there": None})
+            await stores.drop("y")
+            await stores.sweep(["x", "y", "z"])
+        async with place.term() as storage:
+            assert await storage.stores("stores").load_all() == {
+                "x": {"b": b"\0\xff", "c": b"3", "": b""},
+                "z": {"a": b"1", "b": b"\0\xff", "": b""},
+            }
+            assert await storage.stores("history").load("w") == {"a": b"other"}
+
+    aio.run(story())
+
+
+def test_one_candidate_leads_and_the_next_follows_without_a_wait(place):
+    async def story():
+        terms = []
+
+        async def second():
+            async with place.term() as storage:
+                terms.append(storage)
+                with pytest.raises(NotLeader):
+                    terms[0].check()
+
+        async with place.term() as storage:
+            terms.append(storage)
+            waiting = asyncio.ensure_future(second())
+            for count in range(20):
+                await storage.stores("stores").write("x", {"count": b"%d" % count})
+            assert terms == [storage]
+        await waiting
+        assert len(terms) == 2
+
+    aio.run(story())
+
+
+def test_clients_find_the_leader_and_only_the_outcome_outlives_the_job(place):
+    async def story():
+        async with place.term() as storage:
+            await storage.backend.write(job(nodes=2), expected=0)
+            await storage.stores("stores").write("x", {"a": b"1"})
+            await storage.publish(Hint("[::1]:7", "ab", 3))
+            await until(lambda: place.resolver.hint().round == 3)
+            assert str(await in_thread(place.resolver.leader)) == "[::1]:7"
+            assert place.resolver.run_ids() == ["run"]
+            await storage.retire(b"the end", 300.0)
+        with pytest.raises(OSError, match="no daemon leads job 'run'"):
+            place.resolver.leader()
+        assert place.resolver.run_ids() == []
+        async with place.term() as storage:
+            assert (storage.found, await storage.stores("stores").load_all()) == ({}, {})
+            outcome, age_s = await storage.outcome()
+            assert outcome == b"the end"
+            assert 0 <= age_s < 100
+            await storage.drop_outcome()
+            assert await storage.outcome() is None
+
+    aio.run(story())
