@@ -19,10 +19,9 @@
 min_nodes=1      # the training waits while it has fewer nodes than this
 max_requeues=100 # then something else is wrong
 
+# Any node can host the rendezvous. All nodes must share this folder, which also keeps other users out.
+folder=$PWD/.rendezvous
 head_node=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | head -n 1)
-port=$((20000 + SLURM_JOB_ID % 12000))
-RENDEZVOUSD_TOKEN=$(openssl rand -hex 16)
-export RENDEZVOUSD_TOKEN
 
 stopped=
 trap 'stopped=yes; kill -USR1 "$srun"' USR1 # srun passes it on to rdzvrun on every node
@@ -31,7 +30,8 @@ outcome=slurm-$SLURM_JOB_ID.outcome
 rm -f "$outcome"
 
 # This script and srun die with the first node, and with --no-kill Slurm would keep the allocation until its time limit.
-# So three other nodes watch. They requeue the job, or end it if the training is over or requeueing is not allowed.
+# So three other nodes watch. When their own launcher has ended too, they end the job, or requeue it if the training is
+# not over. Each node writes its own output file, because the training may outlive srun.
 # shellcheck disable=SC2016
 srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
   trap "" USR1
@@ -39,13 +39,15 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
     sleep 60
     nodes=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) && [ "$nodes" ] || continue
     names=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$names" || continue
+    scontrol listpids "$SLURM_JOB_ID" | while read -r pid _; do cat "/proc/$pid/comm"; done | grep -qx rdzvrun && continue
     case $(cat "$2") in "" | 91 | 93) scontrol requeue "$SLURM_JOB_ID" && exit ;; esac
     scancel --state=RUNNING "$SLURM_JOB_ID"
   done' watch "${SLURMD_NODENAME:-$head_node}" "$outcome" >/dev/null 2>&1 &
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
+  --output=slurm-%j-%N.out --open-mode=append \
   rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
-  --rdzv-endpoint="$head_node:$port" --outcome-file="$outcome" \
+  --rdzv-endpoint="file://$folder" --outcome-file="$outcome" \
   --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &
 srun=$!

@@ -4,7 +4,6 @@
 #
 # No port is needed on the compute nodes, and operators see all jobs in one place: `rdzvctl jobs`. Change the #SBATCH
 # lines, the daemons' names and your token's file, and `train.py` below.
-# Each node writes its own output file, because the training may outlive srun.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -23,7 +22,8 @@ outcome=slurm-$SLURM_JOB_ID.outcome
 rm -f "$outcome"
 
 # This script and srun die with the first node, and with --no-kill Slurm would keep the allocation until its time limit.
-# So three other nodes watch. They requeue the job, or end it if the training is over or requeueing is not allowed.
+# So three other nodes watch. When their own launcher has ended too, they end the job, or requeue it if the training is
+# not over. Each node writes its own output file, because the training may outlive srun.
 # shellcheck disable=SC2016
 srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
   trap "" USR1
@@ -31,6 +31,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
     sleep 60
     nodes=$(squeue --noheader --jobs="$SLURM_JOB_ID" --states=RUNNING --format=%N) && [ "$nodes" ] || continue
     names=$(scontrol show hostnames "$nodes") && ! grep -qxF "$1" <<<"$names" || continue
+    scontrol listpids "$SLURM_JOB_ID" | while read -r pid _; do cat "/proc/$pid/comm"; done | grep -qx rdzvrun && continue
     case $(cat "$2") in "" | 91 | 93) scontrol requeue "$SLURM_JOB_ID" && exit ;; esac
     scancel --state=RUNNING "$SLURM_JOB_ID"
   done' watch "${SLURMD_NODENAME:-$head_node}" "$outcome" >/dev/null 2>&1 &

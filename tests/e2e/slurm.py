@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
-from tests.ports import free_port
 
 PROGRAMS = Path(__file__).with_name("programs")
 
@@ -33,7 +32,7 @@ class BatchJob:
             text = text.replace(old, new)
         self._script = jobs.directory / script.name
         self._script.write_text(text)
-        self.id = str(free_port() - 20_000)  # the script derives its port from the number
+        self.id = "4711"
         self._queue = jobs.directory / "queue"
         self._starts = 0
         install(jobs.directory)

@@ -14,7 +14,7 @@ from tests.e2e.harness import WORKERS, JobHarness
 from tests.e2e.programs.sbatch import NODES, wants
 from tests.e2e.slurm import BatchJob
 
-ONE_WORKER = {"--nproc-per-node=auto": "--nproc-per-node=1"}
+ONE_WORKER = {"--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=trust_folder=1 --local-addr=127.0.0.1"}
 TRAIN = """
 import runpy, sys
 sys.argv[1:] = {options!r}

@@ -16,7 +16,7 @@ from tests.platforms.servers import Servers
 CHANGES = {
     "#SBATCH --gpus-per-node=8\n": "",
     "--cpus-per-task=64": "--cpus-per-task=1",
-    "--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=last_call_timeout=30",
+    "--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=last_call_timeout=30,trust_folder=1",
     "sleep 60": "sleep 1",
 }
 CONFIGURATION = """
@@ -66,10 +66,10 @@ class Slurm:
         (self.jobs.directory / ".rendezvousd-token").write_text("0123456789abcdef")
         self.servers.start(self.head, RDZVRUN.with_name("rendezvousd"), "--insecure")
 
-    def submit(self, name, *options):
+    def submit(self, name, *options, changes=None):
         """Submit a script, and return when both nodes train."""
         text = (ROOT / "deploy/slurm" / name).read_text()
-        for old, new in CHANGES.items():
+        for old, new in (CHANGES | (changes or {})).items():
             assert old in text
             text = text.replace(old, new)
         (self.jobs.directory / name).write_text(text.replace(",head-2:29400", ""))
@@ -121,22 +121,26 @@ def test_the_job_is_complete_although_its_second_node_dies(slurm, jobs):
     ("name", "option", "state"),
     [("requeue.sbatch", "--requeue", "PENDING"), ("train.sbatch", "--no-requeue", "CANCELLED")],
 )
-def test_a_job_does_not_keep_its_allocation_after_its_first_node_dies(slurm, name, option, state):
-    slurm.submit(name, option)
+def test_a_job_without_enough_nodes_does_not_keep_its_allocation(slurm, name, option, state):
+    slurm.submit(
+        name, option, changes={"min_nodes=1": "min_nodes=2", "trust_folder=1": "trust_folder=1,join_timeout=20"}
+    )
     slurm.nodes["n1"].kill()
     slurm.mark_down("n1")
     assert slurm.next_state() == state
 
 
-def test_a_training_that_outlives_the_first_node_keeps_its_output_and_ends_the_job(slurm, jobs):
+@pytest.mark.parametrize("name", ["train.sbatch", "train-etcd.sbatch"])
+def test_a_training_that_outlives_the_first_node_keeps_its_output_and_ends_the_job(slurm, jobs, name):
     slurm.start_daemon()
-    slurm.submit("train-etcd.sbatch")
+    slurm.submit(name)
     slurm.nodes["n1"].kill()
-    slurm.trains(1)
-    jobs.order("finish")
-    until(lambda: "job succeeded" in slurm.output(), "the output has the outcome")
     slurm.mark_down("n1")
+    slurm.trains(1)
+    until(lambda: len(jobs.progress(event="step", world=1)) > 100, "the watchers let it train")
+    jobs.order("finish")
     assert slurm.next_state() == "CANCELLED"
+    assert "job succeeded" in slurm.output()
     assert (jobs.directory / "slurm-1.outcome").read_text() == "0\n"
 
 

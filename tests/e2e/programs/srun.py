@@ -26,6 +26,8 @@ def main() -> None:
     parser.add_argument("--kill-on-bad-exit", type=int, default=1)
     parser.add_argument("--wait", type=int, default=FOREVER_S)
     parser.add_argument("--cpus-per-task", type=int)
+    parser.add_argument("--output")  # all output goes to that of the script
+    parser.add_argument("--open-mode")
     parser.add_argument("command", nargs=argparse.REMAINDER)
     options = parser.parse_args()
     nodes: dict[str, list[str]] = json.loads(os.environ["FAKE_SLURM_NODES"])
