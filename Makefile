@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -80,6 +80,9 @@ test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT
 test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run deploy/ on them; needs root
 	tests/platforms/install.sh build/kubernetes
 	PATH="$(abspath build/kubernetes/bin):$$PATH" $(PYTEST) --no-skips tests/platforms
+
+test-nfs: $(VENV)/.installed  ## run the tests of the folder on NFS 3 and 4.2, in a User Mode Linux guest; needs root
+	tests/platforms/nfs.sh $(abspath $(BIN))/python
 
 # From conda-forge, because PyPI's torch for this Python comes with several GB of CUDA libraries.
 OLD_PYTHON = build/python3.10

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, real_scripts, scale, scenarios, siege, watchers
+from tests.bench import ask, durable, host_loss, real_scripts, scale, scenarios, siege, watchers
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
-OTHERS = {**real_scripts.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES}
+OTHERS = {**real_scripts.BENCHES, **host_loss.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES}
 HELP = """\
 benchmarks:
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
@@ -24,6 +24,7 @@ benchmarks:
   launch      launch -> first all-reduce: 1 node x 2 workers (standalone), 2 nodes x 1
   restart     worker SIGKILL -> first all-reduce of the next round: 1 x 2, 2 x 1, 1 x 8
   node_loss   launcher SIGKILL -> survivors' first all-reduce: 2:3, three nodes x 1
+  host_loss   the hosting node is killed, silent or drained, or its daemon dies; with etcd and with a folder
   in_process  worker SIGKILL -> first all-reduce with DDP, 1 x 3; also with --recovery=inprocess
   slow_script the same with a script that needs 5 s to its first step; also launcher SIGKILL, 2:3
   join        a third node joins a job on two nodes (1:3) -> first all-reduce of three

@@ -80,6 +80,7 @@ class Ours:
     options: tuple[str, ...] = ()
     orphans: bool = False
     port: int = 0
+    endpoint: str = ""  # of an arbiter; empty: the daemon of `prepare`
 
     def prepare(self, scene: Scenario) -> None:
         """Start the daemon and wait until it listens."""
@@ -97,7 +98,7 @@ class Ours:
             index,
             f"--nnodes={nnodes}",
             f"--nproc-per-node={workers}",
-            f"--rdzv-endpoint=127.0.0.1:{self.port}",
+            f"--rdzv-endpoint={self.endpoint or f'127.0.0.1:{self.port}'}",
             "--rdzv-id=bench",
             f"--rdzv-conf={self.conf}",
             f"--node-name=node-{index}",

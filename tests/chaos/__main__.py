@@ -10,12 +10,14 @@ python -m tests.chaos check HISTORY checks an earlier run again.
 from __future__ import annotations
 
 import argparse
+import math
 import random
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import get_args
 
 from tests.chaos import sandbox
 from tests.chaos.checker import check
@@ -35,12 +37,15 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     modes = parser.add_subparsers(dest="mode", required=True)
     for name in ("short", "soak"):
         mode = modes.add_parser(name)
-        mode.add_argument("--backend", choices=["memory", "etcd", "hosted"], action="append", help="default: all")
+        mode.add_argument("--backend", choices=get_args(Backend), action="append", help="default: all")
         mode.add_argument("--seed", type=int, default=random.SystemRandom().randint(0, SEED_MAX))
         mode.add_argument("--out", type=Path, help="a directory for histories and logs; default: a new one")
         mode.add_argument("--die-with-parent", action="store_true", help="end when the process that started this does")
         if name == "soak":
             mode.add_argument("--minutes", type=float, default=60.0, help="of faults, all backends together (60)")
+            mode.add_argument(
+                "--faults", type=float, default=math.inf, help="end earlier, after this many for each backend"
+            )
     modes.add_parser("check").add_argument("history", type=Path)
     return parser.parse_args(arguments)
 
@@ -53,7 +58,7 @@ def main() -> int:
     if why := sandbox.missing():
         print(f"chaos cannot be played here: {why}", file=sys.stderr)
         return 2
-    backends: list[Backend] = options.backend or ["memory", "etcd", "hosted"]
+    backends: list[Backend] = options.backend or list(get_args(Backend))
     out = options.out or Path(tempfile.mkdtemp(prefix="rdzv-chaos-"))
     if len(backends) > 1:  # one sandbox for each
         return max(apart(options, backend, out / backend, len(backends)) for backend in backends)
@@ -67,7 +72,7 @@ def apart(options: argparse.Namespace, backend: Backend, out: Path, share: int) 
     command = [sys.executable, "-m", "tests.chaos", options.mode, "--backend", backend, "--seed", str(options.seed)]
     command += ["--out", str(out), "--die-with-parent"]
     if options.mode == "soak":
-        command += ["--minutes", str(options.minutes / share)]
+        command += ["--minutes", str(options.minutes / share), "--faults", str(options.faults)]
     return subprocess.run(command, check=False).returncode
 
 
@@ -81,7 +86,7 @@ def play(options: argparse.Namespace, backend: Backend, out: Path) -> int:
         if options.mode == "short":
             chaos.play(short(backend, options.seed))
         else:
-            chaos.play(soak(backend, options.seed), time.monotonic() + options.minutes * 60)
+            chaos.play(soak(backend, options.seed), time.monotonic() + options.minutes * 60, options.faults)
     except (RunFailed, NotReady) as over:
         print(f"the game is over: {over}", file=sys.stderr)
         failed = 1

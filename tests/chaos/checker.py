@@ -22,11 +22,18 @@ TIME_TOLERANCE, VIEW_S = 0.005, 1.0
 # With these faults a node may be unreachable, so its workers of an older round may live for a while.
 UNHEARD = re.compile(
     r"(stop|kill|flap)-launcher|kill-host|(pull|drop|slow)-(node|daemon|etcd).*|flap-cable|(kill|stop)-(daemon|etcd)"
+    r"|\w+-leader.*"
 )
-ALONE = re.compile(r"(stop|pull|drop|slow)-daemon.*")  # the daemon may reach no node
+ALONE = re.compile(r"(stop|pull|drop|slow)-daemon.*|\w+-leader.*")  # the daemon may reach no node
 # These break the round at once, or never. The other workers survive.
 AT_ONCE = ("kill-worker", "kill-launcher", "kill-spawner", "kill-keeper", "kill-zygote", "kill-store-server")
-KILLING = ("kill-launcher", "kill-host", "flap-launcher", "few-files-daemon")  # these also kill launchers with SIGKILL
+KILLING = (
+    "kill-launcher",
+    "kill-host",
+    "kill-leader",
+    "flap-launcher",
+    "few-files-daemon",
+)  # these also kill launchers with SIGKILL
 _FORMED = re.compile(
     r"round (\d+): (\d+) nodes?, ranks? (\d+)(?:-(\d+))?(?: of (\d+), master ([^\s,]+))?(?:, restart (\d+)/\d+)?$"
 )

@@ -221,6 +221,7 @@ def _cables(whose: str, find: Callable[[ChaosRun, ScheduledFault], Program]) -> 
 
 _cables("node", _of_node)
 _cables("daemon", _of_daemon)
+_cables("leader", lambda chaos, scheduled: chaos.hosting_node())
 _cables("etcd", lambda chaos, scheduled: chaos.etcd_player())
 
 
@@ -233,6 +234,64 @@ def _flap_cable(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
         program.host.plug()
         time.sleep(FLAP_S)
     yield program.name
+
+
+# ------------------------------------------------------------------------------------------------ a daemon that moves
+
+
+@contextmanager
+def _frozen(processes: list[psutil.Process]) -> Iterator[None]:
+    import psutil
+
+    def send(number: int) -> None:
+        for process in processes:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
+
+    send(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        send(signal.SIGCONT)
+
+
+@_named("kill-leader")
+def _kill_leader(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
+    with _killed(chaos.hosting_node()) as target:
+        yield target
+
+
+@_named("stop-leader")
+def _stop_leader(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
+    node = chaos.hosting_node()
+    with _frozen(node.find("daemon")), _stopped(node) as target:
+        yield target
+
+
+@_named("kill-leader-daemon")
+def _kill_leader_daemon(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
+    node = chaos.hosting_node()
+    for daemon in node.find("daemon"):
+        daemon.kill()
+    yield node.name
+
+
+@_named("stop-leader-daemon")
+def _stop_leader_daemon(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
+    node = chaos.hosting_node()
+    with _frozen(node.find("daemon")):
+        yield node.name
+
+
+@_named("part-leader")
+def _part_leader(chaos: ChaosRun, scheduled: ScheduledFault) -> Iterator[str]:
+    """The leader reaches the arbiter, and no other node."""
+    node = chaos.hosting_node()
+    node.host.part([other.host for other in chaos.launchers if other.host != node.host])
+    try:
+        yield node.name
+    finally:
+        node.host.mend()
 
 
 # ------------------------------------------------------------------------------------------------ things run out

@@ -48,7 +48,7 @@ class ChaosJob:
         self._worlds: dict[str, int] = {}
         self._step = 0
 
-    def start(self, hosts: Sequence[Host], endpoints: str) -> None:
+    def start(self, hosts: Sequence[Host], endpoints: str, conf: str = "") -> None:
         """Start a launcher on each host."""
         for host in hosts:
             options = [
@@ -58,7 +58,7 @@ class ChaosJob:
                 "--max-restarts=1000000",
                 f"--rdzv-endpoint={endpoints}",
                 f"--rdzv-id={self.run_id}",
-                f"--rdzv-conf={CONF}",
+                f"--rdzv-conf={CONF}{conf}",
                 f"--node-name={host.name}",
                 *LOG_OPTIONS,
                 *self._options,

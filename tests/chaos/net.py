@@ -84,6 +84,15 @@ class Host:
         ]
         run(*self.inside("nft", "-f", "-"), text=f"table inet chaos {{ {' '.join(rules)} }}\n")
 
+    def part(self, others: list[Host]) -> None:
+        """Drop all packets between this host and these others."""
+        addresses = f"{{ {', '.join(other.address for other in others)} }}"
+        rules = [
+            f"chain {hook} {{ type filter hook {hook} priority 0; ip {field} {addresses} drop; }};"
+            for hook, field in (("input", "saddr"), ("output", "daddr"))
+        ]
+        run(*self.inside("nft", "-f", "-"), text=f"table inet chaos {{ {' '.join(rules)} }}\n")
+
     def mend(self) -> None:
         """Stop dropping packets. Without an earlier drop, do nothing."""
         with contextlib.suppress(subprocess.CalledProcessError):

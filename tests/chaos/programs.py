@@ -180,7 +180,7 @@ class ChaosLauncher(Program):
     # ------------------------------------------------------------------------------------------- its processes
 
     def find(self, what: str) -> list[psutil.Process]:
-        """Return its live processes of a kind: worker, zygote, spawner, keeper, store-server."""
+        """Return its live processes of a kind: worker, zygote, spawner, keeper, store-server, daemon."""
         try:
             below = psutil.Process(self.pid).children(recursive=True)
         except psutil.NoSuchProcess:
@@ -218,7 +218,7 @@ def _kind(process: psutil.Process) -> str:
     if "keeper.py" in words:
         parent = process.parent()
         return "spawner" if parent is not None and "keeper.py" in " ".join(parent.cmdline()) else "keeper"
-    kinds = {"zygote.py": "zygote", "store_server.py": "store-server", "training.py": "worker"}
+    kinds = {"zygote.py": "zygote", "store_server.py": "store-server", "training.py": "worker", "--hosted-by": "daemon"}
     return next((kind for script, kind in kinds.items() if script in words), "")
 
 

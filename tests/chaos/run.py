@@ -4,6 +4,7 @@ survive the end of a round. The histories are on disk."""
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import signal
 import time
@@ -15,6 +16,9 @@ from pathlib import Path
 import grpc
 import psutil
 
+from rdzv.net.arbiters import parse_place
+from rdzv.net.resolver import Resolver
+from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.chaos import faults, net
 from tests.chaos.job import MIN_NODES, NODES, ChaosJob
 from tests.chaos.programs import (
@@ -33,8 +37,8 @@ from tests.chaos.schedule import WHOLE_S, Backend, ScheduleEntry
 NUMBERS = {"n0": 2, "n1": 3, "n2": 4, "head1": 11, "head2": 12, "etcd": 20, "outsider": 30}
 FORM_S = 180.0  # for the first round; twelve processes import torch at the same time
 END_S = 120.0  # from the last step to the exit of the last launcher
+MOVE_S = 15.0  # until the daemon of another node leads
 SETTLED_S = 10.0  # after this time a process has the memory that it needs
-FOR_EVER_S = 10 * 86400.0
 DAEMON_OPTIONS = ("--growth-backoff-window=0",)
 
 
@@ -86,8 +90,11 @@ class ChaosRun:
             ChaosJob("chaos", self.directory, TRAINING),
             ChaosJob("surviving", self.directory / "surviving", SURVIVING, ["--recovery=inprocess"]),
         )
+        if self.backend.startswith("moving"):  # faults aim at the leader of one job
+            self.jobs = self.jobs[1:]
+        self._resolver: Resolver | None = None
         self._settled: dict[tuple[str, int], _Sample] = {}
-        self._fault = 0
+        self._fault = self._happened = 0
 
     @property
     def launchers(self) -> list[ChaosLauncher]:
@@ -95,13 +102,14 @@ class ChaosRun:
 
     # ------------------------------------------------------------------------------------------- the whole of it
 
-    def play(self, entries: Iterator[ScheduleEntry], until: float = FOR_EVER_S) -> None:
-        """Run until the steps, or the time (CLOCK_MONOTONIC), are over. Raises RunFailed, NotReady."""
+    def play(self, entries: Iterator[ScheduleEntry], until: float = math.inf, most: float = math.inf) -> None:
+        """Run until the steps or the time (CLOCK_MONOTONIC) are over, or `most` faults have happened.
+        Raises RunFailed, NotReady."""
         try:
             self._set_up()
             for entry in entries:
                 self._turn(entry)
-                if time.monotonic() >= until:
+                if time.monotonic() >= until or self._happened >= most:
                     break
             self._note_usage()
             self._finish()
@@ -114,11 +122,14 @@ class ChaosRun:
         self.write("game", seed=self.seed, backend=self.backend, nodes=NODES, min_nodes=MIN_NODES)
         hosts = net.build(NUMBERS)
         self.outsider = hosts["outsider"]
-        if self.backend == "etcd":
+        if self.backend.endswith("etcd"):
             self.etcd = etcd_on(hosts["etcd"], self.directory)
             self.etcd.start()
             self.etcd.await_port(ETCD_PORT)
-        heads = {"memory": ["head1"], "etcd": ["head1", "head2"], "hosted": []}[self.backend]
+        heads = {
+            "memory": ["head1"],
+            "etcd": ["head1", "head2"],
+        }.get(self.backend, [])
         for name in heads:
             daemon = daemon_on(hosts[name], self.directory, None if self.etcd is None else self.etcd.host)
             daemon.command += DAEMON_OPTIONS
@@ -128,7 +139,12 @@ class ChaosRun:
         for number, job in enumerate(self.jobs):
             endpoints = [f"{hosts[name].address}:{DAEMON_PORT}" for name in heads]
             hosted = f"{hosts['n0'].address}:{DAEMON_PORT + number}"  # such a daemon serves one job
-            job.start([hosts[name] for name in NODES], ",".join(endpoints) or hosted)
+            if self.backend.startswith("moving"):
+                hosted = (
+                    f"etcd://{hosts['etcd'].address}:{ETCD_PORT}" if self.etcd else f"file://{self.directory}/folder"
+                )
+                self._resolver = Resolver(parse_place(hosted), job.run_id)
+            job.start([hosts[name] for name in NODES], ",".join(endpoints) or hosted, ",trust_folder=1")
         if not self._are_whole_within(FORM_S, since=0.0):
             raise RunFailed("no first world")
         self._note_time_spent()
@@ -163,6 +179,7 @@ class ChaosRun:
                     continue
                 self.write("fault", fault=self._fault, at=began_at, target=target, hold_s=scheduled.hold_s, **more)
                 ids.append(self._fault)
+                self._happened += 1
                 ends.append((began_at + scheduled.hold_s, self._fault))
                 healing.callback(self.write, "healed", fault=self._fault)
                 healing.push(scope)  # left before that is reported
@@ -206,6 +223,23 @@ class ChaosRun:
         if not serving:
             raise faults.Missed("no daemon leads")
         return serving[0]
+
+    def hosting_node(self) -> ChaosLauncher:
+        """Return the launcher whose daemon leads, if the daemon moves."""
+        found = []
+
+        def leads() -> bool:
+            with contextlib.suppress(OSError, grpc.RpcError):
+                leader = self._resolver.leader()
+                with grpc.insecure_channel(str(leader)) as channel:
+                    call = channel.unary_unary("/rendezvousd.v1.Rendezvous/GetDaemon")
+                    view = pb.DaemonView.FromString(call(b"", timeout=1.0, metadata=self._resolver.metadata()))
+                found.extend(it for it in self.launchers if view.leads and it.alive and it.name == view.hosted_by)
+            return bool(found)
+
+        if not wait_until(leads, MOVE_S):
+            raise faults.Missed("no daemon leads")
+        return found[0]
 
     def _serving(self) -> list[Program]:
         return [daemon for daemon in self.daemons if daemon.alive and (len(self.daemons) == 1 or _serves(daemon))]

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-Backend = Literal["memory", "etcd", "hosted"]  # hosted: the launcher of the first node hosts the daemon
+# hosted: the launcher of the first node hosts the daemon. moving: any launcher does, with this arbiter.
+Backend = Literal["memory", "etcd", "hosted", "moving-etcd", "moving-folder"]
 
 TOGETHER_CHANCE = 0.15  # probability that a second fault begins before the first is over
 PAUSE_S = (1.0, 4.0)  # of training without a fault, between two faults
@@ -85,7 +86,24 @@ KINDS: tuple[FaultKind, ...] = (
     FaultKind("garbage", (4.0, 8.0), UNNOTICED_S),
     FaultKind("idle-connections", (5.0, 8.0), UNNOTICED_S),
 )
-BY_NAME = {kind.name: kind for kind in KINDS}
+# These hit the node that hosts a daemon that moves. They are the only faults of such a run.
+HOST_KINDS: tuple[FaultKind, ...] = (
+    FaultKind("kill-leader", (0.5, 8.0), EXEC_S),
+    FaultKind("kill-leader-daemon", (0.0, 0.0), UNNOTICED_S),
+    FaultKind("stop-leader-daemon", (1.0, 9.0), UNNOTICED_S),
+    FaultKind("stop-leader", (2.0, 11.0), LEASE_S + EXEC_S),
+    FaultKind("pull-leader", (2.0, 11.0), LEASE_S + EXEC_S),
+    FaultKind("drop-leader-in", (2.0, 11.0), LEASE_S + EXEC_S),
+    FaultKind("drop-leader-out", (2.0, 11.0), LEASE_S + EXEC_S),
+    FaultKind("part-leader", (6.0, 11.0), LEASE_S + EXEC_S),
+)
+BY_NAME = {kind.name: kind for kind in (*KINDS, *HOST_KINDS)}
+
+
+def kinds_of(backend: Backend) -> list[FaultKind]:
+    """Return the kinds of faults of a run."""
+    return list(HOST_KINDS) if backend.startswith("moving") else [it for it in KINDS if it.backend in (None, backend)]
+
 
 # The faults of the test suite, each with the seconds that it lasts.
 SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
@@ -110,6 +128,8 @@ SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
         ("drop-node", 8.0),
         ("kill-worker", 0.0),
     ),
+    "moving-etcd": (("part-leader", 12.0),),
+    "moving-folder": (("kill-leader-daemon", 0.0), ("kill-leader", 8.0)),
 }
 
 
@@ -124,7 +144,7 @@ def soak(backend: Backend, seed: int) -> Iterator[ScheduleEntry]:
     """Yield an endless schedule: every kind once before any happens again, some of them two at a time."""
     chance = random.Random(seed)
     while True:
-        kinds = [kind for kind in KINDS if kind.backend in (None, backend)]
+        kinds = kinds_of(backend)
         chance.shuffle(kinds)
         while kinds:
             size = 2 if len(kinds) > 1 and chance.random() < TOGETHER_CHANCE else 1

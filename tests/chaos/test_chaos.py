@@ -11,7 +11,7 @@ import pytest
 
 from tests.chaos import sandbox
 from tests.chaos.faults import FAULTS
-from tests.chaos.schedule import BY_NAME, KINDS, SHORT, Backend, short, soak
+from tests.chaos.schedule import BY_NAME, SHORT, Backend, kinds_of, short, soak
 from tests.daemon import ROOT
 from tests.e2e.harness import until
 from tests.e2e.processes_harness import marked
@@ -49,7 +49,7 @@ def test_the_seed_determines_the_schedule(backend: Backend) -> None:
 
 @pytest.mark.parametrize("backend", list(SHORT))
 def test_every_kind_happens_once_before_any_happens_again(backend: Backend) -> None:
-    kinds = {kind.name for kind in KINDS if kind.backend in (None, backend)}
+    kinds = {kind.name for kind in kinds_of(backend)}
     entries = soak(backend, 3)
     seen: list[str] = []
     while len(seen) < 2 * len(kinds):
