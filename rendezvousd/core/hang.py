@@ -23,6 +23,7 @@ from msgspec import Struct
 
 # The names of the process group of all workers. Each worker belongs to it, also if its recorder has no entry of it.
 WORLD = ("0", "0 nccl")
+ON_GPU = " nccl"  # the end of the name of a group whose collectives run on GPUs
 STOPPED, UNINTERRUPTIBLE, TRACED = "T", "D", "t"  # process states
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:")
@@ -96,17 +97,31 @@ class Culprit(Struct, frozen=True):
     why: str
 
 
+def is_complete(workers: Sequence[WorkerEvidence]) -> bool:
+    """Return whether it is known of each worker whether it waits. Otherwise another look may show more."""
+    return all(it.answers for it in workers) if _are_on_gpus(workers) else all(it.is_known for it in workers)
+
+
+def _are_on_gpus(workers: Sequence[WorkerEvidence]) -> bool:
+    return any(call.group.endswith(ON_GPU) for it in workers for call in it.collectives)
+
+
 def find_culprit(workers: Sequence[WorkerEvidence]) -> Culprit | None:
     """Return which workers hang, or a Culprit without workers if they cannot be told apart. None: a debugger holds a
     worker, which is no hang."""
     if any(it.process_state == TRACED for it in workers):
         return None
-    for witness in (_process_state, _missing_collective, _outside_collectives, _different_collectives, _other_place):
-        if (found := witness(workers)) is not None:
+    on_gpus = _are_on_gpus(workers)
+    # If only its stack is known, a worker on a GPU may wait or not.
+    telling = [it for it in workers if it.answers or not it.stack] if on_gpus else workers
+    if (found := _process_state(workers)) is not None:
+        return found
+    for witness in (_missing_collective, _outside_collectives, _different_collectives, _other_place):
+        if (found := witness(telling)) is not None:
             return found
     places = Counter(it.place for it in workers if it.place)
-    if len(places) != 1 and workers and all(it.has_pending for it in workers):
-        return Culprit((), "all workers wait in collectives, and it is not known which one is the reason")
+    if (on_gpus or len(places) > 1) and any(it.has_pending for it in workers):
+        return Culprit((), "workers wait in collectives, and it is not known which one is the reason")
     if not places:
         return Culprit((), "it is unknown what the workers do; call rdzv.progress() on every rank, or install py-spy")
     return Culprit((), f"all workers are at {places.most_common(1)[0][0]}")

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from rdzv.agent.model import Collective, WorkerEvidence
-from rdzv.launcher import evidence
+from rdzv.launcher import evidence, nccl_timeouts
 from rdzv.launcher.pages import WorkerPage
+from rdzv.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
 
 SLEEPER = """
@@ -133,3 +134,37 @@ def test_the_last_collective_of_each_group_is_read() -> None:
         Collective(group="1", number=4, name="barrier", pending=False),
     )
     assert evidence.last_collectives({"entries": []}) == ()
+
+
+def test_nccl_and_gloo_count_apart_and_a_pending_receive_counts_as_waiting() -> None:
+    entry = {"process_group": ["0", ""], "collective_seq_id": 4, "state": "completed", "retired": True}
+    nccl = [
+        {**entry, "profiling_name": "nccl:all_reduce"},
+        {**entry, "profiling_name": "nccl:recv 0<-1", "is_p2p": True, "state": "scheduled", "retired": False},
+    ]
+    gloo = [{**entry, "profiling_name": "gloo:barrier", "collective_seq_id": 9}]
+    found = evidence.last_collectives({"entries": nccl}, {"entries": gloo})
+    assert [(it.group, it.number, it.pending) for it in found] == [
+        ("send or receive", 0, True),
+        ("0 nccl", 4, False),
+        ("0", 9, False),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "numbers"),
+    [
+        ("Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7, OpType=_ALLGATHER_BASE, NumelIn=1", [7]),
+        ("Last enqueued NCCL work: 9, last completed NCCL work: 6.This is", [9]),
+        ("Last enqueued NCCL work: 6, last completed NCCL work: 6.This is", []),
+    ],
+)
+def test_torchs_lines_show_whether_a_worker_had_entered_the_collective(line: str, numbers: list[int]) -> None:
+    assert nccl_timeouts.mentions_timeout(line)
+    assert [it.number for it in nccl_timeouts.pending(line)] == numbers
+
+
+def test_the_frames_of_an_uncaught_cpp_exception_do_not_push_its_message_out() -> None:
+    frames = "Exception raised from run at x.cpp:1 (most recent call first):\n" + "frame #0: f() + 0x9d\n" * 40
+    message = "terminate called after throwing an instance of 'c10::DistBackendError'\n  what():  Watchdog caught it"
+    assert last_words(f"loss 3.0\n{frames}{message}\n{frames}".encode()) == message

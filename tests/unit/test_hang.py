@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvousd.core.hang import Collective, WorkerEvidence, find_culprit
+from rendezvousd.core.hang import Collective, WorkerEvidence, find_culprit, is_complete
 
 ALL_REDUCE = "all_reduce (/usr/lib/python3/site-packages/torch/distributed/distributed_c10d.py:3149)"
 RECV = "recv (/usr/lib/python3/site-packages/torch/distributed/distributed_c10d.py:2600)"
@@ -140,3 +141,17 @@ def test_the_one_that_hangs_is_named_in_any_world(world: tuple[int, int], record
     size, culprit = world
     workers = [loads() if rank == culprit else waits() for rank in range(size)]
     assert find(*(it if recorder else without_recorder(it) for it in workers))[0] == [culprit]
+
+
+def on_gpu(rank, place, *, number=6, pending=True, answers=True):
+    calls = (Collective(group="0 nccl", number=number, name="all_reduce 1", pending=pending),) if answers else ()
+    return WorkerEvidence(rank=rank, stack=(f"{place} (/home/me/train.py:1)",), collectives=calls, answers=answers)
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_on_gpus_the_rank_that_reads_the_loss_is_not_blamed_for_its_stack(answers):
+    workers = [on_gpu(0, "log", answers=answers), *(on_gpu(rank, "save", number=10) for rank in (1, 2, 3))]
+    assert find_culprit(workers).workers == ()
+    assert is_complete(workers) == answers
+    workers[3] = on_gpu(3, "load", number=5, pending=False)
+    assert [it.rank for it in find_culprit(workers).workers] == [3]

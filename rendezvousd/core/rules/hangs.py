@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core import excuses
 from rendezvousd.core.exit_text import HUNG, NO_PROGRESS, OPTIONS
-from rendezvousd.core.hang import STOPPED, Culprit, Hang, WorkerEvidence, find_culprit
+from rendezvousd.core.hang import STOPPED, Culprit, Hang, WorkerEvidence, find_culprit, is_complete
 from rendezvousd.core.model import (
     Cause,
     CauseKind,
@@ -98,7 +98,7 @@ def _end(job: Job, round_: Round, now: float) -> Job:
     if culprit is None or (overdue < PATIENCE and culprit.workers and all(it.moves_data for it in culprit.workers)):
         later = HangCheck(number=check.number, next_at=now + AGAIN_S)
         return replace(job, round=replace(round_, hang_check=later))
-    if not culprit.workers and not check.is_second and not all(it.is_known for it in workers):
+    if not culprit.workers and not check.is_second and not is_complete(workers):
         second = HangCheck(number=check.number + 1, due_at=now + REPLIES_S, is_second=True, awaited=check.awaited)
         return replace(job, round=replace(round_, hang_check=second))
     idle_s = max(it.idle_s for it in workers if it.limit_s)

@@ -37,6 +37,6 @@ if rank in (0, size - 1):
     dist.all_reduce(total, group=ends)
     assert total.item() == size - 1
 
-dist.barrier()
+dist.barrier(device_ids=[device.index])
 dist.destroy_process_group()
 print(f"rank {rank} is correct\n", end="")

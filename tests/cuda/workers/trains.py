@@ -41,7 +41,7 @@ def load_batch(step):
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl", timeout=datetime.timedelta(seconds=600))
-dist.barrier()  # the ranks may start far apart
+dist.barrier(device_ids=[torch.cuda.current_device()])  # the ranks may start far apart
 dist.set_timeout(datetime.timedelta(seconds=options.timeout))
 for step in range(10):
     loss = torch.tensor([1.0]).cuda()
