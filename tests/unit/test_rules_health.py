@@ -1,4 +1,4 @@
-"""Health gate, Distrust, Hardware, Timeout."""
+"""What the daemon makes of health checks and timeouts (Health gate, Distrust, Hardware, Timeout)."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Node multiple, Spares of the same domain, Segments."""
+"""Rounds have the shape that the model needs (Node multiple, Same domain, Segments)."""
 
 import pytest
 
