@@ -25,7 +25,6 @@ from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
 from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
-from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -96,7 +95,7 @@ async def running(
     """Run a daemon in this scope. Yields the addresses that it listens on. `tokens`: None: calls need none.
     `connections`: the most at a time. `not_needed` is called when a daemon with --control-fd can end."""
     leader_gate, health = LeaderGate(), Health()
-    hosting = Hosting(run_id=config.only_job, node=config.hosted_by, command=config.host_command, moves=config.moves)
+    hosting = config.hosting
     shares = Shares(config.limits, () if tokens is None else tokens)
     streams = RendezvousStreams(leader_gate, hosting, shares)
     store = StoreService(leader_gate, _store_limits(config.limits))

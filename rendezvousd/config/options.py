@@ -13,6 +13,7 @@ from typing import Any, Literal
 import msgspec
 
 from rendezvousd.core.command import Command
+from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.settings import Limits, Timing
 
 PREFIX = "RENDEZVOUSD_"
@@ -115,6 +116,11 @@ class Config:
     def moves(self) -> bool:
         """Return whether a launcher hosts this daemon, and the daemon of another launcher can take over."""
         return bool(self.hosted_by and self.only_job) and self.backend != "memory"
+
+    @property
+    def hosting(self) -> Hosting:
+        """Return which job this daemon serves, and for which node."""
+        return Hosting(run_id=self.only_job, node=self.hosted_by, command=self.host_command, moves=self.moves)
 
     @property
     def addresses(self) -> tuple[Address, ...]:

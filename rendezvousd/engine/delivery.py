@@ -133,6 +133,8 @@ class Delivery:
         job_entry.revision = self.revision
         now, lease_s = self._clock.now(), self.pace(job_entry).lease_s
         for row in self._table.of(job_entry.job.run_id, iter(job_entry.job.nodes)):
+            if row.stream is ABSENT:
+                continue  # it receives nothing, so its time to return must not grow
             row.record_sent(job_entry.revision, lease_s, now)
             row.stream.notify()
             job_entry.pending.pop(row.stream, None)

@@ -14,7 +14,6 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.config.load import Config
 from rendezvousd.config.options import EtcdOptions
 from rendezvousd.core.errors import Refusal
-from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.model import Job
 from rendezvousd.core.settings import Timing
 from rendezvousd.engine import node_leases  # noqa: F401  # named, so that a mutation finds it
@@ -101,7 +100,7 @@ class SimDaemon:
         process = self.process
         assert process is not None
         leader_gate = self.leader_gate = LeaderGate()
-        hosting = Hosting(run_id=self.config.only_job, node=self.config.hosted_by, command=self.config.host_command)
+        hosting = self.config.hosting
         streams, store = RendezvousStreams(leader_gate, hosting), StoreService(leader_gate)
         office = Services(leader_gate, streams, store, _Health())  # type: ignore[arg-type]
         self.operator = OperatorService(leader_gate)

@@ -1,0 +1,84 @@
+"""Whole simulated clusters whose daemon moves, with each arbiter. MOVING_SEEDS sets the number of seeds."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+
+import pytest
+
+from rdzv.agent import left_out
+from rendezvousd.core.rules import hand_over
+from tests.sim.test_mutations import mutated
+from tests.sim.world import moving
+from tests.sim.world.plan import Fault, Wide
+from tests.slow import HUNT
+
+SEEDS = int(os.environ.get("MOVING_SEEDS", "150" if HUNT else "3"))
+ARBITERS = pytest.mark.parametrize("arbiter", ["etcd", "folder"])
+
+
+@ARBITERS
+@pytest.mark.timeout(0 if SEEDS > 3 else 300)
+def test_all_invariants_hold(arbiter):
+    reports = (moving.run(seed, arbiter) for seed in range(SEEDS))
+    assert {report.plan.seed: report.failure for report in reports if report.failure} == {}
+
+
+def story(arbiter, size, *faults, nodes=3, **wide):
+    """Return the history of a job that trains when these faults happen. Each line begins with its time."""
+    base = moving.plan(0)
+    plan = replace(
+        base, mode="safety", nodes=nodes, size=size, slots=1, grow="quiet", work_s=1000.0, stubborn=0.0, loss=0.0,
+        delay_s=0.001, arrivals_s=(0.0,) * nodes, clocks=((0.0, 1.0),) * (nodes + base.daemons), faults=faults,
+        wide=Wide(**wide),
+    )  # fmt: skip
+    report = moving.carry_out(plan, arbiter)
+    assert not report.failure
+    return [(float(line.split()[0]), line) for line in report.history]
+
+
+def starts(history, after):
+    """Return when the workers that start after this time do so, by node."""
+    return {line.split()[-2]: at for at, line in reversed(history) if at > after and line.endswith(" starts")}
+
+
+@ARBITERS
+@pytest.mark.parametrize(("fault", "within_s"), [("host-kill", 8), ("daemon-power", 12)])
+def test_the_others_train_again_in_time(arbiter, fault, within_s):
+    again = starts(story(arbiter, "2:3", Fault(10.0, fault, "d0", for_s=1000.0)), 10.0)
+    assert len(again) == 2
+    assert max(again.values()) < 10.0 + within_s
+
+
+@ARBITERS
+@pytest.mark.parametrize("stop", [False, True])
+def test_no_worker_restarts_if_only_the_daemon_dies(arbiter, stop):
+    history = story(arbiter, "3", Fault(10.0, "daemon-kill", "d0"), Fault(25.0, "daemon-kill", "d0"), stop=stop)
+    assert len(starts(history, 0.0)) == 3
+    assert not starts(history, 10.0)
+
+
+@ARBITERS
+@pytest.mark.parametrize("has_rule", [True, False])
+def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
+    bug = (hand_over.is_cut_off, "2 * sum(map(hears, members)) < len(members)", "False")
+    with contextlib.nullcontext() if has_rule else mutated(*bug):
+        history = story(arbiter, "2:3", Fault(10.0, "host-apart", "d0", for_s=1000.0))
+    assert len(starts(history, 10.0)) == (2 if has_rule else 0)
+
+
+@ARBITERS
+@pytest.mark.parametrize("has_rule", [True, False])
+def test_of_two_nodes_the_leader_stays_and_the_other_stops_its_workers(arbiter, has_rule):
+    with contextlib.nullcontext() if has_rule else mutated(left_out.note, "desired_state is None or", "True or"):
+        history = story(arbiter, "1:2", Fault(10.0, "host-apart", "d0", for_s=1000.0), nodes=2)
+    assert len(starts(history, 10.0)) == 1
+    assert sum(line.endswith("as requested)") for _, line in history) == (2 if has_rule else 1)
+
+
+@ARBITERS
+def test_a_true_last_survivor_goes_on(arbiter):
+    history = story(arbiter, "1:3", Fault(10.0, "guests-power", "d0", for_s=1000.0))
+    assert len(starts(history, 10.0)) == 1
