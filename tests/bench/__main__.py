@@ -10,11 +10,11 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, host_loss, real_scripts, scale, scenarios, siege, watchers
+from tests.bench import ask, durable, gpu, host_loss, real_scripts, scale, scenarios, siege, watchers
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
-OTHERS = {**real_scripts.BENCHES, **host_loss.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES}
+OTHERS = {**real_scripts.BENCHES, **host_loss.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES, **gpu.BENCHES}
 HELP = """\
 benchmarks:
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
@@ -36,6 +36,8 @@ benchmarks:
   etcd_rounds 256 simulated nodes on etcd
   strangers   recovery of a job while hostile clients of all kinds use its daemon, and without them
   ask         what a worker pays in each step to know whether it must stop, in three ways
+  health      what the built-in health checks add to a restart, on eight stand-in GPUs
+  shape       what node multiples and segments add to a round of 10,000 nodes
   all         each of them
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a

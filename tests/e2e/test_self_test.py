@@ -1,10 +1,13 @@
 """rdzvrun --self-test, on gloo."""
 
 import re
+import subprocess
 
 import pytest
 
+from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host
+from tests.e2e.named_hosts import named_hosts
 
 OPTIONS = ("--self-test", "--start-method=zygote")
 
@@ -57,3 +60,20 @@ def test_a_missing_node_fails_it(jobs):
     node = jobs.launch("a", "2", options=OPTIONS, worker=(), conf={"join_timeout": "2"})
     assert node.ends() == 1
     assert "self-test failed: 1 of 2 nodes for 2 s" in node.text()
+
+
+@pytest.mark.slow
+@pytest.mark.system(sandbox.missing())
+def test_a_pair_without_a_link_is_named(jobs, tmp_path):
+    with named_hosts(tmp_path, ("n0", "n1", "n2")) as hosts:
+        chain = f"type filter hook input priority 0; ip saddr {hosts[2].address} drop;"
+        subprocess.run([*hosts[1].inside, "nft", f"table inet cut {{ chain in {{ {chain} }}; }}"], check=True)
+        nodes = [
+            jobs.launch(
+                it.name, "3", endpoint="n0", options=(*OPTIONS, f"--node-rank={at}"), worker=(), before=it.inside
+            )
+            for at, it in enumerate(hosts)
+        ]
+        for node in nodes:
+            assert node.ends() == 1
+            assert re.fullmatch("FAILED n1 cannot reach n2 at .*; n2 cannot reach n1 at .*", results(node)["ports"])

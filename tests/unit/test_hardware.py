@@ -165,6 +165,14 @@ def test_unknown_is_not_unfit(node, monkeypatch):
 
 
 @needs_nvml
+def test_a_probe_that_was_killed_is_replaced(node):
+    node.start()
+    node._run(node._supervisor.stop_helper(gpus_module.HELPER))
+    node.host.set(3, recovery_action=1)
+    assert node.check() == [f"{node.name(3)} needs a reset"]
+
+
+@needs_nvml
 def test_the_nvlink_domain_is_named_as_kubernetes_does(node):
     for gpu in range(8):
         node.host.set(gpu, cluster=7, clique=3)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from rdzv.agent import facts
 from rdzv.agent.model import LoopPhase
+from rdzv.cli.options import Options
 from rdzv.launcher.launcher import Launcher
 
 
@@ -17,8 +20,10 @@ class JoinedNode(Launcher):
 
     _never_replaced = True
 
-    def __init__(self, *launcher: Any, sock: socket.socket, pid: int) -> None:
-        super().__init__(*launcher)
+    def __init__(self, options: Options, environ: Mapping[str, str], *more: Any, sock: socket.socket, pid: int) -> None:
+        if "," in environ.get("CUDA_VISIBLE_DEVICES", ","):  # it is unknown which of these GPUs the process uses
+            options = replace(options, health=replace(options.health, mode="off"))
+        super().__init__(options, environ, *more)
         self._sock, self._pid = sock, pid
         self._has_begun = asyncio.Event()
 

@@ -429,8 +429,6 @@ class Supervisor:
                     at = self._by_loop(body["at"])
                     self._report(WorkerImports(round_uid=worker.round_uid, began_at=at, seconds=body["seconds"]))
             case "stopped":
-                if body["left"]:
-                    log.warning("%d processes could not be killed (uninterruptible sleep?)", body["left"])
                 self._stopped(body["left"])
             case "leftovers":
                 self._report(LeftBehind(names=tuple(body["names"]), kill_s=body["kill_s"]))

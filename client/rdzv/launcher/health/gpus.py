@@ -59,6 +59,8 @@ class Gpus:
         """Return the state of the GPUs, and their Xids since the last call."""
         xids: tuple[tuple[str, int], ...] = ()
         async with self._asking:
+            if self._probe is not None and self._probe[0].at_eof():  # it was killed
+                self._end_probe()
             limit_s = QUERY_S if self._probe is not None else START_S
             try:
                 async with aio.timeout(limit_s):
