@@ -33,7 +33,7 @@ export function showPlot({ points, rounds }, now) {
   const x = (at) => LEFT + ((at - begin) / (end - begin)) * (width - LEFT - RIGHT);
   const y = (step) => HEIGHT - BOTTOM - ((step - low) / (high - low)) * (HEIGHT - TOP - BOTTOM);
   plot.setAttribute("height", HEIGHT);
-  plot.replaceChildren(...axes({ x, y, width, begin, end, low, high }), ...pauses(rounds, x, width), ...lines(points, x, y), ...losses(rounds, x, y));
+  plot.replaceChildren(...axes({ x, y, width, begin, end, low, high }), ...pauses(rounds, x, width), ...lines(points, rounds, x, y), ...losses(rounds, x, y));
   const lost = rounds.reduce((sum, { wentBack }) => sum + (wentBack ? wentBack[0] - wentBack[1] : 0), 0);
   plot.ariaLabel = `The step over time, from ${points[0][2]} to ${points.at(-1)[2]}. ${lost} steps were lost.`;
   showLegend($("plot-legend"), [["step", "step"], ["no round runs", "no round runs"], ["lost steps", `${lost} lost steps`]]);
@@ -68,7 +68,9 @@ function pauses(rounds, x, width) {
   });
 }
 
-function lines(points, x, y) {
+function lines(reported, rounds, x, y) {
+  const begins = rounds.filter(({ wentBack }) => wentBack).map(({ from, number, wentBack }) => [from, number, wentBack[1]]);
+  const points = [...reported, ...begins].sort((a, b) => a[1] - b[1] || a[0] - b[0]);
   const path = points.map(([at, number, step], index) => `${points[index - 1]?.[1] === number ? "L" : "M"}${x(at)} ${y(step)}h0`);
   return [shape("path", { d: path.join(""), fill: "none", stroke: colour("step"), "stroke-width": 2.5, "stroke-linecap": "round" })];
 }
