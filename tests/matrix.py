@@ -102,7 +102,7 @@ def write(results: dict[Cell, str]) -> None:
         (python, torch, *(results.get(Cell(python, torch, libraries), NOT_RUN) for libraries in LIBRARIES))
         for python, torch in itertools.product(PYTHONS, TORCHES)
     ]
-    versions_page.write([HEADER, *rows])
+    versions_page.write([HEADER, *(row for row in rows if set(row[2:]) != {NOT_RUN})])
 
 
 def main(texts: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""Write docs/cli.md, the list of all options, from the parsers: `make docs`."""
+"""docs/cli.md, the list of all options, from the parsers."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from collections.abc import Iterable, Iterator
 from rdzv.cli import arguments
 from rdzv.operator import command_line
 from rendezvousd.config import load as config
-from tests.daemon import ROOT
 
-PAGE = ROOT / "docs" / "cli.md"
 HEAD = """# Options
 
 <!-- Written by `make docs` from the programs themselves. -->
@@ -124,7 +122,3 @@ def _meaning(action: argparse.Action) -> str:
 
 def _cell(text: str) -> str:
     return text.replace("%%", "%").replace("|", "\\|")
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")

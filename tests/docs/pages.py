@@ -14,6 +14,8 @@ PAGES = (
     *(str(page.relative_to(ROOT)) for folder in _FOLDERS for page in sorted((ROOT / folder).glob("*.md"))),
 )
 
+TUTORIAL = "docs/tutorial.md"
+
 _BLOCK = re.compile(r"((?:^<!-- [^\n]* -->\n)*)^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (printed by|beside): (.*) -->")
 

@@ -160,3 +160,12 @@ def a_secure_daemon(jobs: JobHarness) -> str:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_STATE_HOME", str(jobs.directory))
         return jobs.daemon("--secure", listen="[::]:0").text()
+
+
+@story
+def a_job_goes_back(jobs: JobHarness) -> str:
+    jobs.daemon()
+    jobs.order("fail")
+    node = jobs.launch("node-a", restarts=1, worker=["tests/e2e/workers/busy.py", "asks"])
+    node.prints("went back")
+    return node.text()

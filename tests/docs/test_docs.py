@@ -16,18 +16,21 @@ from rdzv.operator.command_line import options as operator_options
 from rendezvousd import legacy
 from tests.chaos import sandbox
 from tests.daemon import ROOT
-from tests.docs import cli_page, stories
-from tests.docs.pages import PAGES, Block, blocks, unfenced
+from tests.docs import fragments, reference, stories
+from tests.docs.excerpts import first_missing
+from tests.docs.pages import PAGES, TUTORIAL, Block, blocks, unfenced
 from tests.e2e import slurm
 from tests.e2e.harness import JobHarness
 from tests.etcd import binary
 from tests.slow import slow
 
-WITH_COMMANDS = [page for page in PAGES if any(b.language in ("sh", "python") for b in blocks(page))]
+WITH_STORIES = [page for page in PAGES if page != TUTORIAL]
+WITH_COMMANDS = [page for page in WITH_STORIES if any(b.language in ("sh", "python") for b in blocks(page))]
 # Each block of these imports torch several times, and tests/e2e runs the same features.
 SLOW_PAGES = ("docs/torchrun.md", "docs/in-process.md", "docs/store.md", "docs/worker-api.md")
-EXCERPTS = [block for page in PAGES for block in blocks(page, "console")]
-LANGUAGES = {"sh", "python", "console", "text", "mermaid"}
+EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
+# `python3` is for the signatures of the generated reference.
+LANGUAGES = {"sh", "python", "console", "mermaid", "python3", *fragments.CHECKS}
 BIN = Path(sys.executable).parent
 PROGRAMS: list[list[str | Path]] = [
     [BIN / "rdzvrun"],
@@ -52,6 +55,13 @@ VAGUE = re.compile(r"\b(so (long|many|much|often)|nobody|somebody|everybody|whoe
 def test_no_code_block_is_left_out(page: str) -> None:
     assert unfenced(page) == []
     assert {block.language for block in blocks(page)} <= LANGUAGES
+
+
+@pytest.mark.parametrize(
+    "block", [it for page in PAGES for it in blocks(page) if it.language in fragments.CHECKS], ids=str
+)
+def test_a_block_that_cannot_run_here_is_valid(block: Block) -> None:
+    fragments.CHECKS[block.language](block.text)
 
 
 @pytest.mark.system(sandbox.missing())
@@ -79,29 +89,12 @@ def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
     assert missing is None, f"{block}: not printed, or not in this order: {missing}"
 
 
-def first_missing(excerpt: Sequence[str], console: Sequence[str]) -> str | None:
-    """The first line of the excerpt that is not on the console after those before it. Numbers, addresses and
-    directories differ from run to run; "..." stands for anything."""
-    printed = map(_timeless, console)
-    for line in excerpt:
-        pattern = re.compile(".*".join(map(re.escape, _timeless(line).split("..."))))
-        if not any(pattern.fullmatch(other) for other in printed):
-            return line
-    return None
-
-
-def _timeless(line: str) -> str:
-    line = re.sub(r"(?:[\w.-]+|\[[0-9a-f:]+\]):\d{2,5}\b", "HOST:PORT", line.rstrip())
-    line = re.sub(r'(?<=")/(?:[^/"]+/)+', "DIRECTORY/", line)
-    return re.sub(r"\d+(?:\.\d+)*", "N", line)
-
-
-def test_numbers_may_differ_and_words_may_not() -> None:
-    console = ["[a] round 2: master 10.0.0.1", "noise", "[a] no daemon at [::1]:80 for 3.5 s"]
-    assert first_missing(["[a] round 1: master 127.0.0.1", "[a] no daemon at head:29400 for 600 s"], console) is None
+def test_addresses_may_differ_and_words_and_defaults_may_not() -> None:
+    console = ["[a] round 2: master 10.0.0.1", "noise", "[a] no daemon at [::1]:8000 for 600 s"]
+    assert first_missing(["[a] round 2: master 127.0.0.1", "[a] no daemon at head:29400 for 600 s"], console) is None
     assert first_missing(["[a] no daemon at ..."], console) is None
-    assert first_missing(["[b] round 1: master 127.0.0.1"], console) is not None
-    assert first_missing(list(reversed(console)), console) is not None
+    for wrong in (["[b] round 2: master 127.0.0.1"], ["[a] no daemon at head:29400 for 60 s"], console[::-1]):
+        assert first_missing(wrong, console) is not None
 
 
 def _options(command: Sequence[str | Path]) -> set[str]:
@@ -115,8 +108,14 @@ def test_the_manual_of_the_launcher_has_all_settings_of_a_job() -> None:
     assert [key for key in KEYS if f"`{key}`" not in manual] == []
 
 
-def test_the_list_of_options_is_that_of_the_programs() -> None:
-    assert cli_page.PAGE.read_text() == cli_page.page(), "run `make docs`"
+@pytest.mark.parametrize("name", reference.PAGES)
+def test_the_reference_is_that_of_the_programs(name: str) -> None:
+    assert (ROOT / name).read_text() == reference.PAGES[name](), "run `make docs`"
+
+
+def test_the_site_builds_without_a_broken_link(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "sphinx", "-qW", "--builder=dummy", "--conf-dir=docs/site", ".", tmp_path]
+    subprocess.run(command, cwd=ROOT, check=True)
 
 
 def test_every_option_that_is_named_exists() -> None:

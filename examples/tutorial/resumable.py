@@ -1,0 +1,37 @@
+"""The training of plain.py, which resumes after a restart, with any number of workers."""
+
+import time
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
+
+import rdzv
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+inputs = torch.randn(1200, 4)
+dataset = TensorDataset(inputs, inputs.sum(dim=1, keepdim=True).sin())
+model = torch.nn.Sequential(torch.nn.Linear(4, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
+optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+
+state = rdzv.State(model=model, optimizer=optimizer)
+start = state.restore("tutorial.pt")  # 0 if there is no checkpoint yet
+print(f"rank {dist.get_rank()} of {dist.get_world_size()} begins after step {start}")
+
+ddp = DistributedDataParallel(model)
+sampler = rdzv.StepSampler(dataset, global_batch=60, epochs=300)
+for step in sampler.steps(DataLoader(dataset, batch_sampler=sampler), start):
+    optimizer.zero_grad()
+    for (x, y), weight in step.micro_batches(ddp):
+        loss = torch.nn.functional.mse_loss(ddp(x), y)
+        (loss * weight).backward()
+    optimizer.step()
+    state.step += 1
+    rdzv.progress(step=state.step, loss=loss)
+    if rdzv.should_stop() or state.step % 50 == 0:
+        state.save("tutorial.pt")
+        rdzv.leave()  # does nothing unless should_stop() was True
+    time.sleep(0.1)  # as if the model were large
+dist.destroy_process_group()

@@ -1,0 +1,36 @@
+"""The tutorial works as it is written, in one shell."""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+from tests.daemon import ROOT
+from tests.docs.excerpts import first_missing
+from tests.docs.pages import TUTORIAL, blocks
+from tests.ports import free_ports
+
+
+def test_each_command_prints_what_the_page_shows(jobs):
+    (jobs.directory / "examples").symlink_to(ROOT / "examples")
+    keyboard = jobs.directory / "keyboard"
+    os.mkfifo(keyboard)
+    env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PET_START_METHOD": "zygote"}
+    shell = jobs.start("shell", "bash", str(keyboard), env=env, directory=jobs.directory)
+    ports = dict(zip(("29400", "8080"), map(str, free_ports(2)), strict=True))
+    with keyboard.open("w", buffering=1) as typed:
+        for block in blocks(TUTORIAL):
+            if block.language == "sh":
+                typed.write(block.text.replace("29400", ports["29400"]).replace("8080", ports["8080"]))
+            elif block.language == "console":
+                lines = block.text.splitlines()
+                jobs.until(lambda lines=lines: first_missing(lines, shell.text().splitlines()) is None, str(block))
+            if block.language == "console" and "[c] round 2" in block.text:  # a reader needs longer than the start
+                jobs.until(lambda: shell.text().count("of 2 begins after") == 4, "round 2 trains")
+    assert shell.ends() == 0
+
+
+def test_the_loop_on_the_page_is_that_of_the_script():
+    (loop,) = blocks(TUTORIAL, "py")
+    assert loop.text in (ROOT / "examples/tutorial/resumable.py").read_text()
