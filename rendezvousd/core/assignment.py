@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from rendezvousd.core.command import NOT_RUN, was_run
 from rendezvousd.core.exit_codes import USAGE
-from rendezvousd.core.model import NO_ROUND, Departure, Ending, Grow, Job, NodeUid, Round, RoundUid, Seat
+from rendezvousd.core.model import NO_ROUND, Departure, Ending, Grow, Job, Node, NodeUid, Round, RoundUid, Seat
 from rendezvousd.core.rules import ending, growth, peers, recover, sealing, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
 
@@ -65,6 +65,12 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
     if node is not None and node.unfit:
         return Waiting(Wait.COOLDOWN, None)
     return next_decision(job, now)
+
+
+def waits_like_all(job: Job, node: Node) -> bool:
+    """Return whether the desired state of this node is the next decision, if no round runs."""
+    is_special = node.leaving or node.drain or node.unfit or node.cooling_until_at is not None
+    return job.ending is None and not is_special and node.uid not in job.gone
 
 
 def next_decision(job: Job, now: float) -> Waiting:

@@ -81,6 +81,18 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
     return settle(job, now, limits)
 
 
+def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> tuple[Job, bool]:
+    """Return the job after one of many reports that arrive at the same instant, and whether it must still be settled.
+
+    The rules read only the job, so one `settle` serves all reports that change no more than their own nodes.
+    """
+    after = _reported(job, report, limits, now)
+    is_quiet = after.running is job.running and after.watermark is job.watermark and after.ending is job.ending
+    if is_quiet and after.recovering is None and report.uid in after.nodes:
+        return after, True
+    return settle(after, now, limits), False
+
+
 def settle(job: Job, now: float, limits: Limits) -> Job:
     """Return the job after all rules were applied at `now`."""
     job = worker_lease.note_lease(job)

@@ -29,7 +29,7 @@ from rendezvousd.core.history import JobEvent
 from rendezvousd.core.kv import shown
 from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.lookalikes import Lookalikes
-from rendezvousd.core.machine import step
+from rendezvousd.core.machine import step, step_in_crowd
 from rendezvousd.core.model import NO_ROUND, Job, JobUid, NodeReport, NodeUid
 from rendezvousd.core.progress import Progress
 from rendezvousd.core.rules import restored, slow_write, worker_lease
@@ -126,13 +126,14 @@ class Engine:
         """Apply a report that differs from the last one. The node is answered when the change is durable. None: the
         node has a newer stream. Raises NotServed."""
         self._faults.check(run_id)
-        row = self._leases.renew(run_id, report.uid, stream, self._clock.now(), self.pace(run_id))
+        now = self._clock.now()
+        row = self._leases.renew(run_id, report.uid, stream, now, self.pace(run_id))
         if row is None:
             return None
-        row.record_unanswered(self._clock.now())
+        row.record_unanswered(now)
         row.may_pause = report.hosts_daemon and report.job_spec.is_alone
         if observed[0] == self.term:
-            row.record_confirmed(observed[1], self._clock.now())
+            row.record_confirmed(observed[1], now)
         if report.uptime_s:  # in seconds of this daemon's clock, to compare it with instants of this clock
             report = replace(report, uptime_s=self._clock.counted_s(report.uptime_s))
         self._post(run_id, Envelope(NodeReported(report), stream))
@@ -374,7 +375,8 @@ class Engine:
     def _fold(self, run_id: str, envelopes: list[Envelope]) -> Job | None:
         job_entry = self.job_entries.get(run_id)
         job = None if job_entry is None else job_entry.job
-        now = self._clock.now()
+        now, is_unsettled = self._clock.now(), False
+        in_crowd = job_entry is not None and job_entry.is_large and all(it.stream is not None for it in envelopes)
         for envelope in envelopes:
             event = envelope.event
             try:
@@ -386,6 +388,9 @@ class Engine:
                         self._let_wait(run_id, job, event.report, envelope.stream, now)
                         continue
                     job = found_job
+                    if in_crowd:
+                        job, is_unsettled = step_in_crowd(job, event.report, now, self.limits)
+                        continue
                 if job is not None:
                     job = step(job, event, now, self.limits)
             except (BadRequest, NoRoom, NoSuchJob) as refusal:
@@ -397,6 +402,7 @@ class Engine:
                     job = step(job, NodeLost(uid=event.uid, silent_s=0.0, why=str(refusal)), now, self.limits)
             except Exception as error:  # noqa: BLE001 -- a bug must not end other jobs
                 self._faults.leave_out(run_id, envelope, error)
+        job = step(job, TimePassed(), now, self.limits) if job is not None and is_unsettled else job
         return self._without_lost(job, envelopes, now)
 
     def _has_lease(self, run_id: str, job: Job | None, envelope: Envelope, uid: NodeUid) -> bool:

@@ -23,6 +23,9 @@ SMALL_MAX = 64
 # answer before it tries another daemon.
 ANSWER_A_NODE_S = 0.0005
 ANSWER_HEARTBEATS, ANSWER_MAX_S = 0.5, 2.5
+# A report this soon after the last reply may go without one. The next report follows within a heartbeat, so its delayed
+# answer still arrives within two.
+FRESH_HEARTBEATS = 0.25
 
 
 @dataclass(eq=False)  # weak references to it rule out slots on Python 3.10
@@ -42,6 +45,11 @@ class JobEntry:
     trouble: str = ""  # a bug that this job has met, for people
     logged: str = ""  # the last explanation in the log, without its countdown
     _explained: tuple[Job, int, float, str] | None = None
+
+    @property
+    def is_large(self) -> bool:
+        """Whether its reports are folded and answered in bulk."""
+        return len(self.job.nodes) > SMALL_MAX
 
     def explain(self, now: float) -> str:
         """Return why the job is in its state. For a large job, the text may be EXPLAIN_FRESH_S old.
@@ -84,6 +92,17 @@ class Envelope:
     event: Event
     stream: Stream | None = None
     done: asyncio.Future[None] | None = None
+
+
+def _is_up_to_date(job_entry: JobEntry, row: NodeLease, since: float) -> bool:
+    """Return whether a report needs no answer of its own: a member of a large job has confirmed the seat that it was
+    sent after `since`. Its next heartbeat is answered before it takes the daemon for silent."""
+    job = job_entry.job
+    if row.sent_on is not row.stream or row.sent_at < since or row.confirmed < job_entry.revision:
+        return False
+    node = job.nodes.get(row.uid)
+    trains = node is not None and node.member and node.drain is None and job.running is not None
+    return trains and job_entry.is_large and not worker_lease.stops(job)
 
 
 class Delivery:
@@ -143,11 +162,17 @@ class Delivery:
         """Answer the nodes that sent these envelopes or are named in them: at once, or soon if the job is large."""
         job = job_entry.job
         now, heartbeat_s = self._clock.now(), self.pace(job_entry).heartbeat_s
+        fresh_s = FRESH_HEARTBEATS * heartbeat_s
         for envelope in envelopes:
             uid = getattr(envelope.event, "uid", None)
             row = None if uid is None else self._table.get(job.run_id, uid)
             if envelope.stream is not None:
-                job_entry.pending[envelope.stream] = None
+                if (
+                    row is None
+                    or row.stream is not envelope.stream
+                    or not _is_up_to_date(job_entry, row, now - fresh_s)
+                ):
+                    job_entry.pending[envelope.stream] = None
                 if isinstance(envelope.event, NodeReported) and envelope.event.report.leaving is not None:
                     envelope.stream.notify()  # it waits for this before it exits
                 if row is not None and row.stream is envelope.stream:

@@ -43,7 +43,8 @@ class Clock:
         self._stalls: deque[tuple[float, float]] = deque(maxlen=STALLS_MAX)
 
     def now(self) -> float:
-        return self._now + min(self._time() - self._ticked_at, CREDIT_MAX_S)
+        passed_s = self._time() - self._ticked_at
+        return self._now + (passed_s if passed_s < CREDIT_MAX_S else CREDIT_MAX_S)
 
     def tick(self) -> float:
         """Count the time since the last tick, as far as it counts, and return the current time."""
@@ -98,6 +99,7 @@ class NodeLease:
         "sent",
         "sent_at",
         "sent_lease_s",
+        "sent_on",
         "slot",
         "startup",
         "stream",
@@ -122,6 +124,7 @@ class NodeLease:
         self.round_trip_s = 0.0
         self.sent = 0  # the newest revision that it was sent and must apply
         self.sent_at = now  # when it was sent the oldest revision that it has not confirmed
+        self.sent_on: Stream | None = None  # the stream on which it was sent the newest revision
         self.sent_lease_s = lease_s  # the lease at that time
         self.confirmed = 0  # the newest revision that it has confirmed
         self.slot = -1
@@ -130,7 +133,7 @@ class NodeLease:
         """Record that the node was sent this revision and this lease. A shorter lease applies from its next report."""
         if self.sent <= self.confirmed:
             self.sent_at, self.sent_lease_s = now, max(self.lease_s, lease_s)
-        self.sent = revision
+        self.sent, self.sent_on = revision, self.stream
         self.lease_s = max(self.lease_s, lease_s)
 
     def record_confirmed(self, revision: int, now: float) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import TypeVar
 from urllib.parse import unquote
@@ -120,6 +121,40 @@ class Specs(Struct, frozen=True):
 def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = "") -> model.NodeReport:
     """Return the node's report, with texts cut to their limits. `host`: the address that the node connects from. Raises
     BadRequest if a value is invalid."""
+    uid, name, submission, outcome_seen = state.node_uid, state.node_name, state.submission, state.outcome_seen
+    _check_report(state, limits, f"{name}{submission}{outcome_seen}")
+    return model.NodeReport(
+        uid=model.NodeUid(uid),
+        name=name or uid[:8],
+        job_spec=specs.job,
+        spec=specs.node,
+        submission=submission,
+        exclusive=bool(submission) and state.submission_exclusive,
+        entry=specs.entry,
+        command=specs.command,
+        host=host,
+        resumed=state.resumed,
+        uptime_s=state.uptime_ms / 1000,
+        lease_s=state.lease_ms / 1000,
+        watermark=_shared_watermark(state.watermark.SerializeToString(), limits.nodes_per_job),
+        worker_group=_worker_group(state.worker_group, limits) if state.HasField("worker_group") else None,
+        offer=_offer(state.offer) if state.HasField("offer") else None,
+        leaving=cut(state.leaving.reason, limits.name_bytes, one_line=True) if state.HasField("leaving") else None,
+        drain=_drain(state.drain, limits) if state.HasField("drain") else None,
+        promise=_promise(state.stop_promise, limits) if state.HasField("stop_promise") else model.NO_PROMISE,
+        outcome_seen=outcome_seen,
+        unfit=specs.unfit,
+    )
+
+
+def _check_report(state: pb.NodeReport, limits: Limits, texts: str) -> None:
+    """Raises BadRequest. `texts`: some of its names together. Usual reports pass all checks at once."""
+    run_id, uid, observed = state.run_id, state.node_uid, state.observed
+    size = len(f"{run_id}{uid}{texts}{observed.term}".encode())
+    fits = size <= limits.run_id_bytes and size <= limits.name_bytes and size <= UID_BYTES
+    numbers = observed.revision | state.stream_no | state.uptime_ms
+    if run_id and uid and fits and numbers <= NUMBER_MAX and state.lease_ms <= LEASE_MAX_S * 1000:
+        return
     _check_name("run_id", state.run_id, limits.run_id_bytes, required=True)
     _check_name("node_uid", state.node_uid, UID_BYTES, required=True)
     _check_name("node_name", state.node_name, limits.name_bytes)
@@ -130,28 +165,6 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
     _check_number("stream_no", state.stream_no, NUMBER_MAX)
     _check_number("uptime_ms", state.uptime_ms, NUMBER_MAX)
     _check_number("lease_ms", state.lease_ms, int(LEASE_MAX_S * 1000))
-    return model.NodeReport(
-        uid=model.NodeUid(state.node_uid),
-        name=state.node_name or state.node_uid[:8],
-        job_spec=specs.job,
-        spec=specs.node,
-        submission=state.submission,
-        exclusive=state.submission_exclusive and bool(state.submission),
-        entry=specs.entry,
-        command=specs.command,
-        host=host,
-        resumed=state.resumed,
-        uptime_s=state.uptime_ms / 1000,
-        lease_s=state.lease_ms / 1000,
-        watermark=_watermark(state.watermark, limits),
-        worker_group=_worker_group(state.worker_group, limits) if state.HasField("worker_group") else None,
-        offer=_offer(state.offer) if state.HasField("offer") else None,
-        leaving=cut(state.leaving.reason, limits.name_bytes, one_line=True) if state.HasField("leaving") else None,
-        drain=_drain(state.drain, limits) if state.HasField("drain") else None,
-        promise=_promise(state.stop_promise, limits) if state.HasField("stop_promise") else model.NO_PROMISE,
-        outcome_seen=state.outcome_seen,
-        unfit=specs.unfit,
-    )
 
 
 def _drain(drain: pb.Drain, limits: Limits) -> model.Drain:
@@ -269,21 +282,50 @@ def _lease_too_short(timing: Timing, takeover_s: float) -> str:
 
 
 def _worker_group(worker_group: pb.WorkerGroupStatus, limits: Limits) -> model.WorkerGroupStatus:
+    assigned, failures = worker_group.assignment, worker_group.failures
     _check_number("worker_group.alive", worker_group.alive, PIDS_MAX)
     return model.WorkerGroupStatus(
-        round_uid=RoundUid(worker_group.assignment.round_uid),
-        round=worker_group.assignment.round,
+        round_uid=RoundUid(assigned.round_uid),
+        round=assigned.round,
         phase=_choice("worker_group.phase", PHASES, worker_group.phase),
         alive=worker_group.alive,
-        failures=tuple(_failure(f, limits) for f in worker_group.failures[: limits.failures_per_node]),
+        failures=tuple(_failure(f, limits) for f in failures[: limits.failures_per_node]) if failures else (),
         master_unreachable=worker_group.master_unreachable,
         store_lost=worker_group.store_lost,
-        assignment=_assignment(worker_group.assignment, limits),
+        assignment=_assignment(assigned, limits),
         hang=read_hang(worker_group.hang) if worker_group.HasField("hang") else None,
     )
 
 
 def _assignment(assigned: pb.Assigned, limits: Limits) -> model.Assignment:
+    found = model.Assignment(
+        group_rank=assigned.group_rank,
+        group_size=assigned.group_size,
+        first_rank=assigned.first_rank,
+        slots=assigned.slots,
+        world_size=assigned.world_size,
+        role_first_rank=assigned.role_first_rank,
+        role_world_size=assigned.role_world_size,
+        restart_count=assigned.restart_count,
+        master_addr=assigned.master_addr,
+        master_port=assigned.master_port,
+        master_offer_id=assigned.master_offer_id,
+        host_seat=assigned.host_seat,
+    )
+    counts = found.first_rank | found.world_size | found.role_first_rank | found.role_world_size | found.host_seat
+    is_usual = (
+        counts | found.restart_count | assigned.max_restarts | assigned.round <= COUNT_MAX
+        and found.group_rank < found.group_size <= limits.nodes_per_job
+        and found.slots <= SLOTS_MAX
+        and found.master_port <= PORT_MAX
+        and assigned.ByteSize() <= min(UID_BYTES, ADDRESS_BYTES)
+    )
+    if not is_usual:  # 16 calls for each report would cost more than the rest of it
+        _check_assignment(assigned, limits)
+    return found
+
+
+def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
     _check_name("worker_group.assignment.round_uid", assigned.round_uid, UID_BYTES)
     _check_number("worker_group.assignment.round", assigned.round, NUMBER_MAX)
     _check_size("worker_group.assignment.group_size", assigned.group_size, limits)
@@ -305,20 +347,6 @@ def _assignment(assigned: pb.Assigned, limits: Limits) -> model.Assignment:
     _check_name("worker_group.assignment.store_generation", assigned.store_generation, UID_BYTES)
     _check_name("worker_group.assignment.notice", assigned.notice, NOTICE_BYTES)
     _check_number("worker_group.assignment.host_seat", assigned.host_seat, COUNT_MAX)
-    return model.Assignment(
-        group_rank=assigned.group_rank,
-        group_size=assigned.group_size,
-        first_rank=assigned.first_rank,
-        slots=assigned.slots,
-        world_size=assigned.world_size,
-        role_first_rank=assigned.role_first_rank,
-        role_world_size=assigned.role_world_size,
-        restart_count=assigned.restart_count,
-        master_addr=assigned.master_addr,
-        master_port=assigned.master_port,
-        master_offer_id=assigned.master_offer_id,
-        host_seat=assigned.host_seat,
-    )
 
 
 def _failure(failure: pb.Failure, limits: Limits) -> Failure:
@@ -355,6 +383,17 @@ def _offer(offer: pb.Offer) -> model.Offer:
         address=offer.address,
         port=offer.port,
     )
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_watermark(data: bytes, nodes_max: int) -> model.JobWatermark:
+    return _watermark(pb.JobWatermark.FromString(data), Limits(nodes_per_job=nodes_max))
+
+
+def _shared_watermark(data: bytes, nodes_max: int) -> model.JobWatermark:
+    """Return a watermark from its bytes. All nodes of a job report the same one, so it is read once."""
+    read = _cached_watermark if len(data) <= 4 * UID_BYTES else _cached_watermark.__wrapped__
+    return read(data, nodes_max)
 
 
 def _watermark(watermark: pb.JobWatermark, limits: Limits) -> model.JobWatermark:

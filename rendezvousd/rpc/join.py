@@ -16,7 +16,15 @@ from weakref import WeakKeyDictionary
 import grpc
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import Assigned, Wait, Waiting, active_round_uid, desired_state, hang_check
+from rendezvousd.core.assignment import (
+    Assigned,
+    Wait,
+    Waiting,
+    active_round_uid,
+    desired_state,
+    hang_check,
+    waits_like_all,
+)
 from rendezvousd.core.command import OTHER_COMMAND, Command
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
@@ -79,6 +87,7 @@ class _Common:
     brief: bytes
     failure: bytes  # empty: it has no text
     failure_since: int
+    waiting: bytes = b""  # the status of all nodes that wait alike; empty: not made yet
 
 
 class Renderer:
@@ -190,17 +199,23 @@ class Renderer:
         kept, running = self._own.get((job.run_id, uid)), job.running
         if kept is not None and running is not None and kept[0] is running:
             return kept[1]
+        common, node = self._common[job_entry], job.nodes.get(uid)
+        # the nodes of a large job that wait for a round all wait for the same thing
+        is_alike = running is None and job_entry.is_large and node is not None and waits_like_all(job, node)
+        if is_alike and common.waiting:
+            return common.waiting
         it = desired_state(job, uid, engine.now())
         message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting) and it.reason is Wait.SPARE:
             message.explain = explain_spare(job, engine.now())  # replaces the explanation for all nodes
-        node = job.nodes.get(uid)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
         if isinstance(it, Assigned):  # an assignment never changes while its round runs
             self._own[job.run_id, uid] = (running, data)
+        elif is_alike:
+            common.waiting = data
         return data
 
 
@@ -311,7 +326,9 @@ class JoinStream:
         report = read_report(state, self._specs, engine.limits, self._host)
         reached = read_replies(state) if state.HasField("peers") else None
         work = read_work(state.work) if state.HasField("work") else None
-        report = replace(report, reached=reached, work=work, hosts_daemon=self._renderer.hosting.stays_with(report))
+        hosts = self._renderer.hosting.stays_with(report)
+        if reached is not None or work is not None or hosts:
+            report = replace(report, reached=reached, work=work, hosts_daemon=hosts)
         if state.HasField("health"):
             report = replace(report, health=read_health(state.health))
         if log.isEnabledFor(logging.DEBUG):

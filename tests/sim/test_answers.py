@@ -88,3 +88,31 @@ def test_a_job_that_waits_for_thousands_of_nodes_uses_their_heartbeat_interval_f
             )
 
     simulate(story())
+
+
+def test_a_node_of_a_large_job_receives_two_messages_for_the_next_round() -> None:
+    async def story() -> None:
+        async with engine_running() as (engine, _):
+            spec = JobSpec(min_nodes=LARGE, max_nodes=LARGE)
+            nodes = [SimNode(engine, f"n{number}", spec=spec) for number in range(LARGE)]
+            for node in nodes:
+                node.offers()
+            await beating(nodes, 1.0)
+            before, over = [node.notified for node in nodes], nodes[0].job().running.uid
+            await engine.apply("job", RestartRequested(by="op", reason=""))
+            for node in nodes:
+                node.offers(over)
+            await asyncio.sleep(0.02)
+            assert nodes[0].job().running.number == 2
+            for node in nodes:
+                node.offer = None
+                node.report()
+            await asyncio.sleep(0.6)
+            assert {node.notified - count for node, count in zip(nodes, before, strict=True)} == {2}, "stop, and start"
+            nodes[0].report()
+            await asyncio.sleep(SOON_S + 0.1)
+            assert nodes[0].notified - before[0] == 3, (
+                "a later report is answered, or the node would give up its stream"
+            )
+
+    simulate(story())

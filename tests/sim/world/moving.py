@@ -37,6 +37,7 @@ class MovingCluster(clusters.Cluster):
         super().__init__(plan)
         self.has_folder = arbiter == "folder"
         self.folder = _Folder(self)
+        self.job.checker.survival.lease_max_s = 17.5 if self.has_folder else 15.5
         self.endpoints = "file:///folder" if self.has_folder else f"etcd://{','.join(self.etcd.members)}"
         self.daemons = _Leaders(self, self.daemons)
 

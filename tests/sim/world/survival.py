@@ -16,6 +16,8 @@ LEASE_MAX_S = 10.5  # the longest one that a daemon sets here, and some time for
 
 
 class Survival:
+    lease_max_s = LEASE_MAX_S
+
     def __init__(self, checker: HistoryChecker) -> None:
         self._checker, self._world = checker, checker.world
         self._answered_at: dict[str, float] = {}  # by node: when a daemon did so last
@@ -54,7 +56,7 @@ class Survival:
         if not worker.alive or not worker.waits:
             return
         silent_s = self._world.now - self._answered_at[worker.node.uid]
-        if silent_s > LEASE_MAX_S:
+        if silent_s > self.lease_max_s:
             self._world.fail("Daemon loss", f"{worker} lives, and no daemon has answered for {silent_s:.1f} s")
         self._world.after(1.0, self._look, worker)
 
