@@ -10,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
+from tests.e2e.harness import STAND_IN
 from tests.ports import free_port
 from tests.wire.test_http import get
 
@@ -109,6 +111,50 @@ def test_the_sites_own_check_keeps_a_node_out(jobs):
         "b": "--health-command exited with code 3: disk <b>full",
         "c": "--health-command takes longer than 0.5 s",
     }
+
+
+@needs_nvml
+@pytest.mark.slow
+def test_the_next_round_waits_for_the_memory_of_the_old_workers(jobs):
+    jobs.daemon()
+    host = Host(jobs.directory)
+    host.set(0, used_mib=9000)  # a desktop
+    node = jobs.launch("a", restarts=1, env=host.env, options=["--isolate=pid"] * (os.geteuid() == 0))
+    first = jobs.world(1)
+    host.set(0, used_mib=79000)
+    jobs.order("rank-0", "exit 1")
+    node.prints("health check failed: GPU 0 .* still has 70000 MiB in use")
+    assert jobs.job().watermark.round == 1
+    host.set(0, used_mib=9000)
+    assert jobs.world(1, after=first).restart == 1
+
+
+@pytest.mark.slow
+@pytest.mark.system(sandbox.missing())
+def test_a_port_that_goes_down_is_the_root_cause(jobs):
+    jobs.daemon()
+    state = jobs.directory / "class/infiniband/mlx5_0/ports/1/state"
+    state.parent.mkdir(parents=True)
+    state.write_text("4: ACTIVE\n")
+    mounted = ["unshare", "--mount", "sh", "-c", f'mount --bind {jobs.directory}/class /sys/class && exec "$@"', "sh"]
+    jobs.launch("a", "1:2", options=["--node-rank=0"], conf={"last_call_timeout": "60"})
+    jobs.launch("b", "1:2", before=mounted, conf={"last_call_timeout": "60"})
+    first = jobs.world(2)
+    state.write_text("1: DOWN\n")
+    jobs.order("rank-1", "exit 1")
+    jobs.until(lambda: jobs.job().break_cause.final, "the cause is known")
+    assert jobs.job().break_cause.text.startswith("node b has a hardware fault: port mlx5_0:1 is down")
+    state.write_text("4: ACTIVE\n")
+    assert jobs.world(2, after=first).restart == 0
+
+
+@pytest.mark.slow
+def test_a_signal_ends_a_launcher_and_its_check(jobs):
+    node = jobs.run("a", "--health-command=sleep 998; true", *STAND_IN)
+    jobs.until(lambda: any(it.name() == "sleep" for it in jobs.alive()), "the command runs")
+    node.send(signal.SIGTERM)
+    assert node.ends() == 128 + signal.SIGTERM
+    assert not jobs.alive()
 
 
 PTRACE_CONT, PTRACE_DETACH, PTRACE_SEIZE, STOP_AT_EXIT, EXIT_EVENT, ALL_CHILDREN = 7, 17, 0x4206, 0x40, 6, 0x40000000

@@ -152,7 +152,7 @@ def test_unknown_is_not_unfit(node, monkeypatch):
     node.host.set(nvml_error=NvmlError.DRIVER_NOT_LOADED)
     assert (node.start(), node.warnings) == ([], []), "a host may only have the library"
     node.host.set(nvml_error=NvmlError.VERSION_MISMATCH)
-    assert (node.check(), len(node.warnings)) == ([], 1)
+    assert (node.start(), len(node.warnings)) == ([], 1)
     node.host.set(nvml_error=0)
     assert (node.check(), len(node.reading.gpus)) == ([], 8)
     monkeypatch.setattr(gpus_module, "QUERY_S", 1.0)

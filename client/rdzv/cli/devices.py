@@ -48,10 +48,10 @@ class BrokenHost(Exception):
 
 
 def has_nvidia_driver(environ: Mapping[str, str]) -> bool:
-    """Return whether NVIDIA's driver may be installed. On a host without a display, its device files may not exist
-    before its first use."""
+    """Return whether NVIDIA's driver may be usable. Its device files may not exist before its first use, so a library
+    that the environment points to counts too."""
     folders = filter(None, environ.get("LD_LIBRARY_PATH", "").split(":"))
-    if _has_node(("/dev/nvidiactl", "/dev/dxg", "/proc/driver/nvidia")):
+    if _has_node(("/dev/nvidiactl", "/dev/dxg")):
         return True
     return any(os.path.exists(os.path.join(folder, _NVML)) for folder in folders)
 

@@ -41,6 +41,7 @@ class Gpus:
         self._probe: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._ending: asyncio.Task[None] | None = None  # of the last probe
         self._asking = asyncio.Lock()
+        self._has_no_driver = False  # then no restart waits for another probe
         self.driver = ""  # its version
 
     async def listen(self) -> None:
@@ -58,6 +59,8 @@ class Gpus:
     async def read(self) -> Reading:
         """Return the state of the GPUs, and their Xids since the last call."""
         xids: tuple[tuple[str, int], ...] = ()
+        if self._has_no_driver:
+            return Reading()
         async with self._asking:
             if self._probe is not None and self._probe[0].at_eof():  # it was killed
                 self._end_probe()
@@ -74,8 +77,9 @@ class Gpus:
                 reply = {"error": "the process that queries NVML has failed; is nvidia-ml-py installed?"}
             if "error" in reply:
                 self._end_probe()
-                is_expected = reply.get("code") in _NO_DRIVER and not self._names
-                return Reading(xids=xids, unknown="" if is_expected else f"the GPUs are not checked: {reply['error']}")
+                self._has_no_driver = reply.get("code") in _NO_DRIVER and not self._names
+                unknown = "" if self._has_no_driver else f"the GPUs are not checked: {reply['error']}"
+                return Reading(xids=xids, unknown=unknown)
         self.driver = reply["driver"] or ""
         return Reading(gpus=self._readings(reply["gpus"]), xids=xids)
 
