@@ -112,7 +112,7 @@ def test_a_survivor_waits_for_a_lost_daemon_as_long_as_its_launcher():
 
 @pytest.mark.parametrize(("after", "fails", "back"), [(80, False, True), (80, True, True), (89, True, False)])
 def test_going_back_is_reported_and_may_end_the_job(after, fails, back):
-    sim = AgentSim(watches_work=True, fails_on_step_loss=fails).running()
+    sim = AgentSim(watches_work=True, on_step_loss="fail" if fails else "warn").running()
     breaks(sim)
     sim.receive(WorkersGone(round_uid="r1", reached=90))
     assert report(sim.agent).work.reached == (1, 90)

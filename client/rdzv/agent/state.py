@@ -57,7 +57,7 @@ class Config:
     reports_domain: bool = False  # the user has given the node no label
     never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
     watches_work: bool = False  # the launcher gives the facts of rdzv.agent.work
-    fails_on_step_loss: bool = False
+    on_step_loss: str = "warn"  # "fail": the job ends
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -49,7 +49,7 @@ def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: floa
     if before is None or worker_group.went_back is not None or fact.after_step >= before - REPEATED_STEPS:
         return worker_group
     worker_group = replace(worker_group, went_back=(before, fact.after_step))
-    if not agent.config.fails_on_step_loss:
+    if agent.config.on_step_loss != "fail":
         return worker_group
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,

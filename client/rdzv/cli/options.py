@@ -35,6 +35,7 @@ from rdzv.cli.values import (
     as_exit_code_style,
     as_exit_codes,
     as_filters,
+    as_flag,
     as_hang_timeout,
     as_logs_specs,
     as_modules,
@@ -50,6 +51,7 @@ from rdzv.cli.values import (
     as_timeout,
     as_whole,
     is_whole,
+    option,
     reading,
     uninterruptible_limit,
 )
@@ -70,15 +72,15 @@ _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rend
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """The command line with its defaults. Durations are in seconds."""
+    """The command line with its defaults. Durations are in seconds. `parse` sets the fields that are no `option`."""
 
     min_nodes: int
     max_nodes: int
     shape: Shape
     nproc_per_node: int
-    max_restarts: int
+    max_restarts: int = option(0, as_whole(0))
     role: str
-    node_rank: int | None  # preferred group rank in a first round
+    node_rank: int | None = option(None, as_whole(0))  # preferred group rank in a first round
     standalone: bool  # the daemon runs inside this launcher
     endpoints: tuple[Endpoint, ...]  # of the daemon; empty if standalone, or with an arbiter
     arbiter: Arbiter | None  # in which the daemons of the nodes elect their leader
@@ -93,9 +95,9 @@ class Options:
     rdzv_conf: RdzvConf
     submission: str  # shared by the nodes of one submission; "" if there is none
     node_name: str  # empty: named after the host
-    log_time: bool
-    outcome_file: str | None
-    local_addr: str | None
+    log_time: bool = option(False, as_flag)
+    outcome_file: str | None = option(None, as_text)
+    local_addr: str | None = option(None, as_address)
     on_daemon_loss: Literal["continue", "stop"]
     module: bool
     no_python: bool
@@ -103,39 +105,41 @@ class Options:
     training_script: str
     training_script_args: tuple[str, ...]
     shutdown_timeout_s: float
-    drain_grace_s: float
+    drain_grace_s: float = option(_DRAIN_GRACE_S, as_seconds)
     drain_signals: tuple[str, ...]
-    drain_file: str | None
-    drain_notices: str  # who is asked; empty: nothing
-    virtual_local_rank: bool
-    signals_to_handle: tuple[str, ...]
-    no_retry_exit_codes: frozenset[int]
-    exit_codes: Literal["rdzvrun", "torchrun"]
-    console: Literal["auto", "all", "rank0"]
-    log_dir: str | None
-    logs_specs: str | None  # the plug-in that places log files
-    redirects: str
-    tee: str
-    local_ranks_filter: tuple[int, ...]  # empty: all
-    duplicate_stdout_filters: tuple[str, ...]
-    duplicate_stderr_filters: tuple[str, ...]
+    drain_file: str | None = option(None, as_text)
+    drain_notices: str = option("", as_drain_notices)  # who is asked; empty: nothing
+    virtual_local_rank: bool = option(False, as_flag)
+    signals_to_handle: tuple[str, ...] = option(tuple(_SIGNALS.split(",")), as_signals)
+    no_retry_exit_codes: frozenset[int] = option(frozenset(), as_exit_codes)
+    exit_codes: Literal["rdzvrun", "torchrun"] = option("rdzvrun", as_exit_code_style)
+    console: Literal["auto", "all", "rank0"] = option("auto", as_console)
+    log_dir: str | None = option(None, as_text)
+    logs_specs: str | None = option(None, as_logs_specs)  # the plug-in that places log files
+    redirects: str = option("0", as_streams)
+    tee: str = option("0", as_streams)
+    local_ranks_filter: tuple[int, ...] = option((), as_ranks)  # empty: all
+    duplicate_stdout_filters: tuple[str, ...] = option((), as_filters)
+    duplicate_stderr_filters: tuple[str, ...] = option((), as_filters)
     start_method: Literal["zygote", "exec"]
     reports_steps: bool  # of torch's optimizers, as progress
     learns_imports: bool  # the zygote preloads the installed packages that the script imports
-    preload: tuple[str, ...]  # imported by the zygote besides torch ...
-    preload_later: tuple[str, ...]  # ... and those that are imported from the second round on
+    preload: tuple[str, ...] = option((), as_modules)  # imported by the zygote besides torch ...
+    # ... and those that are imported from the second round on
+    preload_later: tuple[str, ...] = option(_PRELOAD_LATER, as_modules)
     isolate: Literal["", "pid"]
-    recovery: Literal["process", "inprocess"]
-    inprocess_timeout_s: float  # how long a worker may take to leave a broken round
-    on_step_loss: str
-    no_progress_restarts: int  # rounds in a row without a greater step, until the job fails; 0: no limit
+    recovery: Literal["process", "inprocess"] = option("process", as_recovery)
+    inprocess_timeout_s: float = option(10.0, as_seconds)  # how long a worker may take to leave a broken round
+    on_step_loss: str = option("warn", as_choice("warn", "fail"))
+    # rounds in a row without a greater step, until the job fails; 0: no limit
+    no_progress_restarts: int = option(3, as_whole(0))
     hang_limits: Limits  # how long workers may make no progress
     health: HealthOptions
-    self_test: bool  # the script is that of rdzv.launcher.self_test
-    chaos: Chaos | None  # deliberate faults
+    self_test: bool = option(False, as_flag)  # the script is that of rdzv.launcher.self_test
+    chaos: Chaos | None = option(None, reading(parse_chaos))  # deliberate faults
     health_check_port: int | None  # replies to HTTP probes
-    event_log_handler: str  # torch's name of the handler that gets its events
-    monitor_interval_s: float  # without effect, like others that `notes` names
+    event_log_handler: str = option("null", as_text)  # torch's name of the handler that gets its events
+    monitor_interval_s: float = option(0.1, as_seconds)  # without effect, like others that `notes` names
     worker_cpus: tuple[tuple[int, ...], ...]  # that each local rank may use (--numa-binding); empty: all of them
     notes: tuple[str, ...]  # one line for each option without effect, or with an unexpected one
 
@@ -168,14 +172,12 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     # Slurm's label differs between all nodes, so it cannot name the domain of a segment.
     topology = conf.topology or ("" if shape.segment_size else scheduler_place(environ))
     options = Options(
+        **values.take_fields(Options),
         min_nodes=min_nodes,
         max_nodes=max_nodes,
         shape=shape,
         health=health_options(values, notes),
-        self_test=values.flag("self_test"),
-        max_restarts=values.take("max_restarts", 0, as_whole(0)),
         role=values.take("role", "", as_name) or "default",
-        node_rank=values.take("node_rank", None, as_whole(0)),
         standalone=rendezvous.is_standalone,
         arbiter=rendezvous.arbiter,
         maybe_etcd=rendezvous.maybe_etcd,
@@ -190,7 +192,6 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         rdzv_conf=replace(conf, topology=topology),
         submission=conf.submission or scheduler_submission(environ),
         node_name=values.take("node_name", conf.node_name or "", as_name),
-        local_addr=values.take("local_addr", None, as_address),
         on_daemon_loss=on_daemon_loss,
         module=how.module,
         no_python=how.no_python,
@@ -199,38 +200,12 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         training_script_args=line.script_args,
         shutdown_timeout_s=_shutdown_timeout(values, environ),
         health_check_port=_health_check_port(environ),
-        drain_grace_s=values.take("drain_grace", _DRAIN_GRACE_S, as_seconds),
         drain_signals=values.take("drain_signals", ("SIGTERM",) if "drain_grace" in values.given else (), as_signals),
-        drain_file=values.take("drain_file", None, as_text),
-        drain_notices=values.take("drain_notices", "", as_drain_notices),
-        virtual_local_rank=values.flag("virtual_local_rank"),
-        no_retry_exit_codes=values.take("no_retry_exit_codes", frozenset(), as_exit_codes),
-        exit_codes=values.take("exit_codes", "rdzvrun", as_exit_code_style),
-        console=values.take("console", "auto", as_console),
-        signals_to_handle=values.take("signals_to_handle", tuple(_SIGNALS.split(",")), as_signals),
         start_method=how.start_method,
         reports_steps=how.reports_steps,
         learns_imports=not values.flag("no_learn_imports"),
-        preload=values.take("preload", (), as_modules),
-        preload_later=values.take("preload_later", _PRELOAD_LATER, as_modules),
         isolate=_isolate(values, environ),
-        recovery=values.take("recovery", "process", as_recovery),
-        inprocess_timeout_s=values.take("inprocess_timeout", 10.0, as_seconds),
-        on_step_loss=values.take("on_step_loss", "warn", as_choice("warn", "fail")),
-        no_progress_restarts=values.take("no_progress_restarts", 3, as_whole(0)),
         hang_limits=_hang_limits(values, environ),
-        chaos=values.take("chaos", None, reading(parse_chaos)),
-        monitor_interval_s=values.take("monitor_interval", 0.1, as_seconds),
-        log_time=values.flag("log_time"),
-        outcome_file=values.take("outcome_file", None, as_text),
-        log_dir=values.take("log_dir", None, as_text),
-        redirects=values.take("redirects", "0", as_streams),
-        tee=values.take("tee", "0", as_streams),
-        local_ranks_filter=values.take("local_ranks_filter", (), as_ranks),
-        duplicate_stdout_filters=values.take("duplicate_stdout_filters", (), as_filters),
-        duplicate_stderr_filters=values.take("duplicate_stderr_filters", (), as_filters),
-        event_log_handler=values.take("event_log_handler", "null", as_text),
-        logs_specs=values.take("logs_specs", None, as_logs_specs),
         notes=tuple(notes),
         # Last, because it may take seconds, and a typo should be reported at once.
         nproc_per_node=_nproc(values, environ, virtual=values.flag("virtual_local_rank")),

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import ipaddress
 import re
 import shutil
 import signal
 from collections.abc import Callable, Mapping
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from rdzv.cli.arguments import Given, UsageError
 from rdzv.cli.rdzv_conf import NAME_MAX_BYTES
@@ -23,6 +24,11 @@ LOGS_SPECS = "torchrun.logs_specs"  # the group of entry points
 _STREAMS = re.compile(r"[0-3]|[0-9]+:[0-3](,[0-9]+:[0-3])*")
 
 
+def option(default: T, reader: Callable[[Given], T]) -> T:
+    """Return a field of a dataclass for the option with the field's name, without the `_s` of a duration."""
+    return dataclasses.field(default=default, metadata={"reader": reader})
+
+
 class Values:
     """The given texts, converted one by one."""
 
@@ -32,6 +38,14 @@ class Values:
     def take(self, dest: str, default: T, reader: Callable[[Given], T]) -> T:
         found = self.given.get(dest)
         return default if found is None else reader(found)
+
+    def take_fields(self, kind: type[Any]) -> dict[str, Any]:
+        """Return the values of the fields of this dataclass that are an `option`."""
+        return {
+            it.name: self.take(it.name.removesuffix("_s"), it.default, it.metadata["reader"])
+            for it in dataclasses.fields(kind)
+            if "reader" in it.metadata
+        }
 
     def flag(self, dest: str) -> bool:
         return self.take(dest, False, as_flag)

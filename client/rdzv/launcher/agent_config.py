@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+from dataclasses import fields
 
 from rdzv.agent import step as agents
 from rdzv.cli.options import Options
@@ -23,23 +24,21 @@ def agent_config(
     serves_stores: bool,
     never_replaced: bool,
 ) -> agents.Config:
-    """Return the constant settings of a node."""
+    """Return the constant settings of a node. A field with the name and the type of an option gets its value."""
+    typed = {(it.name, it.type) for it in fields(Options)}
     return agents.Config(
+        **{it.name: getattr(options, it.name) for it in fields(agents.Config) if (it.name, it.type) in typed},
         node_uid=node_uid,
         serves_stores=serves_stores,
         endpoints=format_place(options.arbiter or endpoints, ", "),
         daemon_moves=options.arbiter is not None,
-        node_name=options.node_name,
-        run_id=options.run_id,
         host_hint=host_hint(options),
         stop_grace_s=options.shutdown_timeout_s,
         join_timeout_s=options.rdzv_conf.join_s or JOIN_TIMEOUT_S,
         has_worker_lease=options.on_daemon_loss == "stop",
         daemon_loss_timeout_s=options.rdzv_conf.daemon_loss_timeout_s,
         spare_timeout_s=options.rdzv_conf.spare_timeout_s,
-        no_progress_restarts=options.no_progress_restarts,
         drain_signals=frozenset(signal.Signals[name] for name in options.drain_signals),
-        drain_grace_s=options.drain_grace_s,
         in_process=options.recovery == "inprocess",
         waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
         leave_round_s=options.inprocess_timeout_s,
@@ -50,5 +49,4 @@ def agent_config(
         check_limit_s=health.limit_s,
         reports_domain=not options.shape.has_label,
         watches_work=True,
-        fails_on_step_loss=options.on_step_loss == "fail",
     )

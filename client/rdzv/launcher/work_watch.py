@@ -67,7 +67,7 @@ class WorkWatch:
     def prepare_round(self) -> None:
         """Call this before the workers of a round start."""
         agent = self._agent()
-        if agent.config.fails_on_step_loss and agent.worker_group is not None:
+        if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
             self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
 
     def end_round(self, round_uid: str) -> facts.WorkersGone:
