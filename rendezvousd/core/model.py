@@ -111,6 +111,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     kind: str = ""
     pid: int = 0  # for people
     ended_unix_ms: int = 0  # for people; by the clock of its node
+    preceding: str = ""  # the lines of its stderr before the traceback, for the page
 
 
 class Assignment(Struct, frozen=True, kw_only=True):

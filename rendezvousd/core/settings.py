@@ -75,7 +75,7 @@ class Limits(Struct, frozen=True, kw_only=True):
     """Counts, and sizes in bytes. A request beyond a limit is refused with the name of the limit, or a text is cut with
     a note."""
 
-    # Nodes of one job. 10,000 were measured with 250 MB; this is the next power of two.
+    # Nodes of one job. 10,000 were measured, and this is the next power of two.
     nodes_per_job: int = 16384
     # Seconds after the start of a daemon without memory in which it forms no first round that lacks nodes. They may
     # train on from an earlier daemon, and still look for it at its old address.

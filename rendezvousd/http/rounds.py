@@ -28,6 +28,7 @@ def details(timeline: Timeline, number: str, *, with_stacks: bool) -> dict[str, 
     places = record.places if with_stacks else ()
     return {
         "output": "" if failure is None or (is_hang and record.places) else failure.text,
+        "preceding": "" if failure is None else failure.preceding,
         "pid": 0 if failure is None else failure.pid,
         "places": [{"stack": it.stack, "count": it.count, "workers": it.workers} for it in places],
         "hidden": bool(record.places) and not with_stacks,

@@ -90,6 +90,7 @@ UID_BYTES = 256
 ADDRESS_BYTES = 256
 DIGEST_BYTES = 64
 ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
+PRECEDING_BYTES = 1152  # a launcher's 1 KiB, with its note of a cut
 NOTICE_BYTES = 8192  # the daemon's own notices name a dozen nodes at most
 # The largest count. A 32-bit field has room for one more, and for the sum of two.
 COUNT_MAX = 2**31 - 1
@@ -366,6 +367,7 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
         age_s=failure.age_ms / 1000,
         likely_secondary=failure.likely_secondary,
         kind=cut(failure.kind, limits.name_bytes),
+        preceding=cut(failure.preceding, PRECEDING_BYTES),
         pid=failure.pid,
         ended_unix_ms=failure.ended_unix_ms,
     )

@@ -1398,6 +1398,7 @@ class Failure(google.protobuf.message.Message):
     KIND_FIELD_NUMBER: builtins.int
     PID_FIELD_NUMBER: builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: builtins.int
+    PRECEDING_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -1423,6 +1424,8 @@ class Failure(google.protobuf.message.Message):
     """of the worker, on its node; for people"""
     ended_unix_ms: builtins.int
     """when it ended, by the clock of its node; for people, who compare it with that node's logs"""
+    preceding: builtins.str
+    """The lines of its stderr before the traceback, cut to 1 KB. They are for the daemon's page, and are not sent back."""
     def __init__(
         self,
         *,
@@ -1436,8 +1439,9 @@ class Failure(google.protobuf.message.Message):
         kind: builtins.str = ...,
         pid: builtins.int = ...,
         ended_unix_ms: builtins.int = ...,
+        preceding: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "ended_unix_ms", b"ended_unix_ms", "exit_code", b"exit_code", "kind", b"kind", "likely_secondary", b"likely_secondary", "local_rank", b"local_rank", "pid", b"pid", "rank", b"rank", "signal", b"signal", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "ended_unix_ms", b"ended_unix_ms", "exit_code", b"exit_code", "kind", b"kind", "likely_secondary", b"likely_secondary", "local_rank", b"local_rank", "pid", b"pid", "preceding", b"preceding", "rank", b"rank", "signal", b"signal", "text", b"text"]) -> None: ...
 
 global___Failure = Failure
 

@@ -129,6 +129,7 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
     page.get_by_role("button", name="rank 1 on gpu-01 exited with code 1").click()
     output = page.locator("#evidence pre", has_text="ValueError: bad sample <img src=x onerror=alert(1)>")
     assert "in load_batch" in output.inner_text()
+    assert "the last line before it\nTraceback" in output.inner_text()
     assert page.locator("#plot title").count() == 2, "two rounds have lost steps"
     page.screenshot(path=picture or tmp_path / "failure.png", full_page=True)
     page.locator("#search").fill("rank 3")

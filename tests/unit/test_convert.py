@@ -110,7 +110,7 @@ CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]]
         lambda w: daemon.watermark_pb(daemon._watermark(w, LIMITS), w.job_uid),
         set(),
     ),
-    "daemon: failure": (pb.Failure, lambda f: daemon._failure_pb(daemon._failure(f, LIMITS)), set()),
+    "daemon: failure": (pb.Failure, lambda f: daemon._failure_pb(daemon._failure(f, LIMITS)), {"preceding"}),
 }
 
 

@@ -39,7 +39,7 @@ QUICK = (
 )
 # Any value of these is a fact, or is cut.
 FREE = {"seq", "worker_group.failures.text", "worker_group.failures.kind", "leaving.reason", "spec.stop_grace_ms"}
-FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal"}
+FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal", "worker_group.failures.preceding"}
 # People see these, and they decide no more than which worker or option is named.
 CUT = ("progress.", "health.", "work.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
 SERVICES = {

@@ -104,6 +104,7 @@ class WorkerEnded:
     signal: int  # the signal that ended it, or 0
     at: float
     text: str = ""  # its error file, or the end of its stderr
+    preceding: str = ""  # as in Failure
     victim: bool = False
     kind: str = ""  # as in Failure
     pid: int = 0

@@ -108,6 +108,7 @@ class Failure:
     kind: str = ""  # "hung", one of the kinds above, or empty
     pid: int = 0  # on its node; 0: unknown
     ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
+    preceding: str = ""  # the lines of its stderr before the traceback
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -219,6 +219,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         kind=kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
         pid=fact.pid,
         ended_unix_s=fact.unix_s,
+        preceding=fact.preceding,
     )
     return _failed(worker_group, failure)
 

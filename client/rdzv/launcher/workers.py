@@ -26,6 +26,7 @@ from rdzv.output.failure_report import (
     last_output,
     last_words,
     no_space,
+    preceding_output,
     read_error_file,
     shortened,
 )
@@ -247,7 +248,7 @@ class Workers:
 
     async def ended(self, fact: WorkerExited) -> facts.WorkerEnded:
         """Return the agent's fact for the end of a worker."""
-        text, victim, kind = "", False, ""
+        text, victim, kind, preceding = "", False, "", ""
         self.survivors.ended(fact.round_uid, fact.local_rank)
         self.pages.ended(fact.local_rank)
         if not fact.exit_code and not fact.signal:
@@ -255,7 +256,7 @@ class Workers:
         else:
             await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
             try:
-                text, victim, kind = await run_blocking(lambda: (*self._text(fact), self._kind(fact)), within_s=FILES_S)
+                text, victim, kind, preceding = await run_blocking(lambda: self._read_failure(fact), within_s=FILES_S)
             except TimeoutError:
                 path = self._error_files[fact.local_rank]
                 self._warn(f"cannot find out why local rank {fact.local_rank} failed: reading {path} takes too long")
@@ -269,6 +270,7 @@ class Workers:
             signal=fact.signal,
             at=fact.at,
             text=text,
+            preceding=preceding,
             victim=victim,
             kind=kind,
             pid=fact.pid,
@@ -325,6 +327,11 @@ class Workers:
                 await run_blocking(scratch.remove, within_s=TIDY_S)
             except TimeoutError:
                 self._warn(f"cannot remove {scratch.path}")
+
+    def _read_failure(self, fact: WorkerExited) -> tuple[str, bool, str, str]:
+        """Return the text of a failure, whether it is secondary, its kind, and the lines before it. Blocks."""
+        text, victim = self._text(fact)
+        return text, victim, self._kind(fact), preceding_output(self._stdio.last_bytes(fact.local_rank))
 
     def _text(self, fact: WorkerExited) -> tuple[str, bool]:
         """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.

@@ -128,6 +128,7 @@ def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
 
 
 _LAST_LINES = 30  # of a worker without a report; a traceback at its end is kept whole
+_PRECEDING_LINES = 10
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
 _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
@@ -144,6 +145,20 @@ def last_words(tail: bytes) -> str:
 def last_output(tail: bytes) -> str:
     """Return the end of a worker's stderr: its last traceback and the lines after it, or else its last lines. It has no
     colours, and progress bars have their last state."""
+    lines, start = _lines(tail)
+    return "\n".join(lines[start:]).strip()
+
+
+def preceding_output(tail: bytes) -> str:
+    """Return the last lines before the last traceback of a worker's stderr. Empty: it has no traceback."""
+    lines, start = _lines(tail)
+    if not any(TRACEBACK in line for line in lines):
+        return ""
+    return cut("\n".join(lines[:start][-_PRECEDING_LINES:]).strip(), MESSAGE_BYTES_MAX)
+
+
+def _lines(tail: bytes) -> tuple[list[str], int]:
+    """Return the plain lines, and the index at which `last_output` begins."""
     text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
     lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
     lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
@@ -155,7 +170,7 @@ def last_output(tail: bytes) -> str:
         start = starts.pop()
         while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):
             start = starts.pop()
-    return "\n".join(line.rstrip() for line in lines[start:]).strip()
+    return [line.rstrip() for line in lines], start
 
 
 def shortened(text: str) -> str:

@@ -61,11 +61,11 @@ async function showCause(uid) {
     isNew("cause", null);  // the next state tries again
     return;
   }
-  const { output, pid, places, hidden } = await reply.json();
+  const { output, preceding, pid, places, hidden } = await reply.json();
   $("cause-title").textContent = `Why round ${round.number} ${round.kind === "worker hung" ? "hung" : "failed"}`;
   $("verdict").textContent = round.cause + (pid ? ` (pid ${pid})` : "");
   $("evidence").replaceChildren(
-    ...(output ? [block(output)] : []),
+    ...(output ? [block(preceding ? `${preceding}\n${output}` : output)] : []),
     ...places.flatMap((place) => [element("h3", headline(place)), block(place.stack.toReversed().join("\n") || "The stack is unknown.")]),
     ...(hidden ? [element("p", "A token with the role operator shows the stacks of all workers.")] : []),
   );
