@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -27,7 +27,7 @@ $(VENV)/.installed-demo: pyproject.toml constraints.txt
 $(VENV)/.installed: pyproject.toml constraints.txt
 	@echo "Installing rendezvousd, torch and the test tools in $(VENV). The first time, this takes a few minutes."
 	$(PYTHON) -m venv $(VENV)
-	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo,dev,trainers]'
+	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo,dev,docs,trainers]'
 	$(INSTALL) --quiet --no-deps torchx
 	@touch $@ $(VENV)/.installed-demo
 
@@ -130,8 +130,8 @@ SEED ?=
 chaos: $(VENV)/.installed  ## cause random faults in a real job for MINUTES (60), from SEED; needs root
 	$(BIN)/python -m tests.chaos soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-bench: $(VENV)/.installed-packages  ## compare the speed with torchrun and an echo server (45 minutes)
-	$(BIN)/python -m tests.bench all
+bench: $(VENV)/.installed-packages  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
+	$(BIN)/python -m tests.bench all --plot docs/restarts.svg
 
 lease-schedules: $(VENV)/.installed  ## run 200,000 schedules of --on-daemon-loss=stop (15 minutes)
 	SCHEDULES=200000 $(BIN)/python -m pytest -s --timeout=0 -o faulthandler_timeout=0 tests/sim/test_worker_lease.py -k beside
@@ -146,8 +146,11 @@ sim: $(VENV)/.installed  ## run whole clusters in simulated time
 transcripts: $(VENV)/.installed  ## write docs/transcripts again, after a change of the daemon
 	$(BIN)/python -m tests.transcripts
 
-docs: $(VENV)/.installed  ## write docs/cli.md again, after a change of an option
-	$(BIN)/python -m tests.docs.cli_page
+docs: $(VENV)/.installed  ## write the reference pages again, after a change of an option, a docstring or a metric
+	$(BIN)/python -m tests.docs.reference
+
+site: $(VENV)/.installed  ## build the documentation as a site, in build/site; a broken link fails the build
+	$(BIN)/python -m sphinx --quiet --fail-on-warning --builder=html --conf-dir=docs/site . build/site
 
 # In its own environment, because its packages are not ours.
 audit:  ## look for known vulnerabilities in the installed packages; says so if they were not audited

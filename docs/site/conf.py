@@ -10,7 +10,7 @@ html_show_copyright = html_show_sphinx = html_copy_source = False
 
 extensions = ["myst_parser", "sphinxcontrib.mermaid"]
 root_doc = "README"
-include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/README.md", "tests/schemas/README.md"]
+include_patterns = ["*.md", "docs/*.md", "docs/*/*.md", "tests/README.md", "tests/*/README.md"]
 myst_heading_anchors = 4
 myst_fence_as_directive = ["mermaid"]
 smartquotes = False  # it would join the two dashes of an option
@@ -23,7 +23,7 @@ NAVIGATION = {
     "Reference": "rdzvrun daemon rdzvctl cli api store metrics versions benchmarks glossary ../CHANGELOG ../SECURITY",
     "Design": "design zygote transcripts/README ../CONTRIBUTING ../tests/README",
 }
-BELOW = {"docs/integrations/README": "*", "tests/README": "schemas/README"}
+BELOW = {"docs/integrations/README": "*", "tests/README": "*/README"}
 
 
 def _toctree(entries: list[str], option: str) -> str:

@@ -29,7 +29,11 @@ def shell(text):
     assert checked.returncode == 0, checked.stdout
     assert [it for it in re.findall(r"(?<![\w/])(?:deploy|examples)/[\w./-]+", text) if not (ROOT / it).exists()] == []
     for program, rest in re.findall(r"(?<![\w/])(rdzvrun|rdzvctl) ([^'\n&;]*)", text.replace("\\\n", " ")):
-        PARSERS[program](shlex.split(re.sub(r"\$\{?\w+\}?", "2", rest), comments=True), {})
+        PARSERS[program](shlex.split(re.sub(r"\$\{?(\w+)\}?", _value, rest), comments=True), {})
+
+
+def _value(variable):
+    return "/shared" if variable[1] == "PWD" else "head" if "ADDR" in variable[1] else "2"
 
 
 def python(text):

@@ -1,0 +1,133 @@
+"""The defaults and limits in the documentation and in --help are those of the code."""
+
+from __future__ import annotations
+
+import importlib
+import re
+from dataclasses import replace
+from functools import reduce
+
+import pytest
+
+from rdzv.cli.option_table import ARGUMENTS
+from rdzv.cli.options import parse
+from rendezvousd.config.load import load
+from rendezvousd.config.options import OPTIONS, Config
+from tests.daemon import ROOT
+from tests.docs.pages import PAGES
+
+LINE = ["--nnodes=1:2", "--rdzv-endpoint=head", "--rdzv-id=job"]
+UNITS = {"s": 1, "KiB": 2**10, "MiB": 2**20, "": 1}
+VALUE = r"([\d,.]*\d) ?(s|KiB|MiB|)\b"
+DAEMON = {it.name for it in OPTIONS}
+BACKENDS = {
+    "leader-ttl": ["--backend=etcd", "--etcd-endpoints=etcd:2379"],
+    "folder-ttl": ["--backend=folder", "--folder=/shared"],
+}
+# A page, its words with {} for the value, and the constant: a module and the attributes below it.
+CONSTANTS = [
+    ("rdzvrun", "until the daemon is {} old", "rdzv.hosting.hosting:STALE_NAME_S"),
+    ("rdzvrun", "but split after {}", "rdzv.output.line_prefixer:LINE_MAX"),
+    ("rdzvrun", "The launcher keeps {}", "rdzv.output.writer:PENDING_MAX"),
+    ("rdzvrun", "gives up after {} without progress", "rdzv.output.writer:STALL_S"),
+    ("rdzvrun", "when it changes, and every {}", "rdzv.output.wait:AGAIN_S"),
+    ("rdzvrun", "has not ended {} later", "rdzv.output.folding:HELD_S"),
+    ("rdzvrun", "the other workers have {} to end", "rdzv.agent.first_failure:WAIT_S"),
+    ("rdzvrun", "or its last {} lines", "rdzv.output.failure_report:_LAST_LINES"),
+    ("rdzvrun", "or after {} if the worker failed", "rdzv.processes.bare.spawner:LEFTOVER_S"),
+    ("rdzvrun", "`rdzvrun` waits {} for it", "rdzv.processes.bare.kill_tree:SWEEP_S"),
+    ("rdzvrun", "| {} S, or `--start-timeout`", "rdzv.agent.progress_watch:FIRST_STEPS_FACTOR"),
+    ("rdzvrun", "so far, and at least {}", "rdzv.agent.progress_watch:LEARNT_MIN_S"),
+    ("rdzvrun", "what their workers do, within {}", "rendezvousd.core.rules.hangs:REPLIES_S"),
+    ("rdzvrun", "1, 2, 4, ... {}", "rdzv.agent.round_facts:PAUSE_MAX_S"),
+    ("zygote", "restarts for it, for {} at most", "rdzv.agent.rules:WARM_UP_S"),
+    ("daemon", "it keeps {} events", "rendezvousd.app.event_log:WAITING_MAX"),
+    ("daemon", "together send {} reports", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
+    ("daemon", "Above {} nodes the reply", "rendezvousd.engine.delivery:SMALL_MAX"),
+    ("daemon", "until its request has come | {}", "rendezvousd.rpc.admission:REQUEST_S"),
+    ("daemon", "keys; watchers | {};", "rendezvousd.rpc.waiters:WAITERS_MAX"),
+    ("daemon", "watchers | 100,000; {}", "rendezvousd.rpc.operator:WATCHERS_MAX"),
+    ("daemon", "| {} a second", "rendezvousd.rpc.admission:QUICK_REFUSALS"),
+    ("daemon-loss", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
+    ("daemon-loss", "round trip of {}", "rendezvousd.core.lease_math:ROUND_TRIP_S"),
+    ("operations", "`join_timeout` ({})", "rdzv.cli.rdzv_conf:DEFAULT_JOIN_S"),
+    ("failover", "(etcd: {};", "rdzv.hosting.meeting:ETCD_TTL_S"),
+    ("failover", "folder: {}, on Lustre", "rendezvousd.folder_tree:TTL_S"),
+    ("failover", "on Lustre {})", "rendezvousd.folder_tree:LUSTRE_TTL_S"),
+    ("failover", "nothing answers for {}", "rdzv.hosting.meeting:ETCD_START_S"),
+    ("failover", "address {} times a second", "rendezvousd.hints:HINTS_PER_S"),
+]
+
+
+def number(digits, unit):
+    return float(digits.replace(",", "")) * UNITS[unit]
+
+
+def is_default(name, value):
+    """Return whether this value of an option of either program changes nothing."""
+    option = f"--{name}={value:.10g}"
+    backend = BACKENDS.get(name, [])
+    if name in DAEMON and load([*backend, option], {}) == load(backend, {}):
+        return True
+    return name.replace("-", "_") in ARGUMENTS and launcher(option) == launcher()
+
+
+def launcher(*options):
+    # --drain-grace also turns SIGTERM into a drain
+    return replace(parse([*LINE, *options, __file__], {}), notes=(), drain_signals=())
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_a_value_after_an_option_is_its_default(page):
+    named = re.findall(rf"`--([a-z-]+)`\s\((?:default )?{VALUE}\)", (ROOT / page).read_text())
+    assert [it for it in named if not is_default(it[0], number(*it[1:]))] == []
+
+
+def test_another_value_is_noticed():
+    assert is_default("leader-ttl", 2)
+    assert not is_default("leader-ttl", 3)
+    assert not is_default("shutdown-timeout", 31)
+
+
+@pytest.mark.parametrize("name", [name for name in ARGUMENTS if name not in ("nnodes", "master_addr", "master_port")])
+def test_the_help_of_the_launcher_has_its_defaults(name):
+    argument = ARGUMENTS[name]
+    shown = [it for it in re.findall(r"\(([\w.,]+)\)", argument.help) if it not in ("never", "all", "detected")]
+    assert [it for it in shown if launcher(f"--{argument.name}={it}") != launcher()] == []
+
+
+def test_the_limits_of_the_daemon():
+    rows = re.findall(r"^\|[^|]*\|[^|]*\| (.*) \| (`--.*) \|$", (ROOT / "docs/daemon.md").read_text(), re.MULTILINE)
+    pairs = [
+        pair
+        for values, names in rows
+        for pair in zip(re.findall(r"--([a-z-]+)", names), re.findall(VALUE, values), strict=False)
+    ]
+    assert len(pairs) > 5
+    assert [name for name, value in pairs if not is_default(name, number(*value))] == []
+
+
+def test_the_settings_of_a_job():
+    page = (ROOT / "docs/rdzvrun.md").read_text()
+    names = {"heartbeat": "heartbeat", "short_round": "short-round"}
+    pairs = [
+        pair
+        for keys, values in re.findall(r"^\| (`[^|]*) \|[^|]*\| ([\d, ]+) \|$", page, re.MULTILINE)
+        for pair in zip(re.findall(r"`(\w+)`", keys), map(float, values.split(", ")), strict=False)
+    ]
+    assert len(pairs) > 8
+    timing = Config().timing
+    assert dict(pairs)["lease"] == timing.heartbeat_s * timing.lease_intervals
+    assert [
+        it for it, value in pairs if it != "lease" and not is_default(names.get(it, it.replace("_", "-")), value)
+    ] == []
+
+
+@pytest.mark.parametrize(("page", "words", "constant"), CONSTANTS)
+def test_a_number_in_a_sentence_is_that_of_the_code(page, words, constant, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "client/rdzv/processes/bare")  # its programs import each other by name
+    text = " ".join((ROOT / "docs" / f"{page}.md").read_text().split())
+    found = re.search(VALUE.join(map(re.escape, words.split("{}"))), text)
+    module, _, attributes = constant.partition(":")
+    assert found is not None
+    assert number(*found.groups()) == reduce(getattr, attributes.split("."), importlib.import_module(module))
