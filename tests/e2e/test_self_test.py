@@ -64,16 +64,29 @@ def test_a_missing_node_fails_it(jobs):
 
 @pytest.mark.slow
 @pytest.mark.system(sandbox.missing())
-def test_a_pair_without_a_link_is_named(jobs, tmp_path):
+@pytest.mark.parametrize(
+    ("cut_off", "nnodes", "text"),
+    [
+        (1, "3", "n1 cannot reach n2 at .*; n2 cannot reach n1 at"),
+        (0, "2:3", "node n2 cannot reach the bootstrap store of n0"),
+    ],
+)
+def test_a_pair_without_a_link_is_named(jobs, tmp_path, cut_off, nnodes, text):
     with named_hosts(tmp_path, ("n0", "n1", "n2")) as hosts:
-        chain = f"type filter hook input priority 0; ip saddr {hosts[2].address} drop;"
-        subprocess.run([*hosts[1].inside, "nft", f"table inet cut {{ chain in {{ {chain} }}; }}"], check=True)
+        chain = f"type filter hook input priority 0; ip saddr {hosts[2].address} tcp dport != 29400 drop;"
+        subprocess.run([*hosts[cut_off].inside, "nft", f"table inet cut {{ chain in {{ {chain} }}; }}"], check=True)
         nodes = [
             jobs.launch(
-                it.name, "3", endpoint="n0", options=(*OPTIONS, f"--node-rank={at}"), worker=(), before=it.inside
+                it.name,
+                nnodes,
+                endpoint="n0",
+                conf={"last_call_timeout": "60"},
+                options=(*OPTIONS, f"--node-rank={at}"),
+                worker=(),
+                before=it.inside,
             )
             for at, it in enumerate(hosts)
         ]
         for node in nodes:
             assert node.ends() == 1
-            assert re.fullmatch("FAILED n1 cannot reach n2 at .*; n2 cannot reach n1 at .*", results(node)["ports"])
+            assert re.match(f"FAILED {text}", results(node)["ports"])

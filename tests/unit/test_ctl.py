@@ -15,10 +15,10 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
 from rdzv.operator.command_line import parse
-from rdzv.operator.diagnosis import CAUSES, REMEDIES, Topic
 from rdzv.operator.durations import duration, parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
+from rdzv.operator.topics import CAUSES, REMEDIES, Topic
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import ROOT
 

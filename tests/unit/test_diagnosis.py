@@ -10,8 +10,9 @@ import msgspec
 import pytest
 
 from rdzv.operator import command_line
-from rdzv.operator.diagnosis import Facts, Topic, why_job, why_node
+from rdzv.operator.diagnosis import Facts, why_job, why_node
 from rdzv.operator.records import Cause, Event, Job, Node, Progress
+from rdzv.operator.topics import Topic
 
 JOB = Job(
     id="job", uid="u", state="waiting", explain="the daemon's line", waits_for="", left_s=None, spares_explain="",

@@ -5,8 +5,6 @@ The rules for jobs are in RULES. The first one that applies answers, so causes s
 
 from __future__ import annotations
 
-import enum
-import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -16,6 +14,7 @@ from msgspec.structs import replace
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
+from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
@@ -27,60 +26,6 @@ FIRST_STEP_S = 120.0  # the same, while the time of a step is unknown
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
 NAMES_MAX = 3
 TRACEBACK_LINES = 4
-
-
-class Topic(str, enum.Enum):
-    """The headings of docs/operations.md."""
-
-    TOO_FEW = "too-few-nodes"
-    SIMILAR_IDS = "two-jobs-under-similar-ids"
-    OPTIONS = "different-options"
-    SAME_ID = "two-jobs-under-one-id"
-    CORDONED = "a-cordoned-host"
-    TOKEN = "a-refused-token"
-    LOST = "a-lost-node"
-    WORKER = "a-failing-worker"
-    SHORT = "short-rounds"
-    HANG = "a-worker-that-hangs"
-    UNREACHABLE = "nodes-that-cannot-reach-each-other"
-    STORE = "a-lost-bootstrap-store"
-    SITS_OUT = "a-node-that-sits-out"
-    UNFIT = "an-unfit-node"
-    STOPPING = "workers-that-do-not-stop"
-    NOT_READY = "nodes-that-are-not-ready"
-    LEASE = "workers-on-unreachable-nodes"
-    LAST_CALL = "the-last-call"
-    DAEMON = "a-restarted-daemon"
-    BACKEND = "trouble-with-etcd"
-    NO_DAEMON = "no-daemon-serves"
-    SPARE = "a-spare-that-is-not-let-in"
-    BUSY = "a-busy-worker"
-    JOINS = "nodes-that-join"
-    ASKED = "nodes-that-leave-or-are-removed"
-    RUNNING = "a-round-that-runs"
-    NOT_SERVED = "a-job-that-is-not-served"
-    ENDED = "an-ended-job"
-
-    def __str__(self) -> str:
-        return self.value
-
-
-CAUSES = {
-    "worker-failed": Topic.WORKER,
-    "worker-hung": Topic.HANG,
-    "node-lost": Topic.LOST,
-    "node-left": Topic.ASKED,
-    "node-removed": Topic.ASKED,
-    "growth": Topic.JOINS,
-    "operator": Topic.ASKED,
-    "network": Topic.UNREACHABLE,
-    "store-lost": Topic.STORE,
-    "join-timeout": Topic.TOO_FEW,
-    "short-rounds": Topic.SHORT,
-    "daemon-restarted": Topic.DAEMON,
-    "restart-requested": Topic.ASKED,
-    "hardware": Topic.UNFIT,
-}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +80,7 @@ def why_node(facts: Facts, name: str) -> Diagnosis:
     match node.state:
         case "unfit":
             return Diagnosis(
-                topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=_remedy(Topic.UNFIT, node=name)
+                topic=Topic.UNFIT, text=f"{name} is unfit: {node.unfit}.", todo=remedy(Topic.UNFIT, node=name)
             )
         case "spare" if job.spares_explain:
             return _spare(facts, f"{name} waits as a spare {for_s}: {job.spares_explain}.")
@@ -172,7 +117,7 @@ def _ended(facts: Facts) -> Diagnosis | None:
             return _options(f"{job.id} has failed: {cause.text}", refused[0])
         if cause.kind == "join-timeout" and (token := _refused_token(f"{job.id} has failed: {cause.text}.", facts)):
             return token
-        todo = f"{_remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
+        todo = f"{remedy(CAUSES[cause.kind], job=job.id, node=cause.node)} Then start the job again."
         text = f"{job.id} has failed: {cause.text}{_each_time(facts)}."
         return Diagnosis(topic=CAUSES[cause.kind], text=text, todo=todo, details=_tail(cause.traceback))
     return Diagnosis(topic=Topic.ENDED, text=f"{job.id}: {job.explain}.")
@@ -194,7 +139,7 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
         return None
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."
-    todo = _remedy(Topic.WORKER, job=job.id, node=cause.node)
+    todo = remedy(Topic.WORKER, job=job.id, node=cause.node)
     return Diagnosis(topic=Topic.WORKER, text=text, todo=todo, details=_tail(cause.traceback))
 
 
@@ -207,7 +152,7 @@ def _unreachable(facts: Facts) -> Diagnosis | None:
     state = "runs without a node" if out else "tries again"
     text = f"{job.id} {state if job.state == 'running' else 'waits'}: {cause.text}."
     topic = CAUSES[cause.kind]
-    return Diagnosis(topic=topic, text=text, todo=_remedy(topic, job=job.id, node=cause.node))
+    return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id, node=cause.node))
 
 
 def _busy(facts: Facts) -> Diagnosis | None:
@@ -230,7 +175,7 @@ def _unfit(facts: Facts) -> Diagnosis | None:
     if node is None or job.waits_for not in ("", "nodes"):
         return None
     text = f"{job.id} {'runs' if job.state == 'running' else 'waits'}: {job.explain}."
-    return Diagnosis(topic=Topic.UNFIT, text=text, todo=_remedy(Topic.UNFIT, node=node.name))
+    return Diagnosis(topic=Topic.UNFIT, text=text, todo=remedy(Topic.UNFIT, node=node.name))
 
 
 def _stopping(facts: Facts) -> Diagnosis | None:
@@ -243,7 +188,7 @@ def _stopping(facts: Facts) -> Diagnosis | None:
     longest = max((node.state_s for node in busy), default=0.0)
     names, first = _names([node.name for node in busy]), busy[0].name if busy else "NODE"
     text = f"All nodes of {job.id} wait for workers to stop on {names}, for {duration(longest)} now."
-    return Diagnosis(topic=Topic.STOPPING, text=text, todo=_remedy(Topic.STOPPING, node=first))
+    return Diagnosis(topic=Topic.STOPPING, text=text, todo=remedy(Topic.STOPPING, node=first))
 
 
 def _no_segment(facts: Facts) -> Diagnosis | None:
@@ -276,15 +221,15 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         others = f"Another job waits too, with {counts}: {alike[0].id}."
         if len(alike) > 1:
             others = f"{len(alike)} other jobs wait too: {_names([it.id for it in alike])}."
-        todo = _remedy(Topic.SIMILAR_IDS, job=job.id)
+        todo = remedy(Topic.SIMILAR_IDS, job=job.id)
         return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=todo)
     if lost := facts.absent("node-lost"):
-        todo = _remedy(Topic.LOST, job=job.id, node=lost[0].node)
+        todo = remedy(Topic.LOST, job=job.id, node=lost[0].node)
         return Diagnosis(topic=Topic.LOST, text=f"{text} {sentence(lost[0].text)}", todo=todo)
     if gone := facts.absent("node-removed") or facts.absent("node-left"):
-        todo = _remedy(Topic.TOO_FEW, job=job.id)
+        todo = remedy(Topic.TOO_FEW, job=job.id)
         return Diagnosis(topic=Topic.ASKED, text=f"{text} {sentence(gone[0].text)}", todo=todo)
-    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=_remedy(Topic.TOO_FEW, job=job.id))
+    return Diagnosis(topic=Topic.TOO_FEW, text=text, todo=remedy(Topic.TOO_FEW, job=job.id))
 
 
 def _other_waits(facts: Facts) -> Diagnosis | None:
@@ -300,7 +245,7 @@ def _other_waits(facts: Facts) -> Diagnosis | None:
         return None
     missing = facts.absent("node-lost")
     node = missing[0].node if missing else "the missing node"
-    todo = _remedy(topic, job=job.id, node=node)
+    todo = remedy(topic, job=job.id, node=node)
     return Diagnosis(topic=topic, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 
@@ -340,10 +285,10 @@ def _running(facts: Facts) -> Diagnosis:
     states = {node.state for node in facts.nodes}
     for state, topic in (("cooling down", Topic.SITS_OUT), ("spare", Topic.JOINS)):
         if state in states:
-            return Diagnosis(topic=topic, text=text, todo=_remedy(topic, job=job.id))
+            return Diagnosis(topic=topic, text=text, todo=remedy(topic, job=job.id))
     if job.last_break is not None:
         text += f" The previous round broke because {job.last_break.text}."
-    return Diagnosis(topic=Topic.RUNNING, text=text, todo=_remedy(Topic.RUNNING, job=job.id))
+    return Diagnosis(topic=Topic.RUNNING, text=text, todo=remedy(Topic.RUNNING, job=job.id))
 
 
 RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
@@ -361,51 +306,6 @@ RULES: tuple[Callable[[Facts], Diagnosis | None], ...] = (
     _running,
 )
 
-REMEDIES = {
-    Topic.TOO_FEW: (
-        "Start rdzvrun with --rdzv-id={job} on the missing node. If it runs there, its output names the daemon that it "
-        "reaches and what it waits for."
-    ),
-    Topic.SIMILAR_IDS: (
-        "If these are meant as one job, give all nodes the same --rdzv-id. If not, start rdzvrun with --rdzv-id={job} "
-        "on the missing node."
-    ),
-    Topic.OPTIONS: "Start rdzvrun on {node} again with the options of the other nodes.",
-    Topic.SAME_ID: "Give each job its own --rdzv-id, or close the old one: rdzvctl close {job}",
-    Topic.CORDONED: "Start the node on another host. Or accept launchers on {host} again: rdzvctl uncordon {host}",
-    Topic.TOKEN: (
-        "If it belongs to this job, start it again with the token of the other nodes (RENDEZVOUSD_TOKEN_FILE or "
-        "RENDEZVOUSD_TOKEN)."
-    ),
-    Topic.LOST: (
-        "Look at {node}: is the host up, does rdzvrun run there, and does it get enough CPU time? A new node can take "
-        "its place."
-    ),
-    Topic.WORKER: "Fix what the traceback shows. If it is always the same node, look at this host.",
-    Topic.HANG: (
-        "Look at the place that the stack shows. The other stacks are in the log directories of the nodes. If "
-        "the worker was only slow, use rdzv.phase() or a longer --hang-timeout."
-    ),
-    Topic.UNREACHABLE: (
-        "Allow connections between all nodes, on all ports above 1024. If a node has several addresses, choose one "
-        "that the others reach with --local-addr."
-    ),
-    Topic.SHORT: "The workers end soon after each start. Read the output of rdzvrun, and fix the script.",
-    Topic.STORE: "Read the output of rdzvrun on {node}. If memory was short there, use less of it.",
-    Topic.SITS_OUT: "Look at this host, and at rdzvctl events {job}. Its node returns by itself.",
-    Topic.UNFIT: "Repair {node}, or start another node. An unfit node returns by itself when it passes its checks.",
-    Topic.JOINS: "Nothing: they join by themselves, and all workers start again then.",
-    Topic.STOPPING: (
-        "Wait: they are killed after --shutdown-timeout (30 s). A process in state D outlives that, and its node loses "
-        "its seat then. No command ends this wait sooner, because old workers on {node} may still write."
-    ),
-    Topic.NOT_READY: "Read the output of rdzvrun there. A node that is not ready after 30 s loses its seat.",
-    Topic.BACKEND: "Fix etcd. Workers train on, and the daemon continues by itself when etcd answers.",
-    Topic.ASKED: "To see who asked for this, and why: rdzvctl events {job}",
-    Topic.DAEMON: "Wait: nodes connect again by themselves.",
-    Topic.RUNNING: "If training makes no progress, a worker hangs. To start all workers again: rdzvctl restart {job}",
-}
-
 
 # ------------------------------------------------------------------------------------------------ parts
 
@@ -415,12 +315,12 @@ def _gone(facts: Facts, name: str) -> Diagnosis:
     kinds = {"node-refused": Topic.OPTIONS, "node-lost": Topic.LOST}
     event = next(it for it in reversed(facts.events) if it.node == name and it.kind.startswith("node-"))
     topic = kinds.get(event.kind, Topic.ASKED)
-    todo = _remedy(topic, job=facts.job.id, node=name)
+    todo = remedy(topic, job=facts.job.id, node=name)
     return Diagnosis(topic=topic, text=f"In {facts.job.id}, {event.text}.", todo=todo)
 
 
 def _options(text: str, refused: Event) -> Diagnosis:
-    todo = _remedy(Topic.OPTIONS, node=refused.node)
+    todo = remedy(Topic.OPTIONS, node=refused.node)
     return Diagnosis(topic=Topic.OPTIONS, text=f"{text}. {sentence(refused.text)}", todo=todo)
 
 
@@ -428,7 +328,7 @@ def _cordoned(text: str, job: Job) -> Diagnosis:
     (host, why), *more = job.cordoned_hosts.items()
     others = f" So are {len(more)} other hosts." if len(more) > 1 else f" So is {more[0][0]}." if more else ""
     text += f" A launcher on {host} was refused, because this host is cordoned: {why.rstrip('.')}.{others}"
-    return Diagnosis(topic=Topic.CORDONED, text=text, todo=_remedy(Topic.CORDONED, host=host))
+    return Diagnosis(topic=Topic.CORDONED, text=text, todo=remedy(Topic.CORDONED, host=host))
 
 
 def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
@@ -438,7 +338,7 @@ def _refused_token(text: str, facts: Facts) -> Diagnosis | None:
         has_returned = joined and facts.job.round > 0 and ago_s > (facts.job.round_age_s or 0) + TOGETHER_S
         if ago_s < facts.job.age_s + TOGETHER_S and not has_returned:
             text += f" A launcher at {address} was refused {duration(ago_s)} ago: {reason}."
-            return Diagnosis(topic=Topic.TOKEN, text=text, todo=_remedy(Topic.TOKEN))
+            return Diagnosis(topic=Topic.TOKEN, text=text, todo=remedy(Topic.TOKEN))
     return None
 
 
@@ -459,7 +359,7 @@ def _is_stalled(node: Node) -> bool:
 
 def _kept_out(text: str, facts: Facts) -> Diagnosis:
     lines = " ".join(map(sentence, facts.job.kept_out))
-    return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=_remedy(Topic.SAME_ID, job=facts.job.id))
+    return Diagnosis(topic=Topic.SAME_ID, text=f"{text} {lines}", todo=remedy(Topic.SAME_ID, job=facts.job.id))
 
 
 def _spare(facts: Facts, text: str) -> Diagnosis:
@@ -530,12 +430,3 @@ def _names(names: Sequence[str]) -> str:
 def sentence(text: str) -> str:
     """Return a line as a sentence."""
     return f"{text[:1].upper()}{text[1:].rstrip('.')}."
-
-
-def _remedy(topic: Topic, **names: str) -> str:
-    """Return the remedy with these names. A name that follows a command of rdzvctl is quoted for the shell."""
-    return re.sub(
-        r"(rdzvctl \w+ )?\{(\w+)\}",
-        lambda found: found[1] + argument(names[found[2]]) if found[1] else names[found[2]],
-        REMEDIES.get(topic, ""),
-    )

@@ -12,7 +12,7 @@ from typing import Any
 
 from rdzv.operator import records
 from rdzv.operator.client import RETRY_S, Client, Disconnected
-from rdzv.operator.diagnosis import Facts, Topic, why_job
+from rdzv.operator.diagnosis import Facts, why_job
 from rdzv.operator.durations import duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.node_table import node_table
@@ -20,6 +20,7 @@ from rdzv.operator.printer import STYLES, Printer, fitted
 from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import one_line, paragraph
 from rdzv.operator.show import get_job, not_found, read_events, summary
+from rdzv.operator.topics import Topic
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 POLL_S = 0.5

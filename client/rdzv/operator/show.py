@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from rdzv.cli.spelling import closest
 from rdzv.operator import records
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
-from rdzv.operator.diagnosis import Facts, Topic, sentence, why_job, why_node
+from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
 from rdzv.operator.durations import duration
 from rdzv.operator.failures import Denied, ExitCode, Failure
 from rdzv.operator.node_table import node_table, training
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
+from rdzv.operator.topics import Topic
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NAMES_MAX = 10

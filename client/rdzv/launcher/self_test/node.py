@@ -58,12 +58,15 @@ class SelfTestNode(Launcher):
     ) -> None:
         self._folder = TemporaryDirectory(prefix="rdzv-self-test-")
         self._was_spare = False
+        self._broken_link = ""  # the launchers have found it, and a job with a range of nodes has gone on without one
         super().__init__(options, {**environ, FOLDER: self._folder.name}, console, began_at, meeting)
 
     async def run(self) -> orders.Exit:
         with self._folder:
             end = await super().run()
             rows = self._read_rows()
+        if self._broken_link:
+            rows.append(report.Row(report.PORTS, report.FAILED, None, self._broken_link))
         self._console.close()
         if self._was_spare and self._agent.worker_group is None and not end.code:
             faults = "; ".join(it.text for it in self._agent.gate.failed)
@@ -76,8 +79,11 @@ class SelfTestNode(Launcher):
 
     def _after_step(self) -> None:
         super()._after_step()
-        status = self._agent.desired_state.status if self._agent.desired_state is not None else None
-        self._was_spare |= isinstance(status, Waiting) and status.reason is WaitReason.SPARE
+        if (desired := self._agent.desired_state) is None:
+            return
+        self._was_spare |= isinstance(desired.status, Waiting) and desired.status.reason is WaitReason.SPARE
+        if desired.cause is not None and desired.cause.kind == "NETWORK" and desired.cause.final:
+            self._broken_link = self._broken_link or desired.cause.text
 
     async def _spawn(self, order: orders.Spawn) -> None:
         self._write_node()

@@ -1,0 +1,117 @@
+"""The kinds of trouble that `rdzvctl why` knows, and what to do about each."""
+
+from __future__ import annotations
+
+import enum
+import re
+
+from rdzv.operator.safe_text import argument
+
+
+class Topic(str, enum.Enum):
+    """The headings of docs/operations.md."""
+
+    TOO_FEW = "too-few-nodes"
+    SIMILAR_IDS = "two-jobs-under-similar-ids"
+    OPTIONS = "different-options"
+    SAME_ID = "two-jobs-under-one-id"
+    CORDONED = "a-cordoned-host"
+    TOKEN = "a-refused-token"
+    LOST = "a-lost-node"
+    WORKER = "a-failing-worker"
+    SHORT = "short-rounds"
+    HANG = "a-worker-that-hangs"
+    UNREACHABLE = "nodes-that-cannot-reach-each-other"
+    STORE = "a-lost-bootstrap-store"
+    SITS_OUT = "a-node-that-sits-out"
+    UNFIT = "an-unfit-node"
+    STOPPING = "workers-that-do-not-stop"
+    NOT_READY = "nodes-that-are-not-ready"
+    LEASE = "workers-on-unreachable-nodes"
+    LAST_CALL = "the-last-call"
+    DAEMON = "a-restarted-daemon"
+    BACKEND = "trouble-with-etcd"
+    NO_DAEMON = "no-daemon-serves"
+    SPARE = "a-spare-that-is-not-let-in"
+    BUSY = "a-busy-worker"
+    JOINS = "nodes-that-join"
+    ASKED = "nodes-that-leave-or-are-removed"
+    RUNNING = "a-round-that-runs"
+    NOT_SERVED = "a-job-that-is-not-served"
+    ENDED = "an-ended-job"
+
+    def __str__(self) -> str:
+        return self.value
+
+
+CAUSES = {
+    "worker-failed": Topic.WORKER,
+    "worker-hung": Topic.HANG,
+    "node-lost": Topic.LOST,
+    "node-left": Topic.ASKED,
+    "node-removed": Topic.ASKED,
+    "growth": Topic.JOINS,
+    "operator": Topic.ASKED,
+    "network": Topic.UNREACHABLE,
+    "store-lost": Topic.STORE,
+    "join-timeout": Topic.TOO_FEW,
+    "short-rounds": Topic.SHORT,
+    "daemon-restarted": Topic.DAEMON,
+    "restart-requested": Topic.ASKED,
+    "hardware": Topic.UNFIT,
+}
+
+
+REMEDIES = {
+    Topic.TOO_FEW: (
+        "Start rdzvrun with --rdzv-id={job} on the missing node. If it runs there, its output names the daemon that it "
+        "reaches and what it waits for."
+    ),
+    Topic.SIMILAR_IDS: (
+        "If these are meant as one job, give all nodes the same --rdzv-id. If not, start rdzvrun with --rdzv-id={job} "
+        "on the missing node."
+    ),
+    Topic.OPTIONS: "Start rdzvrun on {node} again with the options of the other nodes.",
+    Topic.SAME_ID: "Give each job its own --rdzv-id, or close the old one: rdzvctl close {job}",
+    Topic.CORDONED: "Start the node on another host. Or accept launchers on {host} again: rdzvctl uncordon {host}",
+    Topic.TOKEN: (
+        "If it belongs to this job, start it again with the token of the other nodes (RENDEZVOUSD_TOKEN_FILE or "
+        "RENDEZVOUSD_TOKEN)."
+    ),
+    Topic.LOST: (
+        "Look at {node}: is the host up, does rdzvrun run there, and does it get enough CPU time? A new node can take "
+        "its place."
+    ),
+    Topic.WORKER: "Fix what the traceback shows. If it is always the same node, look at this host.",
+    Topic.HANG: (
+        "Look at the place that the stack shows. The other stacks are in the log directories of the nodes. If "
+        "the worker was only slow, use rdzv.phase() or a longer --hang-timeout."
+    ),
+    Topic.UNREACHABLE: (
+        "Allow connections between all nodes, on all ports above 1024. If a node has several addresses, choose one "
+        "that the others reach with --local-addr."
+    ),
+    Topic.SHORT: "The workers end soon after each start. Read the output of rdzvrun, and fix the script.",
+    Topic.STORE: "Read the output of rdzvrun on {node}. If memory was short there, use less of it.",
+    Topic.SITS_OUT: "Look at this host, and at rdzvctl events {job}. Its node returns by itself.",
+    Topic.UNFIT: "Repair {node}, or start another node. An unfit node returns by itself when it passes its checks.",
+    Topic.JOINS: "Nothing: they join by themselves, and all workers start again then.",
+    Topic.STOPPING: (
+        "Wait: they are killed after --shutdown-timeout (30 s). A process in state D outlives that, and its node loses "
+        "its seat then. No command ends this wait sooner, because old workers on {node} may still write."
+    ),
+    Topic.NOT_READY: "Read the output of rdzvrun there. A node that is not ready after 30 s loses its seat.",
+    Topic.BACKEND: "Fix etcd. Workers train on, and the daemon continues by itself when etcd answers.",
+    Topic.ASKED: "To see who asked for this, and why: rdzvctl events {job}",
+    Topic.DAEMON: "Wait: nodes connect again by themselves.",
+    Topic.RUNNING: "If training makes no progress, a worker hangs. To start all workers again: rdzvctl restart {job}",
+}
+
+
+def remedy(topic: Topic, **names: str) -> str:
+    """Return the remedy with these names. A name that follows a command of rdzvctl is quoted for the shell."""
+    return re.sub(
+        r"(rdzvctl \w+ )?\{(\w+)\}",
+        lambda found: found[1] + argument(names[found[2]]) if found[1] else names[found[2]],
+        REMEDIES.get(topic, ""),
+    )
