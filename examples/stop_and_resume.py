@@ -9,7 +9,6 @@ True at the same step on all workers.
 from __future__ import annotations
 
 import argparse
-import os
 from pathlib import Path
 
 import torch
@@ -54,9 +53,8 @@ def main() -> None:
 
 def save(state: object, path: Path) -> None:
     """Replace the checkpoint atomically."""
-    unfinished = path.with_suffix(".tmp")
-    torch.save(state, unfinished)
-    os.replace(unfinished, path)
+    with rdzv.publish(path) as temporary:
+        torch.save(state, temporary)
 
 
 main()

@@ -6,14 +6,20 @@ data, and no error follows. A checkpoint of such data looks like any other one.
 
 from __future__ import annotations
 
+import glob
 import os
 import secrets
 import shutil
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Protocol
+
+ABANDONED_S = 3600.0  # without a write
 
 
 class Round(Protocol):
@@ -27,11 +33,29 @@ class Round(Protocol):
 
 
 _round: Round | None = None  # inside `with world.process_group()`
+_thread = 0
 
 
 def follow(round_: Round | None) -> None:
-    global _round
-    _round = round_
+    """Begin or end the block of a round, in the thread that trains."""
+    global _round, _thread
+    _round, _thread = round_, threading.get_ident()
+    if round_ is not None:
+        _guard_torch_save()
+
+
+@cache
+def _guard_torch_save() -> None:
+    """torch.save waits for the GPU while it holds the GIL, so no thread could abort a collective. Before that it asks
+    its registered functions where each storage is. This one waits without the GIL, and has no answer."""
+
+    def tag(_: object) -> None:
+        if _round is not None and _thread == threading.get_ident() and wait_for_gpu():
+            _round.check()
+
+    import torch
+
+    torch.serialization.register_package(-1, tag, lambda *_: None)
 
 
 os.register_at_fork(after_in_child=lambda: follow(None))
@@ -72,6 +96,7 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
     target = Path(path)
     confirm()
     target.parent.mkdir(parents=True, exist_ok=True)
+    _remove_abandoned(target)
     # In a hidden folder, so the file can have its own name: some writers choose their format by it.
     folder = target.parent / f".{target.name}.{secrets.token_hex(4)}.tmp"
     folder.mkdir()
@@ -86,6 +111,14 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
         _flush(target.parent)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _remove_abandoned(target: Path) -> None:
+    """Remove what killed processes have left of this result."""
+    for folder in target.parent.glob(f".{glob.escape(target.name)}.{'[0-9a-f]' * 8}.tmp"):
+        with suppress(OSError):  # another process removes it too
+            if max(it.stat().st_mtime for it in (folder, *folder.rglob("*"))) < time.time() - ABANDONED_S:
+                shutil.rmtree(folder)
 
 
 def _flush(path: Path) -> None:

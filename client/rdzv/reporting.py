@@ -222,8 +222,8 @@ def phase(name: str, *, timeout: float | None = None) -> Iterator[None]:
     """
     if timeout is not None and not 0 < timeout < math.inf:
         raise ValueError(f"timeout: need a number of seconds above 0, got {timeout!r}")
+    confirm()  # a collective of the last step that hangs must not get the limit of this phase
     with _phase(name, 0 if timeout is None else max(1, round(timeout * 1000))):
-        confirm()
         yield
         confirm()
 

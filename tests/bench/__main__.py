@@ -10,11 +10,19 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, gpu, host_loss, real_scripts, scale, scenarios, siege, watchers
+from tests.bench import ask, durable, gpu, host_loss, real_scripts, scale, scenarios, siege, state_costs, watchers
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
-OTHERS = {**real_scripts.BENCHES, **host_loss.BENCHES, **durable.BENCHES, **siege.BENCHES, **ask.BENCHES, **gpu.BENCHES}
+OTHERS = {
+    **real_scripts.BENCHES,
+    **host_loss.BENCHES,
+    **durable.BENCHES,
+    **siege.BENCHES,
+    **ask.BENCHES,
+    **state_costs.BENCHES,
+    **gpu.BENCHES,
+}
 HELP = """\
 benchmarks:
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
@@ -38,6 +46,9 @@ benchmarks:
   ask         what a worker pays in each step to know whether it must stop, in three ways
   health      what the built-in health checks add to a restart, on eight stand-in GPUs
   shape       what node multiples and segments add to a round of 10,000 nodes
+  state_step       what world.step() adds to a step, with a state of 500 MB
+  state_transfer   this state to a new worker, against one tensor of its size; time and memory
+  in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
   all         each of them
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a

@@ -37,12 +37,12 @@ def restarts(repeat):
                 before = _node_mb(scene)
                 if isinstance(side, Ours):
                     learning.add(side.name, _wait_for_state(side, "learned") - first_step_at)
-                _settle(side)
+                settle(side)
                 worker_mb = _mb(psutil.Process(scene.events()[-1].pid))
                 memory.add(side.name, _node_mb(scene) - before if isinstance(side, Ours) else worker_mb)
                 for _ in range(max(repeat, KILLS)):
                     restart.add(side.name, _kill_worker(scene))
-                    _settle(side)
+                    settle(side)
                 if isinstance(side, Ours):
                     memory.add("ours, restarted", _node_mb(scene) - before)
     return cases
@@ -90,7 +90,7 @@ def spare(repeat):
             for index in range(2, 2 + repeat):
                 victim = psutil.Process(scene.launchers[-1].pid)
                 side.node(scene, index, "2")
-                _settle(side, nodes=3)
+                settle(side, nodes=3)
                 others = victim.children(recursive=True) if side.orphans else []
                 killed_at = sigkill(victim.pid)
                 for process in others:
@@ -120,7 +120,7 @@ def _kill_worker(scene):
     return scene.need_world(2, killed_at) - killed_at
 
 
-def _settle(side, nodes=1):
+def settle(side, nodes=1):
     if not isinstance(side, Ours):
         time.sleep(nodes**2)  # a spare needs some seconds to start
         return

@@ -8,9 +8,9 @@ import torch
 from tests.cuda.conftest import WORKERS
 
 
-def train(jobs, env, *arguments, nproc=3, timeout_s=60):
+def train(jobs, env, *arguments, nproc=3):
     options = (f"--nproc-per-node={nproc}", "--max-restarts=2", "--recovery=inprocess", "--start-method=zygote")
-    worker = (f"--inprocess-timeout={timeout_s}", str(WORKERS / "survives.py"), *arguments)
+    worker = ("--inprocess-timeout=60", str(WORKERS / "survives.py"), *arguments)
     node = jobs.run("a", *options, *worker, env={**env, "HARNESS_DIR": str(jobs.directory)})
     assert node.ends() == 0
     return node.text()
@@ -43,7 +43,7 @@ def test_survivors_go_on_when_a_node_is_replaced(jobs, gpus):
 
 def test_a_network_error_ends_the_round_and_no_worker(jobs, stand_ins):
     text = train(jobs, stand_ins().env, "network", "--backend=nccl")
-    assert "rank 2 on a could not finish a collective" in text
+    assert re.search(r"rank 2 on \S+ could not finish a collective", text)
     assert (births(text), first_steps(text)) == ([1, 1, 1], [0, 5])
 
 
@@ -61,8 +61,15 @@ def test_the_result_of_an_aborted_collective_is_not_saved(jobs, gpus, guard):
     assert saved == {"saved-2.pt": [1, 1]}
 
 
-def test_the_launcher_prints_why_it_replaces_a_survivor_in_torch_save(jobs, gpus):
-    """torch.save waits for the GPU while it holds the GIL, so no thread can abort the collective."""
-    text = train(jobs, gpus("a", 3), "kill", "--saves=unguarded", timeout_s=5)
-    assert (births(text), first_steps(text)) == ([2, 1, 2], [0, 5])
-    assert re.search(r"rank 0 .*--inprocess-timeout", text)
+@pytest.mark.parametrize("how", ["unguarded", "unguarded-copy"])
+def test_a_survivor_in_torch_save_survives_and_writes_no_zeros(jobs, gpus, how):
+    text = train(jobs, gpus("a", 2), "kill", f"--saves={how}", nproc=2)
+    assert births(text) == [1, 2]
+    with pytest.raises(RuntimeError):
+        torch.load(jobs.directory / "saved-1.pt", map_location="cpu")
+
+
+def test_a_slow_abort_ends_no_survivor(jobs, stand_ins):
+    host = stand_ins()
+    host.set(abort_ms=3000)
+    assert births(train(jobs, host.env, "kill", "--backend=cpu:gloo,cuda:nccl")) == [1, 1, 2]

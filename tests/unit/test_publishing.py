@@ -1,5 +1,7 @@
 """`rdzv.publish()`, and the other places that confirm the results of collectives."""
 
+import os
+
 import pytest
 
 import rdzv
@@ -54,3 +56,14 @@ def test_no_guard_lets_the_results_of_an_aborted_collective_pass(tmp_path, link,
     link.broken.clear()
     variables = ("RUN_ID", "JOB_UID", "ROUND_UID", "ENDPOINT")
     assert not rdzv.is_current(environ={getattr(rdzv.worker, name): "127.0.0.1:1" for name in variables})
+
+
+def test_only_old_remains_of_killed_writers_are_removed(tmp_path):
+    old, recent, foreign = (tmp_path / f".model[1].pt.{it}.tmp" for it in ("0123abcd", "4567abcd", "mine"))
+    for folder in (old, recent, foreign):
+        folder.mkdir()
+    for folder in (old, foreign):
+        os.utime(folder, (0, 0))
+    with rdzv.publish(tmp_path / "model[1].pt") as temporary:
+        temporary.touch()
+    assert [folder.exists() for folder in (old, recent, foreign)] == [False, True, True]

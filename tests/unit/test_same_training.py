@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import rdzv
-from rdzv.inprocess import contents, default_generators, torch_private
+from rdzv.inprocess import contents, default_generators, torch_private, undo
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.state import State, tracker_of
 from tests.unit.thread_ranks import Threads
@@ -237,14 +237,14 @@ def test_a_loader_can_still_be_sent_to_loader_processes():
 
 
 @pytest.fixture
-def clones(monkeypatch):
-    found, clone = [], torch.Tensor.clone
-    monkeypatch.setattr(torch.Tensor, "clone", lambda it: found.append(it.numel()) or clone(it))
+def copies(monkeypatch):
+    found, copy = [], undo._Followed._copy
+    monkeypatch.setattr(undo._Followed, "_copy", lambda self, it: found.append(it.numel()) or copy(self, it))
     return found
 
 
 @pytest.mark.parametrize("through_data", [False, True])
-def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(clones, through_data):
+def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(copies, through_data):
     state = learner(average=torch.zeros(LARGE + 1))
     state.model.register_buffer("table", torch.zeros(LARGE + 2))
     state.model.register_buffer("queue", torch.zeros(LARGE + 3))
@@ -253,12 +253,12 @@ def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(clones
         (tensor.data if through_data else tensor).add_(1)
 
     for _ in range(5):
-        clones.clear()
+        copies.clear()
         with step(state):
             add(state.model.queue)
             state.optimizer.step()
             add(state.average)
-    assert [size for size in clones if size > LARGE] == [LARGE + 3]
+    assert [size for size in copies if size > LARGE] == [LARGE + 3]
     break_in(state, lambda: add(state.model.queue))
     assert ([int(it[0]) for it in (state.model.queue, state.average)], state._is_whole) == ([5, 5], True)
 

@@ -95,7 +95,8 @@ def test_only_workers_that_take_part_are_waited_for_and_then_killed():
     sim.desired_state(GATHERING, watermark=1)
     assert sim.receive(LinkClosed(local_rank=3)) == []
     sim.now = wakes_at(sim.agent)
-    given_up, stop = sim.receive(TimePassed())
+    given_up, line, stop = sim.receive(TimePassed())
+    assert line.text == "local rank 1 is replaced: still in the round after 10 s (--inprocess-timeout)"
     assert (given_up, stop.survivors, stop.grace_s) == (GiveUp(frozenset({1}), kill=True), set(), 20)
 
 

@@ -50,6 +50,7 @@ LINES: dict[str, list[str]] = {
     "stop_wanted": [messages.stop_wanted("node node-abc is drained: new disk (user root)")],
     "got": [messages.got(15), messages.STILL_DRAINING],
     "still_in_round": [messages.still_in_round(10)],
+    "replaces": [messages.replaces([0, 2], 10)],
     "waits_for_state": [messages.waits_for_state("rank 1234 is in the phase 'evaluation'")],
     "unsaved": [messages.unsaved(messages.left(STOP), 63)],
     "unasked": [messages.unasked(1234)],

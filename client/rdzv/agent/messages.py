@@ -111,6 +111,12 @@ def still_in_round(within_s: float) -> str:
     return f"its process has not left the round within {within_s:g} s"
 
 
+def replaces(local_ranks: list[int], within_s: float) -> str:
+    which, verb = ("local ranks", "are") if local_ranks[1:] else ("local rank", "is")
+    ranks = ", ".join(map(str, local_ranks))
+    return f"{which} {ranks} {verb} replaced: still in the round after {within_s:g} s (--inprocess-timeout)"
+
+
 def waits_for_state(busy: str) -> str:
     return f"{busy}; the next round waits for it, because it has the state"
 

@@ -86,6 +86,8 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if not stuck:
         return agent, orders
     agent = _follow(agent, messages.still_in_round(agent.config.leave_round_s))
+    if not agent.config.never_replaced:
+        orders = [LogLine(Topic.NEWS, messages.replaces(sorted(stuck), agent.config.leave_round_s)), *orders]
     return agent, [GiveUp(stuck, kill=not agent.config.never_replaced), *orders]
 
 

@@ -23,6 +23,7 @@ from rdzv.inprocess import transfer
 
 LARGE_BYTES = 64 << 10  # a smaller tensor is copied faster than its changes are followed
 CONSTANT = frozenset({int, float, bool, str, bytes, type(None)})
+_PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 def has_state_dict(value: object) -> bool:
@@ -37,11 +38,9 @@ def is_model_or_optimizer(value: object) -> bool:
     return isinstance(value, torch.nn.Module | torch.optim.Optimizer)
 
 
-def is_plain_tensor(value: object) -> bool:
+def is_plain_tensor(value: Any) -> bool:
     """Return whether this is a tensor whose elements are in one block of this process's memory."""
-    if not isinstance(value, torch.Tensor) or type(value) not in (torch.Tensor, torch.nn.Parameter):
-        return False
-    return value.layout is torch.strided and not value.is_quantized and not value.is_meta
+    return type(value) in _PLAIN and value.layout is torch.strided and not value.is_quantized and not value.is_meta
 
 
 def is_large(value: Any) -> bool:
@@ -180,11 +179,13 @@ def digest(content: Any, *, with_weights: bool = True) -> bytes:
     tensors of floating-point numbers."""
 
     def canonical(part: Any) -> Any:
+        if type(part) in CONSTANT:
+            return part
         if isinstance(part, torch.Tensor):
-            is_compared = is_plain_tensor(part) and not is_large(part)
-            return part if is_compared and (with_weights or not part.is_floating_point()) else None
+            is_compared = with_weights or not part.dtype.is_floating_point
+            return part if is_compared and is_plain_tensor(part) and not is_large(part) else None
         if isinstance(part, dict):
-            return sorted((repr(name), encode(canonical(it))) for name, it in part.items())
+            return [(name, canonical(part[name])) for name in sorted(part, key=repr)]
         if isinstance(part, set | frozenset):
             return sorted(encode(canonical(it)) for it in part)
         if type(part) in (list, tuple):

@@ -78,6 +78,7 @@ class Groups:
         self._handling = os.environ.get(_HANDLING, _TORCHS_DEFAULT)
         self._store: Any = None
         self._round: object = None
+        self._is_aborting = False
         self._connecting: threading.Thread | None = None
         self._scripts_hook = self._torchs_hook = sys.excepthook
         self._formed_at = math.inf  # of the present group
@@ -108,6 +109,10 @@ class Groups:
         if options.get(kept_group.OPTION):
             self.kept = self.kept or kept_group.KeptGroup()
             self.kept.form(options)
+        elif survives and (gpu := _named_gpu(backend, options)) is not None:
+            # With `device_id`, torch makes the communicator in this call, and nothing ends that: see `connect`.
+            dist.init_process_group(backend or "nccl", **{**options, "device_id": None})
+            dist.group.WORLD.bound_device_id = torch_private.cuda_backend(dist.group.WORLD).bound_device_id = gpu
         else:
             dist.init_process_group(backend, **options)
         self._torchs_hook = sys.excepthook
@@ -117,15 +122,21 @@ class Groups:
             log.warning(_HIDDEN)
 
     def connect(self, check: Callable[[], None]) -> None:
-        """Make the NCCL communicator of the default group, if the state is sent with it. `check` raises an exception if
-        the round is over.
+        """Make the NCCL communicator of the default group, if it has one. `check` raises an exception if the round is
+        over.
 
         If a worker dies meanwhile, torch waits for it while it holds the lock that an abort needs. So another thread
         waits, and is left behind with its group.
         """
-        device = default_device()
-        if device.type != "cuda":
+        if "cuda:nccl" not in dist.get_backend_config():
             return
+        device, is_needed = default_device(), True
+        if device.type == "cpu":  # the script may never use a GPU
+            known = torch.tensor([(gpu := _own_gpu()) is not None], dtype=torch.uint8, device="cpu")
+            dist.all_reduce(known, dist.ReduceOp.MIN)
+            if not known:
+                return
+            device, is_needed = gpu, False
         group, token, errors = dist.group.WORLD, torch.zeros(1, device="cpu").to(device), []
 
         def reduce() -> None:
@@ -141,7 +152,7 @@ class Groups:
             check()
             thread.join(POLL_S)
         self._connecting = None
-        if errors:
+        if errors and is_needed:
             raise errors.pop()
 
     def nccl_error(self) -> str:
@@ -157,11 +168,13 @@ class Groups:
     def _held(self) -> list[int]:
         return [used.round for used in list(self._earlier) if used.idle_since is None and used.is_held]
 
-    def end_collectives(self) -> None:
-        """End all collectives, from another thread than theirs. One call may miss some of gloo's."""
+    def end_collectives(self) -> bool:
+        """End all collectives, from another thread than theirs. One call may miss some of gloo's. Return whether an
+        abort of NCCL is still running."""
         self._present = torch_private.all_groups() or self._present
         gloo_sockets.shut_down(self._sockets)
         self._abort_nccl()
+        return self._is_aborting or any(thread.is_alive() for thread in list(self._aborts.values()))
 
     def _abort_nccl(self) -> None:
         """Begin to abort the communicators of all groups at the same time. The end of one waits for the GPU, and so for
@@ -183,7 +196,9 @@ class Groups:
         if groups:
             self._earlier.append(_Used(groups, self._store, round_))
         if failed and torch_private.all_groups() and torch.cuda.is_initialized():
+            self._is_aborting = True
             self._abort()
+            self._is_aborting = False
         if dist.is_initialized():
             dist.destroy_process_group()
         self._aborts = {}  # it would keep them
@@ -255,5 +270,29 @@ def default_device() -> torch.device:
     if "cpu" in backends:
         return torch.device("cpu")
     kind = next(iter(backends))
-    bound = getattr(dist.group.WORLD, "bound_device_id", None)
-    return bound or torch.device(kind, getattr(torch, kind).current_device())
+    gpu = _own_gpu() if kind == "cuda" else None
+    return gpu or torch.device(kind, getattr(torch, kind).current_device())
+
+
+def _named_gpu(backend: str | None, options: dict[str, Any]) -> torch.device | None:
+    """Return the GPU that the options name for NCCL."""
+    named = options.get("device_id")
+    if named is None or "nccl" not in (backend or "nccl") or not torch.cuda.is_available():
+        return None
+    device = torch.device("cuda", named) if isinstance(named, int) else torch.device(named)
+    return device if device.type == "cuda" and device.index is not None else None
+
+
+def _own_gpu() -> torch.device | None:
+    """Return the GPU of this worker. None: the script has not chosen one yet."""
+    if (bound := getattr(dist.group.WORLD, "bound_device_id", None)) or not torch.cuda.is_initialized():
+        return bound
+    current, local, count = (
+        torch.cuda.current_device(),
+        int(os.environ.get("LOCAL_RANK", "0")),
+        torch.cuda.device_count(),
+    )
+    if current or not local or count == 1:
+        return torch.device("cuda", current)
+    # The script has not called set_device(), or shares the first GPU.
+    return torch.device("cuda", local) if local < count and torch.cuda.memory_allocated(local) else None

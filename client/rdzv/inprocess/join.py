@@ -90,7 +90,7 @@ class _Link(LauncherLink):
     """The socket to the process that is the launcher of this one. Neither ends with the other."""
 
     def __init__(
-        self, fd: int, launcher: subprocess.Popen[bytes], end: Callable[[], None], tidy: Callable[[], None]
+        self, fd: int, launcher: subprocess.Popen[bytes], end: Callable[[], object], tidy: Callable[[], None]
     ) -> None:
         self._launcher = launcher
         self._launcher_ended = threading.Event()

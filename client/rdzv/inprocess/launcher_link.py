@@ -56,7 +56,7 @@ Position = tuple[int, int, float, int]
 OTHERS_UNIT_S = 0.05
 
 
-def connect(end: Callable[[], None], tidy: Callable[[], None]) -> LauncherLink | None:
+def connect(end: Callable[[], object], tidy: Callable[[], None]) -> LauncherLink | None:
     """Return the link to the launcher. None: this process cannot be recovered inside itself, because the launcher has
     not asked for it, or a program in between has closed the descriptor. For `end` and `tidy` see LauncherLink."""
     fd, _, inode = os.environ.pop(VARIABLE, "").partition(":")
@@ -68,9 +68,10 @@ def connect(end: Callable[[], None], tidy: Callable[[], None]) -> LauncherLink |
 
 
 class LauncherLink:
-    """`end`: end all collectives of this process; it may be called often. `tidy`: called from time to time."""
+    """`end`: end all collectives of this process; it may be called often, and returns whether NCCL is still being
+    aborted, which can take seconds. `tidy`: called from time to time."""
 
-    def __init__(self, fd: int, end: Callable[[], None], tidy: Callable[[], None]) -> None:
+    def __init__(self, fd: int, end: Callable[[], object], tidy: Callable[[], None]) -> None:
         os.set_inheritable(fd, False)
         self._channel = Channel(socket.socket(fileno=fd))
         self._sending = threading.Lock()
@@ -188,9 +189,9 @@ class LauncherLink:
                 blocked = None
                 self._tidy()
                 continue
-            self._end()
+            is_aborting = self._end()
             at, now = _position(self._worker), time.monotonic()
-            if at is None or at != blocked:
+            if at is None or at != blocked or is_aborting:
                 blocked, since = at, now
             elif now >= since + STUCK_S:
                 _give_up()

@@ -10,6 +10,7 @@ import torch
 from rdzv.inprocess import advice, contents, default_generators, layout, own, torch_private
 from rdzv.inprocess.copies import Copy
 from rdzv.inprocess.default_generators import States
+from rdzv.inprocess.undo import is_audit
 
 HEAVY_BYTES = 1 << 20  # of one rank in one step
 HEAVY_STEPS = 3  # in a row. A new permutation for each epoch does no harm
@@ -28,6 +29,7 @@ class Lint:
         self._has_begun = False
         self._heavy = 0
         self._gaps_have_collectives = False
+        self._gaps = 0  # with a collective, in a row
         self.forget_group()
 
     def forget_group(self) -> None:
@@ -60,7 +62,9 @@ class Lint:
                     self._give(advice.ACCUMULATES, name=name)
 
     def after_step(self, digests: Digests) -> None:
-        self._at_end = torch_private.collectives(), digests() if self._gaps_have_collectives else {}
+        # If each gap has a collective, some of them show enough.
+        looks = self._gaps_have_collectives and is_audit(self._gaps)
+        self._at_end = torch_private.collectives(), digests() if looks else {}
 
     def at_resume_point(self, committed: Copy, items: Copy, states: States, digests: Digests) -> None:
         """`committed`: this rank's values before the optimizers of the last step. The others are the present ones."""
@@ -69,8 +73,10 @@ class Lint:
                 self._give(advice.LATE, what=f"state.{name}")
         if default_generators.differ(own.part(committed, own.RESUME), states):
             self._give(advice.LATE_DRAWS)
-        if self._at_end is not None and self._at_end[0] != torch_private.collectives():
-            self._gaps_have_collectives = True
+        if self._at_end is None or self._at_end[0] == torch_private.collectives():
+            self._gaps = 0
+        else:
+            self._gaps_have_collectives, self._gaps = True, self._gaps + 1
             for name in differing([self._at_end[1], digests()]) if self._at_end[1] else ():
                 self._give(advice.AFTER_COLLECTIVE, name=name)
         self._at_end = None

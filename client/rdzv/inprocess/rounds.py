@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from rdzv.inprocess.state import State
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
-Connect = Callable[[Callable[[], None], Callable[[], None]], "LauncherLink | None"]
+Connect = Callable[[Callable[[], object], Callable[[], None]], "LauncherLink | None"]
 F = TypeVar("F", bound=Callable[["World"], object])
 
 # The neighbours of a worker that died get an error before the launcher knows of the death, and long before if a whole
@@ -83,11 +83,10 @@ class Loop:
             self.groups = Groups()
         return self.groups
 
-    def _end_calls(self) -> None:
+    def _end_calls(self) -> bool:
         if _has_round_store() and self.store is not None:
             self.store.end_call()
-        if self.groups is not None:
-            self.groups.end_collectives()
+        return self.groups is not None and self.groups.end_collectives()
 
     def _tidy(self) -> None:
         if self.groups is not None:

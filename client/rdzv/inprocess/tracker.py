@@ -82,6 +82,9 @@ class Tracker:
         del compared["step"]
         return {name: contents.digest(contents.read(it), with_weights=with_weights) for name, it in compared.items()}
 
+    def _light_digests(self) -> dict[str, bytes]:
+        return self.digests(with_weights=False)
+
     # ---------------------------------------------------------------------------------------------------- steps
 
     def _before_fetch(self) -> None:
@@ -91,7 +94,7 @@ class Tracker:
 
     def _reach_resume_point(self, items: Copy, states: States) -> None:
         self._resume = items | own.random_items(states, None)
-        self.lint.at_resume_point(self._committed, items, states, self.digests)
+        self.lint.at_resume_point(self._committed, items, states, self._light_digests)
 
     def begin_step(self) -> None:
         """Record what is needed to undo the step. This uses no collective."""
@@ -225,7 +228,7 @@ class Tracker:
         self._end_step(counts=True)
         self.forget_resume_point()
         self._at_end = default_generators.read()
-        self.lint.after_step(self.digests)
+        self.lint.after_step(self._light_digests)
 
     def _end_step(self, *, counts: bool) -> None:
         self.undo = None

@@ -18,7 +18,7 @@ from rdzv.inprocess.layout import Parts
 from rdzv.inprocess.transfer import has_own_elements
 
 AUDIT_EVERY = 4096  # steps, after the powers of two
-SAMPLE = 1024  # elements of a large parameter that are compared. A frozen model may not fit into memory twice
+SAMPLE = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
 
 
 def is_audit(count: int) -> bool:
@@ -45,14 +45,21 @@ class _Followed:
     def begin(self, tensor: torch.Tensor, *, audits: bool, is_parameter: bool) -> None:
         stamp = torch_private.stamp(tensor)
         self.is_compared = not self.changes_early and (audits or self.stamp is None)
-        if self.is_compared and is_parameter and tensor.nbytes >= contents.LARGE_BYTES:
+        changes_late = self.stamp not in (None, stamp)
+        if self.is_compared and (is_parameter or changes_late) and tensor.nbytes >= contents.LARGE_BYTES:
             self.copy, self.sample = None, _sample(tensor)
         elif self.is_compared or self.changes_early:
-            self.copy = None  # before the next one needs its memory
-            self.copy = tensor.detach().clone()
+            self._copy(tensor)
         elif stamp != self.stamp:
             self.copy = None
         self.tensor, self.stamp = tensor, stamp
+
+    def _copy(self, tensor: torch.Tensor) -> None:
+        old = self.copy
+        if old is not None and (old.shape, old.dtype, old.device) == (tensor.shape, tensor.dtype, tensor.device):
+            _overwrite(old, tensor)  # new memory takes ten times as long
+        else:
+            self.copy = tensor.detach().clone()
 
     def has_changed(self) -> bool:
         if torch_private.stamp(self.tensor) != self.stamp:

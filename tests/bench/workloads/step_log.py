@@ -12,6 +12,12 @@ FOLDER = os.path.dirname(sys.argv[-1])
 _steps = 0
 
 
+def begin_round():
+    """Count the steps of a process that survives from 0 again."""
+    global _steps
+    _steps = 0
+
+
 def step_done():
     """Write the first step of this worker as probe_worker.py does, and the end of each step of rank 0."""
     global _steps

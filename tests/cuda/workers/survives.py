@@ -16,7 +16,9 @@ parser = argparse.ArgumentParser()
 parser.add_argument("fault", choices=["none", "kill", "network", "init", "transfer"])
 parser.add_argument("--backend", default=None)
 parser.add_argument("--device-id", action="store_true", help="name the GPU to the group, and do not select it")
-parser.add_argument("--saves", choices=["publish", "phase", "is_current", "unguarded"], help="before step 5")
+parser.add_argument(
+    "--saves", choices=["publish", "phase", "is_current", "unguarded", "unguarded-copy"], help="before step 5"
+)
 options = parser.parse_args()
 device, born = torch.device("cuda", int(os.environ["LOCAL_RANK"])), int(os.environ["RENDEZVOUSD_ROUND"])
 folder = Path(os.environ["HARNESS_DIR"])
@@ -39,6 +41,8 @@ def save(world):
     elif options.saves == "phase":
         with rdzv.phase("checkpoint"):
             torch.save(whole, path)
+    elif options.saves == "unguarded-copy":
+        torch.save(whole.cpu(), path)
     elif options.saves == "unguarded" or rdzv.is_current():
         torch.save(whole, path)
 

@@ -1,6 +1,7 @@
 """Compare random training loops with faults with the same loops in torch alone."""
 
 import argparse
+import gc
 import sys
 import tempfile
 import warnings
@@ -45,6 +46,7 @@ def main():
     options = parser.parse_args()
     torch.set_num_threads(1)
     warnings.simplefilter("ignore")  # of torch, about the order of schedulers and the number of loader processes
+    gc.freeze()  # forks then copy fewer pages
     failed = []
     for seed in range(options.first, options.first + options.seeds):
         with tempfile.TemporaryDirectory(prefix="rdzv-differential-") as folder:

@@ -18,7 +18,7 @@ import torch.distributed as dist
 from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
 from rdzv.processes.bare.wire import Channel, Gone
 
-LIMIT_S = 25
+LIMIT_S = 120
 
 
 class JobFailed(Exception):
