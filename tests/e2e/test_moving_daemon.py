@@ -17,7 +17,9 @@ from rdzv.net.arbiters import parse_place
 from rdzv.net.resolver import Resolver
 from tests.e2e.harness import STAND_IN, WORKERS, frozen
 from tests.etcd import etcd
+from tests.ports import free_port
 from tests.slow import slow
+from tests.wire.test_etcd_access import Authority, lock_up, speak_tls
 
 pytestmark = pytest.mark.torch(False)
 
@@ -293,3 +295,65 @@ def test_workers_train_on_while_the_folder_is_away(jobs, site):
     jobs.goes_on(world)
     jobs.order("finish")
     assert [node.ends() for node in site.nodes.values()] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["etcd", "etcd-v2"])
+def test_torchruns_keys_for_tls_open_etcd(jobs, backend):
+    ca = Authority(jobs.directory)
+    good = ca.sign("good")
+    keys = ("cacert", "cert", "key") if backend == "etcd" else ("ca_cert", "ssl_cert", "ssl_cert_key")
+    conf = ",".join(f"{key}={path}" for key, path in zip(keys, (ca.pem, f"{good}.pem", f"{good}.key"), strict=True))
+    with etcd(jobs.directory) as cluster:
+        speak_tls(cluster.members[0], good, clients=ca)
+        line = [f"--rdzv-backend={backend}", f"--rdzv-endpoint={cluster.endpoints[0]}", f"--rdzv-conf=protocol=https,{conf}"]
+        node = jobs.run("a", *line, "--no-python", sys.executable, "-c", "import rdzv; print(rdzv.is_current())")
+        assert node.ends() == 0
+        assert "True" in node.text()
+
+
+@with_arbiters(slow("etcd"))
+def test_etcd_with_a_password_and_a_dead_member_serves_and_a_wrong_password_is_named(jobs, site):
+    lock_up(site.cluster.members[0])
+    password = jobs.directory / "password"
+    password.write_text("wrong\n")
+    members = f"127.0.0.1:{free_port()},localhost:{site.cluster.members[0].client_port}"
+    site.endpoint = f"etcd://{members}?user=root&password_file={password}"
+    site.launch("a", "1")
+    site.nodes["a"].prints("waiting for a daemon.*invalid user ID or password")
+    password.write_text("root's\n")
+    jobs.world(1)
+    assert site.host().name == "a"
+
+
+@pytest.mark.slow
+def test_a_standing_daemon_keeps_its_jobs_and_stores_in_a_folder(jobs):
+    options = ("--backend=folder", f"--folder={jobs.directory}/state", "--folder-ttl=1", "--trust-folder")
+    first = jobs.daemon(*options)
+    node = jobs.launch("a")
+    world = jobs.world(1)
+    site = Site(jobs, first.endpoint)
+    site.ctl("store", "job", "set", "best", "0.9")
+    first.process.kill()
+    first.process.wait()
+    jobs.daemon(*options, listen=first.endpoint)
+    assert site.ctl("store", "job", "get", "best").strip() == "0.9"
+    jobs.goes_on(world)
+    jobs.order("finish")
+    assert node.ends() == 0
+
+
+@with_arbiters()
+def test_an_operators_drain_and_options_outlive_the_host(jobs, site):
+    site.launch("abc", "1:3")  # these workers never call should_stop(), so the drain lasts
+    world = jobs.world(3)
+    host = site.host()
+    drained = next(node for node in site.nodes.values() if node is not host)
+    site.ctl("set", "job", "max_restarts=7", "--yes")
+    draining = jobs.start("ctl", str(BIN / "rdzvctl"), f"--endpoint={site.endpoint}", "drain", drained.name, "--grace=100", "--yes")
+    drained.prints("drain")
+    host.kill()
+    assert drained.ends() == DRAINED
+    later = jobs.world(1, after=world)
+    assert jobs.progress(event="start", round=later.round)[0]["env"]["TORCHELASTIC_MAX_RESTARTS"] == "7"
+    draining.kill()
