@@ -51,6 +51,8 @@ log = logging.getLogger("rendezvousd.engine")
 
 # The least time between two folds. One fold and one answer serve all nodes that report within this time.
 WINDOW_S = 0.003
+# With thousands of nodes it is longer, by this much for each (s), because a fold costs as much as several reports.
+WINDOW_A_NODE_S, WINDOW_MAX_S = 0.00002, 0.05
 # Envelopes that are folded before other tasks run. A burst of 10,000 is cut into pieces of some milliseconds.
 FOLD_MAX = 512
 # Uids of dropped jobs that are remembered. A launcher that was suspended during the end must not start its job again.
@@ -333,7 +335,8 @@ class Engine:
             folded_at = -math.inf
             while True:
                 await self._arrivals.wait()
-                await asyncio.sleep(folded_at + WINDOW_S - loop.time())
+                window_s = min(max(WINDOW_S, WINDOW_A_NODE_S * len(self._leases)), WINDOW_MAX_S)
+                await asyncio.sleep(folded_at + window_s - loop.time())
                 folded_at = loop.time()
                 self._arrivals.clear()
                 for run_id in [r for r in self._inbox if r not in self._serving]:

@@ -23,15 +23,20 @@ OF_NODES = (
     JobEventKind.NODE_REMOVED,
     JobEventKind.NODE_REFUSED,
 )
+JOINS_MAX = 8  # lines for nodes that join a large job at the same moment
 COUNTDOWN = re.compile(r"\d+(?:\.\d+)? s\b")
 
 
 def log_changes(job_entry: JobEntry, happened: Iterable[JobEvent], now: float) -> None:
     """Log which nodes were added, removed or refused, and the explanation of the job if it has changed."""
     job = job_entry.job
+    joined = 0
     for event in happened:
-        if event.kind in OF_NODES:
+        joined += event.kind is JobEventKind.NODE_JOINED and job_entry.is_large
+        if event.kind in OF_NODES and (joined <= JOINS_MAX or event.kind is not JobEventKind.NODE_JOINED):
             log.info("%s", event.text, extra={"run_id": job.run_id})
+    if joined > JOINS_MAX:
+        log.info("%d more nodes join", joined - JOINS_MAX, extra={"run_id": job.run_id})
     text = job_entry.explain(now)
     steady = COUNTDOWN.sub("", text)
     if steady != job_entry.logged:

@@ -43,8 +43,7 @@ class Clock:
         self._stalls: deque[tuple[float, float]] = deque(maxlen=STALLS_MAX)
 
     def now(self) -> float:
-        passed_s = self._time() - self._ticked_at
-        return self._now + (passed_s if passed_s < CREDIT_MAX_S else CREDIT_MAX_S)
+        return self._now + min(self._time() - self._ticked_at, CREDIT_MAX_S)
 
     def tick(self) -> float:
         """Count the time since the last tick, as far as it counts, and return the current time."""

@@ -103,12 +103,18 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         self._refused = 0  # in this second
         self._second = 0
         self._delayed = 0
+        self._guards: dict[str, tuple[Any, Any]] = {}  # by method: its last handler, and the guarded one
 
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
     ) -> Any:
         handler = await continuation(details)
-        return handler if handler is None else self._guarded(handler, details.method)
+        if handler is None:
+            return None
+        kept = self._guards.get(details.method)
+        if kept is None or kept[0] is not handler:
+            kept = self._guards[details.method] = handler, self._guarded(handler, details.method)
+        return kept[1]
 
     def _guarded(self, handler: Any, method: str) -> Any:
         """Return a handler that starts before the request has come. gRPC starts only those of streams then."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import re
-from typing import TypeVar
+from typing import Final, TypeVar
 from urllib.parse import unquote
 
 from msgspec import Struct
@@ -188,12 +188,6 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     check_options(spec)
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise BadRequest(f"spec: need 1 <= min_nodes <= max_nodes, got {spec.min_nodes} and {spec.max_nodes}")
-    unfit = []
-    if spec.max_nodes > limits.nodes_per_job:
-        unfit.append(
-            f"--nnodes: {spec.max_nodes} nodes are more than this daemon accepts in one job "
-            f"(--max-nodes-per-job={limits.nodes_per_job})"
-        )
     _check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
     _check_number("spec.max_restarts", spec.max_restarts, COUNT_MAX)
     _check_number("spec.node_rank", spec.node_rank, COUNT_MAX)
@@ -204,6 +198,37 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     _check_name("spec.role", spec.role, limits.name_bytes)
     _check_name("spec.topology", spec.topology, limits.name_bytes)
     _check_name("spec.host", spec.host, limits.name_bytes)
+    of_job = pb.Spec()
+    of_job.CopyFrom(spec)
+    for name in _OF_NODE:
+        of_job.ClearField(name)
+    of_job.DiscardUnknownFields()
+    job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
+    node = model.NodeSpec(
+        slots=spec.slots,
+        role=spec.role,
+        node_rank=spec.node_rank if spec.HasField("node_rank") else None,
+        topology=spec.topology,
+        stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
+    )
+    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, unfit, read_command(spec))
+
+
+# Fields of a Spec that differ between the nodes of a job, or have no bounded size.
+_OF_NODE: Final = ("slots", "role", "node_rank", "topology", "entry_digest", "host", "version", "options", "command")
+
+
+@functools.lru_cache(maxsize=64)
+def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> tuple[model.JobSpec, str]:
+    """Return the job's options in a serialised Spec, and why they are unfit. Its nodes share the result, which saves
+    time and memory. Raises BadRequest."""
+    spec = pb.Spec.FromString(data)
+    unfit = []
+    if spec.max_nodes > limits.nodes_per_job:
+        unfit.append(
+            f"--nnodes: {spec.max_nodes} nodes are more than this daemon accepts in one job "
+            f"(--max-nodes-per-job={limits.nodes_per_job})"
+        )
     on_daemon_loss = _choice("spec.on_daemon_loss", DAEMON_LOSSES, spec.on_daemon_loss)
     timing, given = job_timing(spec.timeouts, timing)
     if timing.lease_intervals < LEASE_INTERVALS_MIN:
@@ -227,14 +252,7 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
         given=given,
     )
     check_shape(job)
-    node = model.NodeSpec(
-        slots=spec.slots,
-        role=spec.role,
-        node_rank=spec.node_rank if spec.HasField("node_rank") else None,
-        topology=spec.topology,
-        stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
-    )
-    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, "; ".join(unfit), read_command(spec))
+    return job, "; ".join(unfit)
 
 
 def job_timing(timeouts: pb.Timeouts, timing: Timing) -> tuple[Timing, tuple[str, ...]]:

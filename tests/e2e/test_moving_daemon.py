@@ -306,7 +306,11 @@ def test_torchruns_keys_for_tls_open_etcd(jobs, backend):
     conf = ",".join(f"{key}={path}" for key, path in zip(keys, (ca.pem, f"{good}.pem", f"{good}.key"), strict=True))
     with etcd(jobs.directory) as cluster:
         speak_tls(cluster.members[0], good, clients=ca)
-        line = [f"--rdzv-backend={backend}", f"--rdzv-endpoint={cluster.endpoints[0]}", f"--rdzv-conf=protocol=https,{conf}"]
+        line = [
+            f"--rdzv-backend={backend}",
+            f"--rdzv-endpoint={cluster.endpoints[0]}",
+            f"--rdzv-conf=protocol=https,{conf}",
+        ]
         node = jobs.run("a", *line, "--no-python", sys.executable, "-c", "import rdzv; print(rdzv.is_current())")
         assert node.ends() == 0
         assert "True" in node.text()
@@ -350,7 +354,9 @@ def test_an_operators_drain_and_options_outlive_the_host(jobs, site):
     host = site.host()
     drained = next(node for node in site.nodes.values() if node is not host)
     site.ctl("set", "job", "max_restarts=7", "--yes")
-    draining = jobs.start("ctl", str(BIN / "rdzvctl"), f"--endpoint={site.endpoint}", "drain", drained.name, "--grace=100", "--yes")
+    draining = jobs.start(
+        "ctl", str(BIN / "rdzvctl"), f"--endpoint={site.endpoint}", "drain", drained.name, "--grace=100", "--yes"
+    )
     drained.prints("drain")
     host.kill()
     assert drained.ends() == DRAINED

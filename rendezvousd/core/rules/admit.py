@@ -243,6 +243,8 @@ def disagreement(job: JobSpec, node: JobSpec) -> str:
     A duration that the node does not set is a default of its daemon and not an option. The job's value applies, because
     the job may have begun on a daemon with other options.
     """
+    if job is node:
+        return ""
     parts = []
     for name, ours, theirs in (
         ("--nnodes", nnodes(job.min_nodes, job.max_nodes), nnodes(node.min_nodes, node.max_nodes)),
