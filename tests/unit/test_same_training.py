@@ -275,6 +275,26 @@ def test_a_rare_change_of_a_large_tensor_is_undone_or_tears_the_state():
     assert not state._is_whole
 
 
+def test_a_step_that_a_scaler_skips_does_not_confuse_an_average(monkeypatch):
+    state = learner(average=torch.zeros(LARGE), ema=nn.BatchNorm1d(1))
+    form(monkeypatch, [state], {0})
+
+    def run(*, skips):
+        with step(state):
+            skips or state.optimizer.step()
+            state.average += 1
+            state.ema.num_batches_tracked += 1
+            if state.step == 4:
+                monkeypatch.setattr(Threads, "all_gather_single", lambda *_: 1 / 0)
+
+    for skips in (False, True, False, False):
+        run(skips=skips)
+    assert tracker_of(state).own.buffers == {}, "a new worker would get the count from before its last change"
+    with pytest.raises(ZeroDivisionError):
+        run(skips=True)
+    assert (state.step, int(state.average[0]), state._is_whole) == (5, 5, True)
+
+
 def test_parameters_that_no_optimizer_changes_are_put_back():
     """Like the momentum encoder of MoCo."""
     state = learner(encoder=nn.Linear(200, 200))

@@ -152,7 +152,7 @@ class Tracker:
         """Called before an optimizer changes parameters."""
         if self.undo is not None and not self.commit.has_changed:
             settle(self.check)
-            self.large.learn()
+            self._learn()
             self.remade.before_change(self._prepare_commit, is_barrier=self.exchange is not None)
         else:
             settle(self.check)
@@ -164,12 +164,16 @@ class Tracker:
         if self.undo is not None:
             self.lint.after_change(optimizer)
 
-    def _prepare_commit(self) -> None:
-        """Return when the step may count: its results are complete, and all workers can replace this one after it."""
+    def _learn(self) -> None:
+        """Record what has changed before the optimizers. Not after a step without them: the rest of its block ran."""
         assert self.undo is not None
-        settle(self.check)
+        self.large.learn()
         if is_audit(self._steps):
             self._find_own_buffers(self.undo.changed_buffers())
+
+    def _prepare_commit(self) -> None:
+        """Return when the step may count: its results are complete, and all workers can replace this one after it."""
+        settle(self.check)
         states = default_generators.read()
         self._committed = self.own.read() | own.random_items(states, states if self._has_quiet_gaps else None)
         self.lint.weigh(self._at_begin[0], self._committed)
@@ -197,9 +201,15 @@ class Tracker:
     def finish_step(self) -> None:
         """Let a step count that has reached the end of its block. Raises an exception if the round is over."""
         if not self.commit.has_changed:  # for example, a GradScaler has left out a step
+            settle(self.check)
             if not any(map(contents.is_optimizer, self.values().values())):
-                self.large.learn()
-            self._prepare_commit()
+                self._learn()
+            try:
+                self._prepare_commit()
+            except BaseException:
+                if not self.large.can_put_back():  # an average has changed, and the step is complete
+                    self._count()
+                raise
         self.lint.finish_step(self.values(), has_changed=self.commit.has_changed)
         self.commit.finish_step()
         self._count()

@@ -117,6 +117,9 @@ class LargeTensors:
             if not it.changes_early and it.has_changed():
                 it.changes_early = True
 
+    def can_put_back(self) -> bool:
+        return all(it.copy is not None or not it.has_changed() for it in self._present)
+
     def put_back(self) -> bool:
         """Return whether all are as they were at the beginning of the step."""
         return all([it.put_back() for it in self._present])  # noqa: C419  # each one must be put back
