@@ -16,7 +16,7 @@ REAL_GPUS = len(glob.glob("/dev/nvidia[0-9]*"))
 @pytest.fixture(autouse=True)
 def _needs_cuda_build():
     if not any(name.startswith("nvidia-nccl") for name in importlib.metadata.requires("torch")):
-        pytest.skip("needs a CUDA build of torch: make test-cuda")
+        pytest.fail("needs a CUDA build of torch: make test-cuda")
 
 
 @pytest.fixture
