@@ -70,7 +70,7 @@ def _run(options: Any) -> int:
     command: Callable[..., ExitCode | None] = getattr(
         import_module(f"rdzv.operator.{HOMES[options.command]}"), options.command
     )
-    client = Client(options.endpoints, getattr(options, "job", None) or "")
+    client = Client(options.endpoints, getattr(options, "job", None) or "", may_be_node=options.command == "why")
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE
     finally:

@@ -353,6 +353,7 @@ def test_an_operators_drain_and_options_outlive_the_host(jobs, site):
     world = jobs.world(3)
     host = site.host()
     drained = next(node for node in site.nodes.values() if node is not host)
+    assert drained.name in site.ctl("why", drained.name)
     site.ctl("set", "job", "max_restarts=7", "--yes")
     draining = jobs.start(
         "ctl", str(BIN / "rdzvctl"), f"--endpoint={site.endpoint}", "drain", drained.name, "--grace=100", "--yes"

@@ -134,3 +134,18 @@ def test_few_of_a_thousand_nodes_start_a_daemon_and_none_looks_while_all_is_well
         return calls
 
     assert simulate(story(1000)) == pytest.approx(simulate(story(10)), abs=3)
+
+
+def test_a_damaged_address_is_reported_after_a_wait():
+    async def story():
+        async def look():
+            return Hint("no address!")
+
+        watch = leader_watch.LeaderWatch(Resolver(Folder("/"), "job"), "a", 2, print, look)
+        async with watch.running():
+            for _ in range(3):
+                with pytest.raises(OSError, match="no daemon leads job 'job'"):
+                    await watch.endpoint()
+        return asyncio.get_running_loop().time()
+
+    assert simulate(story()) >= 2 * leader_watch.WAIT_S

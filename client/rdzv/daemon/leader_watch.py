@@ -73,9 +73,10 @@ class LeaderWatch:
 
     async def endpoint(self) -> Endpoint:
         """Return the last known address of the leader. Raises OSError if there is none."""
-        if self._hint is None or not self._hint.address:
-            with contextlib.suppress(TimeoutError):
-                await aio.wait_for(self._moved.wait(), WAIT_S)
+        with contextlib.suppress(OSError):
+            return self._resolver.endpoint_of(self._hint or Hint())
+        with contextlib.suppress(TimeoutError):  # also for a damaged address, or the session would spin
+            await aio.wait_for(self._moved.wait(), WAIT_S)
         if self._hint is None or (self._problem and not self._hint.address):
             raise OSError(self._problem or f"{self._resolver} has not answered yet")
         return self._resolver.endpoint_of(self._hint)

@@ -54,9 +54,10 @@ class Answer:
 class Client:
     """Calls the leading daemon. All methods raise Failure."""
 
-    def __init__(self, place: Place, run_id: str = "") -> None:
-        """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader."""
-        self._place, self._run_id = place, run_id
+    def __init__(self, place: Place, run_id: str = "", *, may_be_node: bool = False) -> None:
+        """`run_id`: the job whose leader an arbiter names; empty: the only one that has a leader. `may_be_node`:
+        `run_id` may be the name of a node of that only job."""
+        self._place, self._run_id, self._may_be_node = place, run_id, may_be_node
         self._channels: dict[Endpoint, grpc.Channel] = {}
         self._leader: Answer | None = None
 
@@ -72,7 +73,8 @@ class Client:
         if isinstance(self._place, tuple):
             return None
         try:
-            ids = [self._run_id] if self._run_id else Resolver(self._place, "").run_ids()
+            ids = Resolver(self._place, "").run_ids() if self._may_be_node or not self._run_id else []
+            ids = [self._run_id] if self._run_id and len(ids) != 1 else ids
         except OSError as error:
             raise Failure(ExitCode.UNREACHABLE, str(error)) from None
         if len(ids) != 1:
