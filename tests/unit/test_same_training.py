@@ -275,7 +275,21 @@ def test_a_rare_change_of_a_large_tensor_is_undone_or_tears_the_state():
     assert not state._is_whole
 
 
-def test_a_step_that_a_scaler_skips_does_not_confuse_an_average(monkeypatch):
+def test_the_update_of_a_scaler_takes_the_place_of_the_optimizer_that_it_skips():
+    state = learner(scaler=torch.amp.GradScaler("cpu"), average=torch.zeros(LARGE))
+
+    def skip():
+        state.scaler.scale(state.model(torch.ones(2)).sum() * torch.inf).backward()
+        state.scaler.step(state.optimizer)
+        state.scaler.update()
+        state.average += 1
+
+    break_in(state, skip)
+    assert (state.step, int(state.average[0]), state.scaler.get_scale()) == (1, 1, 2**15)
+    assert pickle.loads(pickle.dumps(state.scaler)).update.__func__ is torch.amp.GradScaler.update
+
+
+def test_a_step_without_its_optimizer_does_not_confuse_an_average(monkeypatch):
     state = learner(average=torch.zeros(LARGE), ema=nn.BatchNorm1d(1))
     form(monkeypatch, [state], {0})
 

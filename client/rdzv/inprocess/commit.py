@@ -22,16 +22,22 @@ class Commit:
         self.is_cut = False  # the last step counts, but has not reached the end of its block
         self._optimizers: frozenset[str] = frozenset()
         self._begun = 0
+        self._is_skipped = False
         self._ended: list[str] = []  # in the present step
         self._known: set[tuple[str, ...]] = set()  # the optimizers of finished steps, in their order
 
     @property
     def has_changed(self) -> bool:
-        """Return whether an optimizer has begun in the present step."""
-        return self._begun > 0
+        """Return whether an optimizer has begun in the present step, or was skipped."""
+        return self._begun > 0 or self._is_skipped
 
     def begin_step(self, optimizers: Iterable[str]) -> None:
         self._optimizers, self._begun, self._ended = frozenset(optimizers), 0, []
+        self._is_skipped = False
+
+    def skip_change(self) -> None:
+        """Record that a GradScaler has skipped the optimizers. The rest of the block changes the state as usual."""
+        self._is_skipped = True
 
     def begin_change(self) -> None:
         """Record that an optimizer is about to change parameters."""
@@ -58,7 +64,7 @@ class Commit:
 
     def _outcome(self) -> Outcome:
         if not self._begun:
-            return Outcome.REPEATED
+            return Outcome.COUNTS if self._is_skipped else Outcome.REPEATED
         ended = tuple(self._ended)
         if self._begun != len(ended) or any(len(it) > len(ended) and it[: len(ended)] == ended for it in self._known):
             return Outcome.TORN

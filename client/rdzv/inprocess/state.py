@@ -49,6 +49,8 @@ class State:
             tracker.own.declared[name] = declared.resize
         if is_new and not name.startswith("_"):
             tracker.own.notice(name, value)
+        if is_new and isinstance(value, torch.amp.GradScaler):
+            value.update = _Update(value, tracker.before_scaler_update)
         if is_new and contents.is_optimizer(value):
             value.register_step_pre_hook(self._begin_step)
             value.register_step_post_hook(partial(self._end_step, name))
@@ -116,6 +118,21 @@ class State:
 def tracker_of(state: State) -> Tracker:
     """Return the object that follows a state through its steps."""
     return vars(state)["_tracker"]  # type: ignore[no-any-return]
+
+
+class _Update:
+    """Stands for the method `update` of one GradScaler, which has no hooks."""
+
+    def __init__(self, scaler: Any, before: Callable[[], None]) -> None:
+        self._scaler = scaler
+        self._before = before
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        self._before()
+        return type(self._scaler).update(self._scaler, *args, **options)
+
+    def __reduce__(self) -> Any:
+        return getattr, (self._scaler, "update")  # a copy of the scaler gets the plain method
 
 
 class _Closure:

@@ -151,13 +151,22 @@ class Tracker:
     def before_change(self) -> None:
         """Called before an optimizer changes parameters."""
         if self.undo is not None and not self.commit.has_changed:
-            settle(self.check)
-            self._learn()
-            self.remade.before_change(self._prepare_commit, is_barrier=self.exchange is not None)
+            self._pass_commit_point()
         else:
             settle(self.check)
             self.lint.before_another_change()
         self.commit.begin_change()
+
+    def before_scaler_update(self) -> None:
+        """A GradScaler calls no optimizer if the gradients are not finite. Its update takes their place then."""
+        if self.undo is not None and not self.commit.has_changed:
+            self._pass_commit_point()
+            self.commit.skip_change()
+
+    def _pass_commit_point(self) -> None:
+        settle(self.check)
+        self._learn()
+        self.remade.before_change(self._prepare_commit, is_barrier=self.exchange is not None)
 
     def after_change(self, optimizer: str) -> None:
         self.commit.end_change(optimizer)
@@ -200,7 +209,7 @@ class Tracker:
 
     def finish_step(self) -> None:
         """Let a step count that has reached the end of its block. Raises an exception if the round is over."""
-        if not self.commit.has_changed:  # for example, a GradScaler has left out a step
+        if not self.commit.has_changed:  # there is no optimizer, or the script has left it out
             settle(self.check)
             if not any(map(contents.is_optimizer, self.values().values())):
                 self._learn()
