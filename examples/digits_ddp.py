@@ -1,17 +1,18 @@
 """Learn handwritten digits with DistributedDataParallel, save a checkpoint after every epoch, and resume from it.
 
-It only reads variables that every launcher sets (RANK, LOCAL_RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT):
+It runs under both launchers:
 
     torchrun --nproc-per-node=2 examples/digits_ddp.py --checkpoint /tmp/digits.pt
     rdzvrun  --nproc-per-node=2 examples/digits_ddp.py --checkpoint /tmp/digits.pt
 
 If a worker dies, the launcher restarts all of them. They continue after the last saved epoch, even if their number has
-changed.
+changed. `rdzv.StepSampler` gives each step the same samples at each number.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import time
 from dataclasses import dataclass
@@ -24,7 +25,9 @@ from sklearn.datasets import load_digits
 from sklearn.model_selection import train_test_split
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
-from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
+
+import rdzv
 
 GLOBAL_BATCH = 64  # samples per step over all ranks, so that the training does not depend on the size of the world
 SEED = 1797  # for the weights, the split and the order of the samples
@@ -97,21 +100,21 @@ def resume(training: Training, path: Path, device: torch.device) -> None:
     training.restore(parcel[0])
 
 
-def train_epoch(
-    ddp: nn.Module, training: Training, loader: DataLoader[tuple[Tensor, ...]], step_delay_s: float
-) -> float:
+def train_epoch(ddp: nn.Module, training: Training, images: TensorDataset, step_delay_s: float) -> float:
     """Train for one epoch. Return the mean loss over all ranks."""
     device = next(ddp.parameters()).device
     total = torch.zeros(1, device=device)
-    for pixels, labels in loader:
-        loss = nn.functional.cross_entropy(ddp(pixels.to(device)), labels.to(device))
+    sampler = rdzv.StepSampler(images, GLOBAL_BATCH, epochs=1, seed=SEED + training.epochs_done)
+    for step in sampler.steps(DataLoader(images, batch_sampler=sampler)):
         training.optimizer.zero_grad()
-        loss.backward()
+        for (pixels, labels), weight in step.micro_batches(ddp):
+            loss = nn.functional.cross_entropy(ddp(pixels.to(device)), labels.to(device)) * weight
+            loss.backward()
+            total += loss.detach()
         training.optimizer.step()
-        total += loss.detach()
         time.sleep(step_delay_s)
     dist.all_reduce(total)
-    return float(total.item() / len(loader) / dist.get_world_size())
+    return float(total.item() / math.ceil(len(images) / GLOBAL_BATCH) / dist.get_world_size())
 
 
 def accuracy(model: nn.Module, held_out: TensorDataset, device: torch.device) -> float:
@@ -132,13 +135,10 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     ddp = DistributedDataParallel(model, device_ids=[device.index] if device.type == "cuda" else None)
 
     learn, held_out = digits()
-    sampler: DistributedSampler[tuple[Tensor, ...]] = DistributedSampler(learn, seed=SEED)
-    loader = DataLoader(learn, batch_size=max(1, GLOBAL_BATCH // world), sampler=sampler)
     if rank == 0:
         print(f"world of {world}: training from epoch {training.epochs_done + 1}", flush=True)
     for epoch in range(training.epochs_done, options.epochs):
-        sampler.set_epoch(epoch)  # a new order for each epoch, and the same one if an epoch is repeated
-        loss = train_epoch(ddp, training, loader, options.step_delay)
+        loss = train_epoch(ddp, training, learn, options.step_delay)
         training.epochs_done = epoch + 1
         if rank == 0:
             save(training, options.checkpoint)

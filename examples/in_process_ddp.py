@@ -13,19 +13,13 @@ import os
 import time
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader, TensorDataset
 
 import rdzv
 
 SEED = 1797
-
-
-def batch_of(step: int, rank: int, size: int) -> tuple[Tensor, Tensor]:
-    """Return the samples of one rank. They depend on nothing else, so a step can be repeated."""
-    chance = torch.Generator().manual_seed(SEED + step * size + rank)
-    x = torch.rand(32, 8, generator=chance)
-    return x, x.sum(dim=1, keepdim=True)
 
 
 def main() -> None:
@@ -35,6 +29,10 @@ def main() -> None:
     parser.add_argument("--step-delay", type=float, default=0.02, metavar="S", help="extra seconds per step (0.02)")
     options = parser.parse_args()
     torch.manual_seed(SEED)
+    inputs = torch.rand(4096, 8)
+    dataset = TensorDataset(inputs, inputs.sum(dim=1, keepdim=True))
+    sampler = rdzv.StepSampler(dataset, global_batch=64, seed=SEED)  # the same samples in a step at each world size
+    loader = DataLoader(dataset, batch_sampler=sampler)
     model = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 1))
     optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     state = rdzv.State(model=model, optimizer=optimizer, step=0)
@@ -44,12 +42,12 @@ def main() -> None:
             print(f"process {os.getpid()} is rank {world.rank} of {world.size} from step {state.step}", flush=True)
             # All workers have the same parameters already.
             ddp = DistributedDataParallel(model, init_sync=False)
-            while state.step < options.steps:
+            for step in sampler.steps(loader, start=state.step, stop=options.steps):
                 with world.step(state):
-                    x, y = batch_of(state.step, world.rank, world.size)
-                    loss = nn.functional.mse_loss(ddp(x), y)
                     optimizer.zero_grad()
-                    loss.backward()
+                    for (x, y), weight in step.micro_batches(ddp):
+                        loss = nn.functional.mse_loss(ddp(x), y)
+                        (loss * weight).backward()
                     optimizer.step()
                 time.sleep(options.step_delay)
     print(f"done after {state.step} steps, loss {loss.item():.6f}", flush=True)
