@@ -27,7 +27,8 @@ def shell(text):
     command = [Path(sys.executable).with_name("shellcheck"), "--shell=bash", "--severity=error", "-"]
     checked = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     assert checked.returncode == 0, checked.stdout
-    assert [it for it in re.findall(r"(?<![\w/])(?:deploy|examples)/[\w./-]+", text) if not (ROOT / it).exists()] == []
+    paths = re.findall(r"(?<![\w/])(?:deploy|examples)/[\w./-]+", re.sub(r"kubectl exec .* -- ", "", text))
+    assert [it for it in paths if not (ROOT / it).exists()] == []
     for program, rest in re.findall(r"(?<![\w/])(rdzvrun|rdzvctl) ([^'\n&;]*)", text.replace("\\\n", " ")):
         PARSERS[program](shlex.split(re.sub(r"\$\{?(\w+)\}?", _value, rest), comments=True), {})
 

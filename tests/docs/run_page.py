@@ -50,6 +50,8 @@ def main() -> None:
         else:
             shutil.copy(HERE / "quick.py", "train.py")
             os.environ["PET_START_METHOD"] = "exec"
+        if page == "docs/slurm.md":
+            os.environ["PET_RDZV_CONF"] = "trust_folder=1"  # its nodes share the local disk
         operators = [block for block in blocks(page) if block.language == "sh" and _only_rdzvctl(block)]
         for block in blocks(page):
             if block in operators:

@@ -41,8 +41,8 @@ PROGRAMS: list[list[str | Path]] = [
     [sys.executable, slurm.PROGRAMS / "srun.py"],
     [sys.executable, slurm.PROGRAMS / "sbatch.py"],
 ]
-# of programs that may not be installed: torchx, srun, and examples/frameworks/on_ray.py
-OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap"}
+# of other programs: torchx, srun, tests.bench, and examples/frameworks/on_ray.py
+OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat"}
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
 TEXTS = (*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")
 LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")

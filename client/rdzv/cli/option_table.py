@@ -44,7 +44,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "with etcd://HOST[:PORT],... or file:///FOLDER, any node hosts it and another takes over",
         ),
         Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
-        Argument("standalone", None, "run one node without a daemon; the default for one node without an endpoint"),
+        Argument("standalone", None, "run one node with its own daemon; the default for one node without an endpoint"),
         Argument("module", None, "run a module, like python -m", short="-m"),
         Argument("log-dir", "DIR", "directory for log files of the workers"),
         Argument("tee", "STREAMS", "write output to log files and to the console: 1 stdout, 2 stderr, 3 both", "-t"),
