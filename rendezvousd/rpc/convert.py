@@ -1,4 +1,4 @@
-"""Conversion between messages and the values of the core."""
+"""Check the messages of nodes, and convert them to the values of the core."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.core import model
-from rendezvousd.core.assignment import Assigned, DesiredState, Wait, Waiting
 from rendezvousd.core.command import Command
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
-from rendezvousd.core.model import CauseKind, Departure, Ending, Failure, Outcome, RoundUid, WorkerGroupPhase
+from rendezvousd.core.model import Failure, RoundUid, WorkerGroupPhase
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.command import read_command
 from rendezvousd.rpc.hang import read_hang
@@ -47,35 +46,6 @@ DAEMON_LOSSES: dict[int, model.OnDaemonLoss] = {
     pb.ON_DAEMON_LOSS_CONTINUE: model.OnDaemonLoss.CONTINUE,
     pb.ON_DAEMON_LOSS_STOP: model.OnDaemonLoss.STOP,
 }
-CAUSES = {
-    CauseKind.WORKER_FAILED: pb.WORKER_FAILED,
-    CauseKind.WORKER_HUNG: pb.WORKER_HUNG,
-    CauseKind.NODE_LOST: pb.NODE_LOST,
-    CauseKind.NODE_LEFT: pb.NODE_LEFT,
-    CauseKind.NODE_REMOVED: pb.NODE_REMOVED,
-    CauseKind.GROWTH: pb.GROWTH,
-    CauseKind.OPERATOR: pb.OPERATOR,
-    CauseKind.NETWORK: pb.NETWORK,
-    CauseKind.STORE_LOST: pb.STORE_LOST,
-    CauseKind.JOIN_TIMEOUT: pb.JOIN_TIMEOUT,
-    CauseKind.SHORT_ROUNDS: pb.SHORT_ROUNDS,
-    CauseKind.DAEMON_RESTARTED: pb.DAEMON_RESTARTED,
-    CauseKind.RESTART_REQUESTED: pb.RESTART_REQUESTED,
-    CauseKind.HARDWARE: pb.HARDWARE,
-}
-WAITS = {
-    Wait.GATHERING: pb.GATHERING,
-    Wait.SPARE: pb.SPARE,
-    Wait.RECOVERING: pb.RECOVERING,
-    Wait.GROWING: pb.GROWING,
-    Wait.COOLDOWN: pb.COOLDOWN,
-}
-OUTCOMES = {
-    Outcome.SUCCEEDED: pb.OUTCOME_SUCCEEDED,
-    Outcome.FAILED: pb.OUTCOME_FAILED,
-    Outcome.CLOSED: pb.OUTCOME_CLOSED,
-    Outcome.DRAINED: pb.OUTCOME_DRAINED,
-}
 
 # The longest duration that a job may set, in seconds: a week. Longer ones are mistakes.
 DURATION_MAX_S = 7 * 24 * 3600.0
@@ -102,10 +72,6 @@ PIDS_MAX = 2**22
 EXIT_CODE_MAX = 255
 SIGNAL_MAX = 127  # the exit code is then 128 and the signal
 PORT_MAX = 65535
-U32_MAX = 2**32 - 1
-
-
-# ------------------------------------------------------------------------------------------------ node to daemon
 
 
 class Specs(Struct, frozen=True):
@@ -484,98 +450,3 @@ def peer_host(peer: str) -> str:
     """Return the address in gRPC's name of a peer, without the port. Empty: it has none."""
     family, _, rest = unquote(real_peer(peer)).partition(":")
     return rest.rpartition(":")[0].strip("[]") if family in ("ipv4", "ipv6") else ""
-
-
-# ---------------------------------------------------------------------------------------------- daemon to node
-
-
-def watermark_pb(watermark: model.JobWatermark, job_uid: str) -> pb.JobWatermark:
-    return pb.JobWatermark(
-        job_uid=job_uid,
-        round=watermark.round,
-        round_uid=watermark.round_uid,
-        group_size=watermark.group_size,
-        restarts_used=watermark.restarts_used,
-        charged_round=watermark.charged_round,
-        charged_round_uid=watermark.charged_round_uid,
-    )
-
-
-def cause_pb(cause: model.Cause, *, final: bool) -> pb.BreakCause:
-    text = f"{cause.text}; {cause.note}" if cause.note else cause.text
-    message = pb.BreakCause(kind=CAUSES[cause.kind], node_uid=cause.uid, node_name=cause.name, text=text, final=final)
-    if cause.failure is not None:
-        message.failure.CopyFrom(_failure_pb(cause.failure))
-    return message
-
-
-def last_cause_pb(job: model.Job) -> pb.BreakCause | None:
-    """Return why the last broken round broke. None if no round has broken."""
-    if job.round is not None and job.round.cause is not None:
-        return cause_pb(job.round.cause, final=job.round.final)
-    return None if job.last_cause is None else cause_pb(job.last_cause, final=True)
-
-
-def _failure_pb(failure: Failure) -> pb.Failure:
-    return pb.Failure(
-        rank=failure.rank,
-        local_rank=failure.local_rank,
-        exit_code=failure.exit_code,
-        signal=failure.signal,
-        text=failure.text,
-        age_ms=int(failure.age_s * 1000),
-        likely_secondary=failure.likely_secondary,
-        kind=failure.kind,
-        pid=failure.pid,
-        ended_unix_ms=failure.ended_unix_ms,
-    )
-
-
-def ended_pb(ending: Ending) -> pb.Ended:
-    message = pb.Ended(outcome=OUTCOMES[ending.outcome], exit_code=ending.exit_code, may_exit=ending.may_exit)
-    if ending.cause is not None:
-        message.root_cause.CopyFrom(cause_pb(ending.cause, final=True))
-    return message
-
-
-def status_pb(desired_state: DesiredState, max_restarts: int, generation: str) -> pb.DesiredState:
-    """Return a DesiredState that has only the status of this node."""
-    match desired_state:
-        case Assigned():
-            return pb.DesiredState(assigned=_assigned_pb(desired_state, max_restarts, generation))
-        case Waiting():
-            return pb.DesiredState(waiting=waiting_pb(desired_state))
-        case Ending():
-            return pb.DesiredState(ended=ended_pb(desired_state))
-        case Departure():
-            return pb.DesiredState(
-                removed=pb.Removed(by=desired_state.by, reason=desired_state.reason, exit_code=desired_state.exit_code)
-            )
-
-
-def waiting_pb(waiting: Waiting) -> pb.Waiting:
-    left_ms = 0 if waiting.left_s is None else min(max(1, int(waiting.left_s * 1000)), U32_MAX)
-    return pb.Waiting(reason=WAITS[waiting.reason], left_ms=left_ms)
-
-
-def _assigned_pb(desired_state: Assigned, max_restarts: int, generation: str) -> pb.Assigned:
-    round_, seat = desired_state.round, desired_state.seat
-    return pb.Assigned(
-        round=round_.number,
-        round_uid=round_.uid,
-        group_rank=seat.group_rank,
-        group_size=len(round_.seats),
-        first_rank=seat.first_rank,
-        slots=seat.slots,
-        world_size=round_.world_size,
-        role_first_rank=seat.role_first_rank,
-        role_world_size=seat.role_world_size,
-        restart_count=round_.restart_count,
-        max_restarts=max_restarts,
-        master_addr=round_.master.address,
-        master_port=round_.master.port,
-        master_offer_id=round_.master.offer_id,
-        store_generation=generation,
-        notice=round_.notice,
-        host_seat=round_.host_seat,
-    )

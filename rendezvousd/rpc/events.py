@@ -11,8 +11,8 @@ from rendezvousd.core.errors import LimitExceeded, NotLeader
 from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
-from rendezvousd.rpc.convert import CAUSES
 from rendezvousd.rpc.permissions import may_see
+from rendezvousd.rpc.replies import CAUSES
 from rendezvousd.rpc.status import refusals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 

@@ -1,57 +1,41 @@
 """The Join stream of each node. It moves bytes and does as little work as possible.
 
 A message that differs from the last one of its stream only in `progress` and `seq` is a heartbeat. The rest of it is
-not parsed. An answer consists of bytes for all nodes of the job, bytes for this node, and the acknowledgement. They are
-concatenated, because concatenated protobufs merge.
+not parsed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass
 from typing import Any, TypeAlias
-from weakref import WeakKeyDictionary
 
 import grpc
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import (
-    Assigned,
-    Wait,
-    Waiting,
-    active_round_uid,
-    desired_state,
-    hang_check,
-    waits_like_all,
-)
 from rendezvousd.core.command import OTHER_COMMAND, Command
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
-from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
-from rendezvousd.core.model import Job, NodeUid
-from rendezvousd.core.rules import agreed_stop
-from rendezvousd.core.rules.admit import why_it_waits
+from rendezvousd.core.model import NodeUid
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.actor import Engine
-from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.job_log import describe
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.engine.successors import is_unconfirmed
-from rendezvousd.engine.waiting import Waiter
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
-from rendezvousd.rpc.convert import Specs, last_cause_pb, peer_host, read_report, read_spec, status_pb, watermark_pb
+from rendezvousd.rpc.convert import Specs, peer_host, read_report, read_spec
 from rendezvousd.rpc.health import read_health
-from rendezvousd.rpc.peers import add_check, read_replies
+from rendezvousd.rpc.peers import read_replies
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.progress import read_end
+from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
 from rendezvousd.rpc.shared_port import real_peer
 from rendezvousd.rpc.startups import note_startup
 from rendezvousd.rpc.status import refusals, status_text
-from rendezvousd.rpc.work import add_work, read_work
+from rendezvousd.rpc.work import read_work
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -59,164 +43,12 @@ log.addFilter(LineLimit(10))
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-# `seq` (field 31, fixed64) comes last.
-SEQ_BYTES = 8
-SEQ_TAG = bytes([31 << 3 & 0x7F | 0x80 | 1, 31 >> 4])
-# How long the common part of a job's answers, which has a countdown, is used again (s).
-COMMON_FRESH_S = 0.5
 # How long a closing daemon waits for each node to read its last message. It waits for all at the same time.
 CLOSE_S = 1.0
 # A stream without a message for this long is ended, unless it belongs to a node with a lease. A launcher sends a report
 # as soon as the stream is open, but a daemon that thousands of nodes reach at once reads late.
 IDLE_S = 30.0
 SWEEP_S = 5.0  # interval of the search for such streams
-
-
-@dataclass(slots=True)
-class _Common:
-    """The common part of the answers to all nodes of a job.
-
-    `whole` has the text of the failure that broke the last round, mostly a traceback, and `brief` does not. A node that
-    has applied revision `failure_since` or a later one has received the text. Two failures may have the same text.
-    """
-
-    job: Job
-    revision: int
-    stale_at: float
-    whole: bytes
-    brief: bytes
-    failure: bytes  # empty: it has no text
-    failure_since: int
-    waiting: bytes = b""  # the status of all nodes that wait alike; empty: not made yet
-
-
-class Renderer:
-    """Makes the answers to nodes, as bytes. Parts that are common to many nodes are made once."""
-
-    def __init__(self, engine: Engine, hosting: Hosting = STANDING) -> None:
-        self.engine = engine
-        self.hosting = hosting
-        self._common: WeakKeyDictionary[JobEntry, _Common] = WeakKeyDictionary()  # entries are dropped with their jobs
-        self._own: dict[tuple[str, NodeUid], tuple[object, bytes]] = {}
-
-    def desired_state(self, run_id: str, uid: NodeUid, seq: bytes) -> bytes:
-        """Return the DesiredState of a node. `seq` (8 bytes) is acknowledged. Empty if the job does not exist yet, or
-        if its current state must not be sent because it is about to change.
-
-        Raises NotLeader if another daemon may lead. Then no node may be answered.
-        """
-        self.engine.check_lead()
-        job_entry = self.engine.job_entries.get(run_id)
-        if job_entry is None or job_entry.held_back:
-            return b""
-        waiter = self.engine.waiter(run_id, uid)
-        if waiter is not None:
-            return self._outside(job_entry, waiter) + SEQ_TAG + seq
-        return b"".join((self._common_bytes(job_entry, uid), self._own_bytes(job_entry, uid), SEQ_TAG, seq))
-
-    def _outside(self, job_entry: JobEntry, waiter: Waiter) -> bytes:
-        """Return the answer to a node that waits for the end of the job with its run id: only why it waits."""
-        now = self.engine.now()
-        message = self._of_daemon(job_entry, why_it_waits(job_entry.job, waiter.report, now))
-        message.waiting.reason = pb.GATHERING
-        message.waiting.left_ms = max(1, int((waiter.until_at - now) * 1000))
-        data: bytes = message.SerializeToString()
-        return data
-
-    def _of_daemon(self, job_entry: JobEntry, explain: str) -> pb.DesiredState:
-        """Return a DesiredState with the fields that do not depend on the job."""
-        engine, pace = self.engine, self.engine.pace(job_entry.job.run_id)
-        return pb.DesiredState(
-            term=engine.term,
-            revision=job_entry.revision,
-            daemon_id=engine.daemon_id,
-            heartbeat_ms=int(pace.heartbeat_s * 1000),
-            lease_ms=int(pace.lease_s * 1000),
-            retry_max_ms=int(pace.retry_max_s * 1000),
-            explain=explain,
-            up_ms=int(engine.up_s() * 1000),
-            run_id=self.hosting.run_id,
-            hosted_by=self.hosting.node,
-        )
-
-    def refusal(self, text: str, exit_code: int, seq: bytes) -> bytes:
-        """Return the answer to a node that is not in any job."""
-        removed = pb.Removed(by="rendezvousd", reason=text, exit_code=exit_code, other_command=text == OTHER_COMMAND)
-        engine = self.engine
-        message = pb.DesiredState(
-            term=engine.term,
-            revision=engine.revision,  # a node ignores a smaller revision than its last one
-            daemon_id=engine.daemon_id,
-            explain=text,
-            removed=removed,
-        )
-        return message.SerializeToString() + SEQ_TAG + seq
-
-    def forget(self, run_id: str, uid: NodeUid) -> None:
-        """Drop the bytes of a node whose stream is gone."""
-        self._own.pop((run_id, uid), None)
-
-    def _common_bytes(self, job_entry: JobEntry, uid: NodeUid) -> bytes:
-        now = self.engine.now()
-        kept = self._common.get(job_entry)
-        if kept is None or kept.job is not job_entry.job or kept.revision != job_entry.revision or now >= kept.stale_at:
-            kept = self._common[job_entry] = self._make_common(job_entry, kept, now)
-        if kept.failure and self.engine.has_applied(job_entry.job.run_id, uid, kept.failure_since):
-            return kept.brief
-        return kept.whole
-
-    def _make_common(self, job_entry: JobEntry, last: _Common | None, now: float) -> _Common:
-        job = job_entry.job
-        message = self._of_daemon(job_entry, self.engine.explain(job_entry))
-        message.job_uid = job.uid
-        message.active_round_uid = active_round_uid(job)
-        message.hang_check = hang_check(job)
-        add_check(message, job)
-        if self.hosting.moves:
-            message.successors.extend(self.engine.successors.of(job))
-        add_work(message, job)
-        message.watermark.CopyFrom(watermark_pb(job.watermark, job.uid))
-        if job.running is not None and job.running.stop is not None:
-            stop = job.running.stop
-            message.agreed_stop.CopyFrom(pb.AgreedStop(call=stop.call, reason=stop.cause.text))
-        if (cause := last_cause_pb(job)) is not None:
-            message.break_cause.CopyFrom(cause)
-        whole, last_failure = message.SerializeToString(), message.break_cause.failure
-        failure = last_failure.SerializeToString() if last_failure.text else b""
-        since = job_entry.revision
-        if last is not None and last.failure == failure:
-            since = last.failure_since
-        elif last is not None and last.revision == job_entry.revision:
-            since += 1  # some nodes may have applied this revision without the text
-        brief = whole
-        if failure:
-            last_failure.text = ""
-            brief = message.SerializeToString()
-        return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since)
-
-    def _own_bytes(self, job_entry: JobEntry, uid: NodeUid) -> bytes:
-        job, engine = job_entry.job, self.engine
-        kept, running = self._own.get((job.run_id, uid)), job.running
-        if kept is not None and running is not None and kept[0] is running:
-            return kept[1]
-        common, node = self._common[job_entry], job.nodes.get(uid)
-        # the nodes of a large job that wait for a round all wait for the same thing
-        is_alike = running is None and job_entry.is_large and node is not None and waits_like_all(job, node)
-        if is_alike and common.waiting:
-            return common.waiting
-        it = desired_state(job, uid, engine.now())
-        message = status_pb(it, job.spec.max_restarts, engine.term)
-        if isinstance(it, Waiting) and it.reason is Wait.SPARE:
-            message.explain = explain_spare(job, engine.now())  # replaces the explanation for all nodes
-        if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
-            grace_s = agreed_stop.grace_left_s(job, engine.now())
-            message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
-        data: bytes = message.SerializeToString()
-        if isinstance(it, Assigned):  # an assignment never changes while its round runs
-            self._own[job.run_id, uid] = (running, data)
-        elif is_alike:
-            common.waiting = data
-        return data
 
 
 class JoinStream:

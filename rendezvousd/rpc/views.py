@@ -24,10 +24,11 @@ from rendezvousd.core.rules import growth
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
-from rendezvousd.rpc.convert import CAUSES, PHASE_NUMBERS, ended_pb, last_cause_pb, waiting_pb, watermark_pb
+from rendezvousd.rpc.convert import PHASE_NUMBERS
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
 from rendezvousd.rpc.health import health_warning
 from rendezvousd.rpc.progress import progress_pb
+from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 T = TypeVar("T")

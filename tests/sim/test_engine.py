@@ -33,7 +33,8 @@ from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.rpc.admission import Shares
-from rendezvousd.rpc.join import JoinStream, Renderer
+from rendezvousd.rpc.join import JoinStream
+from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.simloop import SimLoop, simulate
 

@@ -26,7 +26,8 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc import views
 from rendezvousd.rpc.admission import Shares
-from rendezvousd.rpc.join import JoinStream, Renderer
+from rendezvousd.rpc.join import JoinStream
+from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import (
     LIMITS,

@@ -23,7 +23,7 @@ from rendezvousd.core.model import (
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.convert import read_spec
-from rendezvousd.rpc.join import Renderer
+from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating
 from tests.simloop import simulate

@@ -8,7 +8,7 @@ import gc
 from rendezvousd.core.events import CloseRequested
 from rendezvousd.core.model import Failure, JobSpec, WorkerGroupPhase, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.join import Renderer
+from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate

@@ -12,7 +12,7 @@ from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec
 from rendezvousd.core.settings import Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock
-from rendezvousd.rpc.join import Renderer
+from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating, engine_running
 from tests.simloop import simulate

@@ -19,7 +19,7 @@ from rdzv.agent.lease import WorkerLease
 from rendezvousd.core import lease_math, record_reader
 from rendezvousd.core.rules import sealing, worker_lease
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.join import Renderer
+from rendezvousd.rpc.render import Renderer
 from tests.sim.test_mutations import Mutation, mutated
 from tests.sim.worker_lease.node import LeasedNode
 from tests.sim.worker_lease.plan import NEVER

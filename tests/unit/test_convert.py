@@ -18,7 +18,7 @@ from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc import convert as daemon
-from rendezvousd.rpc import hang, stacks
+from rendezvousd.rpc import hang, replies, stacks
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 M = TypeVar("M", bound=Message)
@@ -85,7 +85,7 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         host_seat=message.host_seat,
     )
     desired = Assigned(round=round_, seat=seat)
-    return daemon.status_pb(desired, message.max_restarts, message.store_generation).assigned
+    return replies.status_pb(desired, message.max_restarts, message.store_generation).assigned
 
 
 def read_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
@@ -107,10 +107,10 @@ CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]]
     ),
     "daemon: watermark": (
         pb.JobWatermark,
-        lambda w: daemon.watermark_pb(daemon._watermark(w, LIMITS), w.job_uid),
+        lambda w: replies.watermark_pb(daemon._watermark(w, LIMITS), w.job_uid),
         set(),
     ),
-    "daemon: failure": (pb.Failure, lambda f: daemon._failure_pb(daemon._failure(f, LIMITS)), {"preceding"}),
+    "daemon: failure": (pb.Failure, lambda f: replies._failure_pb(daemon._failure(f, LIMITS)), {"preceding"}),
 }
 
 

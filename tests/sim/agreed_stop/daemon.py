@@ -19,7 +19,7 @@ from rendezvousd.core.record_writer import dump
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.convert import Specs, read_report, read_spec
-from rendezvousd.rpc.join import SEQ_BYTES, Renderer
+from rendezvousd.rpc.render import SEQ_BYTES, Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from rendezvousd.core.model import (
     WorkerGroupStatus,
 )
 from rendezvousd.core.record_writer import dump
-from rendezvousd.rpc.join import SEQ_BYTES, SEQ_TAG
+from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import JobSim
 
