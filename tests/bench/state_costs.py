@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 from pathlib import Path
 
 from tests.bench import real_scripts
@@ -14,7 +13,6 @@ WORKER = Path(__file__).with_name("state_worker.py")
 WORKLOAD = str(Path(__file__).with_name("workloads") / "with_rounds.py")
 BOUND_S = 180.0
 STEP_MS = 200
-KILLS = 3
 
 
 def _run(what, workers):
@@ -60,24 +58,23 @@ def transfer(repeat):
 
 
 def pays(repeat, models=("digits", "gpt2", "compiled-gpt2")):
-    """Kill workers, and then a node that is not replaced, under both kinds of recovery."""
+    """Kill a worker, and then a node that is not replaced, under both kinds of recovery."""
     cases = []
     for model in models:
         worker = Case(f"{model}, 2 nodes x 1 worker: worker SIGKILL -> first step", "s", BOUND_S, peer="process")
         node = Case(f"{model}: launcher SIGKILL -> first step of the other node", "s", BOUND_S, peer="process")
         cases += [worker, node]
         print(model, flush=True)
-        for recovery in ("process", "inprocess"):
+        # A new job for each kill, because the daemon delays the restarts of one that fails again and again.
+        for recovery in ("process", "inprocess") * repeat:
             side = Ours(name=recovery, worker=(WORKLOAD, model), options=(f"--recovery={recovery}",))
             with scenario() as scene:
                 side.prepare(scene)
                 launchers = [side.node(scene, index, "1:2") for index in range(2)]
                 scene.need_world(2, 0.0)
                 real_scripts.settle(side, nodes=2)
-                for _ in range(max(repeat, KILLS)):
-                    killed_at = sigkill(max(scene.events(), key=lambda event: (event.rank, event.t)).pid)
-                    worker.add(recovery, scene.need_world(2, killed_at) - killed_at)
-                    time.sleep(1.0)
+                killed_at = sigkill(max(scene.events(), key=lambda event: (event.rank, event.t)).pid)
+                worker.add(recovery, scene.need_world(2, killed_at) - killed_at)
                 killed_at = sigkill(launchers[1].pid)
                 node.add(recovery, scene.need_world(1, killed_at) - killed_at)
     return cases
