@@ -127,8 +127,9 @@ def test_a_script_that_holds_a_group_of_an_earlier_round_gets_one_warning(
     [(wrapper, "gloo: Connection reset", True), (object, "gloo: Connection reset", False), (wrapper, "shape", False)],
 )
 def test_the_error_of_a_collective_names_an_old_wrapper(
-    make: Callable[[], object], text: str, has_note: bool, caplog
+    make: Callable[[], object], text: str, has_note: bool, caplog, monkeypatch
 ) -> None:
+    monkeypatch.setattr(Link, "report_failure", lambda *_: None)  # the launcher does not end the round
     world = World(Loop(lambda *_: Link()), None)  # type: ignore[arg-type]
     with world.process_group("gloo"):
         _held = make()
