@@ -356,6 +356,24 @@ def test_the_example_runs_without_a_launcher() -> None:
     assert "done after 2 steps" in shown
 
 
+@pytest.mark.slow
+def test_ranks_may_end_with_different_numbers_of_steps(jobs: JobHarness) -> None:
+    script = jobs.directory / "uneven.py"
+    script.write_text(
+        "import rdzv\n"
+        "state = rdzv.State(step=0)\n"
+        "for world in rdzv.rounds(state):\n"
+        "    with world.process_group('gloo'):\n"
+        "        while state.step < 3 + 2 * min(world.rank, 2):\n"
+        "            with world.step(state):\n"
+        "                pass\n"
+        "print('steps', state.step)\n"
+    )
+    node = jobs.run("a", "--nproc-per-node=4", *IN_PROCESS, *ZYGOTE, str(script))
+    assert node.ends() == 0
+    assert sorted(re.findall(r"steps (\d+)", node.text())) == ["3", "5", "7", "7"]
+
+
 def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", nproc=2, restarts=1, options=IN_PROCESS)

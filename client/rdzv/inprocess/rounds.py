@@ -138,6 +138,18 @@ class Loop:
         self.link.report_failure("".join(traceback.format_exception(error)))
         return self.link.has_word_of_break(WORD_S)
 
+    def finish_block(self) -> None:
+        """Report that this worker makes no more steps in its process group. Others may have more."""
+        if self.store is not None and _has_round_store():
+            with suppress(RuntimeError, RoundBroken):  # `World.done` notices the end of the round
+                self.store.add(f"finished/{self.made}", 1)
+
+    def has_finished_peer(self) -> bool:
+        """Return whether another worker has called `finish_block`, in a round that still runs."""
+        if self.store is None or self.is_broken or not _has_round_store():
+            return False
+        return bool(self.store.add(f"finished/{self.made}", 0))
+
     def next_round(self) -> None:
         """Wait for the next round of this process."""
         assert self.link is not None
@@ -302,6 +314,7 @@ class World:
             round=present,
             keeps_copies=loop.link is not None and self._lockstep,
             has_old_peers=self._count_release(),
+            has_finished_peer=loop.has_finished_peer,
         )
         self._shared = share(None if self._state is None else tracker_of(self._state), member)
         loop.has_state = True
@@ -358,6 +371,8 @@ class _Group:
             self._loop.link.script_failed(error)
             if _may_be_secondary(error):
                 self._loop.need_groups().explain(error)
+        if error is None:
+            self._loop.finish_block()
         self._end(failed=error is not None)
         return broken
 

@@ -40,6 +40,7 @@ class Member:
     keeps_copies: bool = True  # it can survive others, and all ranks make the same steps
     # Workers of release 0.2 know only the broadcast of all values. Valid after the first collective.
     has_old_peers: Callable[[], bool] = lambda: False
+    has_finished_peer: Callable[[], bool] = lambda: False  # one has reached the end of its block
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +161,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
     number = max(offer.number for offer in offers) + 1
     keeps_copies = any(offer.keeps_copies for offer in offers)
     tracker.join_group(Exchange(number, rank, size, member.device, member.check) if keeps_copies else None)
-    tracker.number, tracker.left = number, None
+    tracker.number, tracker.left, tracker.has_finished_peer = number, None, member.has_finished_peer
 
 
 def _keep_own(tracker: Tracker, step: int) -> None:

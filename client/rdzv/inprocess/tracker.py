@@ -44,6 +44,7 @@ class Tracker:
         self.buckets = wrappers.Buckets(self.give)
         self.lint = Lint(self.give)
         self.check: Callable[[], None] = nothing  # raises an exception if the round is over
+        self.has_finished_peer: Callable[[], bool] = lambda: False
         self.round: object = None  # in which the state was last shared
         self.place: tuple[int, int] | None = None  # rank and world size in that round
         self.number = 0  # of the last group
@@ -132,15 +133,23 @@ class Tracker:
             self.exchange = None
             self.give(advice.UNEVEN)
         if self.exchange is not None:
-            assert self._resume is not None
-            audits = is_audit(self._steps) and self._steps > 1
-            table = self._send(
-                "begin", step, self._resume | ({DIGESTS: pickle.dumps(self.digests())} if audits else {})
-            )
-            if audits and self.exchange.rank == 0:
-                self.lint.compare([pickle.loads(copy[DIGESTS]) for copy in table.copies()])
+            self._send_begin(step, compares=self.exchange.rank == 0)
         assert self._parts is not None
         self.buckets.begin_step(self.values(), self._parts.learning)
+
+    def _send_begin(self, step: int, *, compares: bool) -> None:
+        assert self._resume is not None
+        audits = is_audit(self._steps) and self._steps > 1
+        copy = self._resume | ({DIGESTS: pickle.dumps(self.digests())} if audits else {})
+        try:
+            table = self._send("begin", step, copy)
+        except RuntimeError:
+            if not self.has_finished_peer():
+                raise
+            self.exchange = None  # that rank has fewer steps, and has closed its group
+            return
+        if audits and compares:
+            self.lint.compare([pickle.loads(it[DIGESTS]) for it in table.copies()])
 
     def _send(self, kind: str, step: int, copy: Copy) -> Table:
         assert self.exchange is not None
