@@ -48,5 +48,5 @@ async def refusals(context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator
     try:
         yield
     except errors.Refusal as refusal:
-        name = type(refusal).__name__
-        await context.abort(CODES[type(refusal)], status_text(str(refusal)), ((REFUSAL_KEY, name),))
+        kind = next(it for it in type(refusal).__mro__ if it in CODES)
+        await context.abort(CODES[kind], status_text(str(refusal)), ((REFUSAL_KEY, kind.__name__),))

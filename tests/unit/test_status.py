@@ -8,7 +8,7 @@ from rendezvousd.rpc.status import CODES
 
 def leaves(kind: type[Refusal]) -> Iterator[type[Refusal]]:
     for sub in kind.__subclasses__():
-        if sub.__subclasses__():
+        if sub not in CODES and sub.__subclasses__():  # a subclass has the code of its base
             yield from leaves(sub)
         elif sub.__module__.startswith("rendezvousd."):
             yield sub

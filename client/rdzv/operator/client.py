@@ -70,7 +70,7 @@ class Client:
 
     @cached_property
     def _resolver(self) -> Resolver | None:
-        if isinstance(self._place, tuple):
+        if isinstance(self._place, Sequence):
             return None
         try:
             ids = Resolver(self._place, "").run_ids() if self._may_be_node or not self._run_id else []
@@ -85,7 +85,7 @@ class Client:
     @property
     def _endpoints(self) -> tuple[Endpoint, ...]:
         """The endpoints to ask. With an arbiter, this waits for a failover."""
-        if isinstance(self._place, tuple):
+        if isinstance(self._place, Sequence):
             return self._place
         assert self._resolver is not None
         give_up_at = time.monotonic() + FAILOVER_S
