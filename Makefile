@@ -35,7 +35,7 @@ demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, 
 	$(BIN)/python examples/demo.py
 
 # Most tests wait for processes, so several fit on each core. The short ones come last and fill the gaps.
-JOBS ?= 5
+JOBS ?= 6
 PYTEST = $(BIN)/python -m pytest --dist loadgroup --durations=10
 FOLDERS = tests/e2e tests/docs tests/wire tests/sim tests/transcripts tests/unit
 

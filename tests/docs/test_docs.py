@@ -41,8 +41,8 @@ PROGRAMS: list[list[str | Path]] = [
     [sys.executable, slurm.PROGRAMS / "srun.py"],
     [sys.executable, slurm.PROGRAMS / "sbatch.py"],
 ]
-# of other programs: torchx, srun, tests.bench, and examples/frameworks/on_ray.py
-OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat"}
+# of other programs: torchx, srun, tests.bench, tests.chaos and examples/frameworks/on_ray.py
+OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat", "faults"}
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
 TEXTS = (*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")
 LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")
@@ -85,6 +85,7 @@ def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
     assert block.printed_by in stories.STORIES, f"{block}: name its story, one of {sorted(stories.STORIES)}"
     jobs.columns = 80
     console = stories.STORIES[block.printed_by](jobs)
+    print(console)
     missing = first_missing(block.text.splitlines(), console.splitlines())
     assert missing is None, f"{block}: not printed, or not in this order: {missing}"
 

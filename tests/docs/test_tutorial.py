@@ -17,6 +17,7 @@ def test_each_command_prints_what_the_page_shows(jobs):
     keyboard = jobs.directory / "keyboard"
     os.mkfifo(keyboard)
     env = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "PET_START_METHOD": "zygote"}
+    env |= {"PET_NO_LEARN_IMPORTS": "1", "PET_PRELOAD_LATER": ""}  # they only save time, and take much on two cores
     shell = jobs.start("shell", "bash", str(keyboard), env=env, directory=jobs.directory)
     ports = dict(zip(("29400", "8080"), map(str, free_ports(2)), strict=True))
     with keyboard.open("w", buffering=1) as typed:

@@ -132,6 +132,7 @@ def test_a_survivor_keeps_its_compiled_graphs(jobs: JobHarness) -> None:
     assert graphs != {0}
 
 
+@pytest.mark.slow
 def test_a_worker_that_does_not_leave_its_round_is_replaced_alone(jobs: JobHarness) -> None:
     jobs.daemon()
     logs = (f"--log-dir={jobs.directory / 'logs'}", "--redirects=3")

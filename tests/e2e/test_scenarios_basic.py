@@ -144,6 +144,7 @@ def test_a_dead_worker_restarts_all_nodes_within_the_budget_and_ends_all_beyond_
 
 
 @pytest.mark.torch(True)
+@pytest.mark.slow
 def test_the_summary_has_the_traceback_that_the_worker_recorded(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", worker=[*STAND_IN, "--record"]) for name in ("a", "b")}

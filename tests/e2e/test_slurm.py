@@ -22,6 +22,7 @@ runpy.run_path({script!r}, run_name="__main__")
 """
 
 
+@pytest.mark.slow
 def test_the_job_succeeds_although_a_node_dies(jobs: JobHarness) -> None:
     shutil.copy(WORKERS / "stand_in.py", jobs.directory / "train.py")
     changes = {**ONE_WORKER, "  train.py": "  train.py --all-reduce"}

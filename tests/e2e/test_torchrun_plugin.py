@@ -414,6 +414,7 @@ def test_accelerate_launch(jobs: JobHarness) -> None:
     assert printed == [f"process {rank} of 4, sum 6" for rank in range(4)]
 
 
+@pytest.mark.slow
 def test_torchrun_hosts_the_daemon_at_its_own_endpoint(jobs: JobHarness) -> None:
     """Nothing else is started, and no run id is given."""
     endpoint = f"localhost:{free_port()}"

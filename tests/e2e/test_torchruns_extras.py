@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.e2e.harness import JobHarness
+from tests.slow import slow
 
 TIMED = """
 import os, signal
@@ -64,7 +65,7 @@ binding._get_logical_cpu_indices_sharing_same_physical_core_as = lambda logical_
 
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two CPUs")
-@pytest.mark.parametrize("method", ["exec", "zygote"])
+@pytest.mark.parametrize("method", [slow("exec"), "zygote"])
 def test_workers_run_on_the_cpus_that_torch_selects(jobs: JobHarness, method: str) -> None:
     (jobs.directory / "sitecustomize.py").write_text(TWO_GPUS)
     python = jobs.directory / "python"

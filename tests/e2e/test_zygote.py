@@ -290,6 +290,7 @@ def test_a_script_that_sets_a_variable_too_late_runs_in_a_new_process(tmp_path: 
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_variable_that_is_not_in_the_source_has_its_effect_from_the_next_round_on(tmp_path: Path) -> None:
     async def story() -> None:
         async with warm(tmp_path, "torch") as n:
@@ -396,6 +397,7 @@ def test_a_hanging_zygote_delays_no_stop(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------------------------------------- the command
 
 
+@pytest.mark.slow
 def test_rdzvrun_warns_once_of_a_refused_module(jobs: JobHarness) -> None:
     module = script(jobs.directory / "starts_a_thread.py", ["import threading, time"])
     module.write_text(module.read_text() + "threading.Thread(target=time.sleep, args=[3600], daemon=True).start()\n")
@@ -408,6 +410,7 @@ def test_rdzvrun_warns_once_of_a_refused_module(jobs: JobHarness) -> None:
     assert node.text().count("hello from") == 2
 
 
+@pytest.mark.slow
 def test_a_worker_is_found_by_the_name_of_its_script(jobs: JobHarness) -> None:
     sleeper = script(jobs.directory / "my training.py", SLEEP)
     node = jobs.run("a", "--start-method=zygote", str(sleeper), "--lr", "0.1")

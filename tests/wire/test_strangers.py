@@ -17,6 +17,7 @@ from tests.certificates import make_certificates
 from tests.daemon import daemon
 from tests.in_thread import in_thread
 from tests.ports import free_port
+from tests.slow import slow
 from tests.strangers import STRANGERS, Target, besieged
 from tests.wire.node import WAIT_S, WireNode, cast, healthy
 
@@ -66,7 +67,7 @@ async def besiege(target: Target, name: str, well: WireNode) -> None:
         await well.answered(HEARTBEATS)
 
 
-@pytest.mark.parametrize("kind", ["connections", "calls", "jobs"])
+@pytest.mark.parametrize("kind", [slow("connections"), "calls", "jobs"])
 def test_they_disturb_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
     (tmp_path / "tokens").write_text(TOKENS)
     monkeypatch.setenv(credentials.TOKEN, OURS)

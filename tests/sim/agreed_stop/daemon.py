@@ -37,7 +37,7 @@ def spec(nodes: int, slots: int) -> pb.Spec:
 class Daemon:
     """One daemon process. For its Renderer it is the engine, with one job."""
 
-    held_back = False
+    held_back = is_large = False
     daemon_id = "d"
 
     def __init__(self, world: StopWorld, job: Job | None, term: str) -> None:
