@@ -104,7 +104,7 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
     names = ["gpu-01", "gpu-02" if picture else "<b>gpu-02</b>"]
     for rank, name in enumerate(names):
         options = [f"--node-name={name}", f"--node-rank={rank}", "--hang-timeout=3"]
-        worker, env = [str(WORKERS / "troubled.py")], {"RENDEZVOUSD_TOKEN": secrets["node"]}
+        worker, env = [str(WORKERS / "troubled.py")], {"RENDEZVOUSD_TOKEN": secrets["node"], "PICTURE": picture or ""}
         jobs.launch(f"n{rank}", "2", nproc=2, restarts=3, options=options, worker=worker, env=env)
     pages, problems = {}, []
     for role in ("reader", "operator"):
@@ -127,11 +127,13 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
     page.locator("#round-table tr", has_text="it runs").get_by_role("img", name=re.compile("first step")).wait_for()
     page.screenshot(path=tmp_path / "hang.png", full_page=True)
     page.get_by_role("button", name="rank 1 on gpu-01 exited with code 1").click()
-    output = page.locator("#evidence pre", has_text="ValueError: bad sample <img src=x onerror=alert(1)>")
+    output = page.locator("#evidence pre", has_text=f"ValueError: bad sample {'' if picture else '<img src=x'}")
     assert "in load_batch" in output.inner_text()
-    assert "the last line before it\nTraceback" in output.inner_text()
+    assert "reading shard-17.tar\nTraceback" in output.inner_text()
     assert page.locator("#plot title").count() == 2, "two rounds have lost steps"
-    page.screenshot(path=picture or tmp_path / "failure.png", full_page=True)
+    output.evaluate("(it, folder) => it.textContent = it.textContent.replaceAll(folder, '')", f"{WORKERS}/")
+    above_nodes = {"x": 0, "y": 0, "width": 1000, "height": 1135}
+    page.screenshot(path=picture or tmp_path / "failure.png", full_page=True, clip=above_nodes)
     page.locator("#search").fill("rank 3")
     assert page.locator("#node-table tbody td").all_inner_texts()[:6:5] == [names[1], "1"]
     assert (page.locator("main img, main b").count(), problems) == (0, [])

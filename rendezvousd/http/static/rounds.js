@@ -6,6 +6,7 @@ const PHASES = ["stop", "rendezvous", "start", "imports", "first step"];
 const RANKS_NAMED = 8;
 
 let job = "";
+let uid = "";
 let rounds = [];
 let chosen = null;  // null: the last round that has failed
 
@@ -13,10 +14,10 @@ export function resetRounds() {
   chosen = null;
 }
 
-export function showRounds(id, uid, all) {
-  [job, rounds] = [id, all];
+export function showRounds(id, jobUid, all) {
+  [job, uid, rounds] = [id, jobUid, all];
   if (isNew("rounds", [uid, rounds])) showTable();
-  showCause(uid);
+  showCause();
 }
 
 const seconds = ({ phases }) => PHASES.map((name) => phases[name.replace(" ", "_")] ?? 0);
@@ -52,7 +53,7 @@ function startOf(round, longest) {
   return made;
 }
 
-async function showCause(uid) {
+async function showCause() {
   const round = rounds.findLast((it) => it.failed && [null, it.number].includes(chosen));
   $("cause").hidden = !round;
   if (!isNew("cause", [job, uid, round?.number, round?.cause]) || !round) return;

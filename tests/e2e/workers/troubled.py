@@ -8,15 +8,15 @@ from pathlib import Path
 
 import rdzv
 
-MARKUP = "<img src=x onerror=alert(1)>"
+SAMPLE = "00412.jpg" if os.environ.get("PICTURE") else "<img src=x onerror=alert(1)>"
 rank, restart = int(os.environ["RANK"]), rdzv.round().restart_count
 finish = Path(os.environ["HARNESS_DIR"], "orders", "finish")
 
 
 def load_batch(step):
     if (rank, restart, step) == (1, 0, 60):
-        print("the last line before it", file=sys.stderr)
-        raise ValueError(f"bad sample {MARKUP}")
+        print("reading shard-17.tar", file=sys.stderr)
+        raise ValueError(f"bad sample {SAMPLE}")
     while (rank, restart, step) == (2, 1, 100):
         time.sleep(1)
 
