@@ -10,7 +10,7 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, gpu, host_loss, real_scripts, scale, scenarios, siege, state_costs, watchers
+from tests.bench import ask, durable, gpu, host_loss, plot, real_scripts, scale, scenarios, siege, state_costs, watchers
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
@@ -87,6 +87,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--idle", type=float, default=20.0, metavar="S", help="scale, watch: seconds of idling (20)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything that was measured to FILE")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="real: draw the times as an SVG file")
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
@@ -132,6 +133,9 @@ def main(arguments: list[str] | None = None) -> int:
     print("\n".join(line for case in cases for line in case.lines()))
     if options.json:
         write_json(options.json, cases, tables)
+    if options.plot and not plot.draw(cases, options.plot):
+        print(f"{options.plot} is not drawn: it needs all results of the benchmark real", file=sys.stderr)
+        failed = True
     return int(failed)
 
 

@@ -15,12 +15,13 @@ from tests.chaos.schedule import BY_NAME, SHORT, Backend, kinds_of, short, soak
 from tests.daemon import ROOT
 from tests.e2e.harness import until
 from tests.e2e.processes_harness import marked
+from tests.slow import slow
 
 WHY_NOT = sandbox.missing()
 
 
 @pytest.mark.system(WHY_NOT)
-@pytest.mark.parametrize("backend", list(SHORT))
+@pytest.mark.parametrize("backend", [slow(it) if it == "moving-etcd" else it for it in SHORT])
 def test_a_job_survives_all_faults(backend: Backend, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.chaos", "short", f"--backend={backend}", "--seed=7", "--die-with-parent"]
     played = subprocess.run(

@@ -27,7 +27,7 @@ from tests.slow import slow
 WITH_STORIES = [page for page in PAGES if page != TUTORIAL]
 WITH_COMMANDS = [page for page in WITH_STORIES if any(b.language in ("sh", "python") for b in blocks(page))]
 # Each block of these imports torch several times, and tests/e2e runs the same features.
-SLOW_PAGES = ("docs/torchrun.md", "docs/in-process.md", "docs/store.md", "docs/worker-api.md")
+SLOW_PAGES = [f"docs/{it}.md" for it in ("torchrun", "in-process", "store", "worker-api", "gpu", "elastic")]
 EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
 # `python3` is for the signatures of the generated reference.
 LANGUAGES = {"sh", "python", "console", "mermaid", "python3", *fragments.CHECKS}
