@@ -75,6 +75,7 @@ class Groups:
         self._present: list[Any] = []  # also after the script has destroyed them itself
         self._sockets: set[gloo_sockets.Socket] = set()  # that appeared with the present group
         self._aborts: dict[Any, threading.Thread] = {}  # by group
+        self._starting_aborts = threading.Lock()  # two threads do, and one that has not started cannot be joined
         self._handling = os.environ.get(_HANDLING, _TORCHS_DEFAULT)
         self._store: Any = None
         self._round: object = None
@@ -179,7 +180,9 @@ class Groups:
     def _abort_nccl(self) -> None:
         """Begin to abort the communicators of all groups at the same time. The end of one waits for the GPU, and so for
         the collectives of the others."""
-        if torch.cuda.is_initialized():
+        if not torch.cuda.is_initialized():
+            return
+        with self._starting_aborts:
             for group in [group for group in torch_private.all_groups() if group not in self._aborts]:
                 thread = self._aborts[group] = threading.Thread(
                     target=torch_private.abort_nccl, args=(group,), daemon=True

@@ -16,6 +16,7 @@ from typing import Any
 import torch.distributed as dist
 
 from rdzv.inprocess import gloo_sockets
+from rdzv.inprocess.errors import RoundBroken
 
 CONNECT_S = 5.0  # for one attempt; the launcher has reached the store just before
 # Between two questions for a key. Ranks that have finished can wait for hours, and then a hundredth of this time does
@@ -23,6 +24,7 @@ CONNECT_S = 5.0  # for one attempt; the launcher has reached the store just befo
 PAUSE_MIN_S, PAUSE_MAX_S, LONG_PAUSE_MAX_S = 0.0005, 0.002, 0.25
 SILENT_S = 0.5  # a call without an answer for this long is ended after the round; the store's host may be gone
 ASKED = 10_000  # how often all ranks together may ask in a second; the store can answer three times as much
+DUMP_KEY = "exception_dump"  # a thread of NCCL's process group asks for it each second, and prints each error
 DEFAULT_TIMEOUT = timedelta(seconds=300)
 # Survivors are there at once, while a new worker may import modules and load its data. torch's own default for this.
 START_TIMEOUT = timedelta(minutes=30)
@@ -123,7 +125,12 @@ class RoundStore(dist.Store):  # type: ignore[misc]  # torch is not typed here
         return bytes(self._call(self._store.compare_set, key, expected, desired))
 
     def check(self, keys: Sequence[str]) -> bool:
-        return bool(self._call(self._store.check, list(keys)))
+        try:
+            return bool(self._call(self._store.check, list(keys)))
+        except RoundBroken:
+            if list(keys) != [DUMP_KEY]:
+                raise
+            return False
 
     def delete_key(self, key: str) -> bool:
         return bool(self._call(self._store.delete_key, key))
