@@ -13,6 +13,7 @@ dist.init_process_group("nccl")
 store = dist.distributed_c10d._get_default_store()
 data = torch.tensor([1.0]).cuda()
 dist.all_reduce(data)
+torch.cuda.synchronize()  # or the abort could end this one too
 if rank == 0:
     dist.all_reduce(data)
     print("waits:", not torch.cuda.current_stream().query())
