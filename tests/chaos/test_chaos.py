@@ -21,7 +21,7 @@ WHY_NOT = sandbox.missing()
 
 
 @pytest.mark.system(WHY_NOT)
-@pytest.mark.parametrize("backend", [slow(it) if it == "moving-etcd" else it for it in SHORT])
+@pytest.mark.parametrize("backend", [slow(it) if it in ("hosted", "moving-etcd") else it for it in SHORT])
 def test_a_job_survives_all_faults(backend: Backend, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.chaos", "short", f"--backend={backend}", "--seed=7", "--die-with-parent"]
     played = subprocess.run(
