@@ -13,6 +13,8 @@ requests, jobs that are treated as large ones, and sequences that faults at rand
 
 In a quarter of the seeds, operators and schedulers drain nodes, and workers save their state first. In a third, workers
 of some nodes or of all survive a round and go on in the next one.
+
+A fifth of the seeds from a million on may be jobs with node multiples, segments and GPUs that break (world/shapes.py).
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ import pytest
 
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
-from tests.sim.world.wide import plan
+from tests.sim.world.wide import SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED
 
 # A killed process leaves unfinished tasks.
@@ -48,6 +50,12 @@ def kept() -> list[int]:
 def test_no_invariant_is_broken_in_any_history(chunk: int) -> None:
     first = SEED + chunk * CHUNK
     failed = [report for seed in range(first, first + CHUNK) if (report := run(seed)).failure]
+    assert not failed, story(failed[0])
+
+
+def test_no_invariant_is_broken_in_jobs_on_gpus() -> None:
+    first = SHAPED_FROM + SHAPED * SEED
+    failed = [report for seed in range(first, first + SHAPED * (SEEDS // 12), SHAPED) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 

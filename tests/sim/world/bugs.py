@@ -18,9 +18,9 @@ from rdzv.inprocess import newest
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
-from rendezvousd.core import counts, lease_math, ranks
+from rendezvousd.core import counts, lease_math, ranks, shape
 from rendezvousd.core.kv import Namespace
-from rendezvousd.core.rules import admit, agreed_stop, lost, node_loss, recover, report, root_cause, sealing
+from rendezvousd.core.rules import admit, agreed_stop, health, lost, node_loss, recover, report, root_cause, sealing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases
 from rendezvousd.leader.election import Election
@@ -176,6 +176,18 @@ BUGS: dict[str, Bug] = {
     ),
     "a drained node waits for a daemon for too long": _bug(
         4707, node_agreed_stop.given_up_at, "agent.drain_until + SLACK_S", "agent.drain_until + 100 * SLACK_S"
+    ),
+    # These need world/shapes.py.
+    "a round has any number of nodes": _bug(1_000_040, shape.seatable, "able - able % job.spec.unit", "able"),
+    "segments mix racks": _bug(1_000_080, sealing._members, "if job.spec.segment_size:", "if False:"),
+    "an unfit node gets a seat": _bug(
+        1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
+    ),
+    "a node offers itself before its check has ended": _bug(
+        1_000_085, state.report, "if agent.is_checking:", "if False:"
+    ),
+    "the root cause waits for no health check": _bug(
+        1_000_990, health.awaits_check, "node.health.is_checking", "False"
     ),
     # These need world/wide.py: other jobs, tokens and options, and its sequences.
     "a job whose nodes fell silent gives way at once": _bug(

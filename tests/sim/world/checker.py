@@ -16,6 +16,7 @@ from tests.sim.world.instances import Instances
 from tests.sim.world.machines import Process, World
 from tests.sim.world.round_record import Facts, ObservedRound, Word
 from tests.sim.world.seats import FOLD_S, Seats
+from tests.sim.world.shapes import Shapes
 from tests.sim.world.survival import Survival
 from tests.sim.world.texts import place_text, state_text
 from tests.sim.world.training import Worker
@@ -44,6 +45,7 @@ class HistoryChecker:
         self.instances = Instances(self)
         self.stops = AgreedStops(self)
         self.seats = Seats(self)
+        self.shapes = Shapes(self)
         self.survival = Survival(self)
         self.books: dict[str, ObservedRound] = {}
         self.durable: set[str] = set()
@@ -323,6 +325,7 @@ class HistoryChecker:
         if record is None:
             self.world.fail("Charge", f"{uid[:6]}, which was never sealed, is charged")
             return
+        self.shapes.charged(record)
         if not record.failures:
             self.world.fail("Charge", f"{uid[:6]} is charged, and no worker of it failed")
         elif self.cluster.plan.all_gentle and record.deaths and not any(w.own_fault for w in record.failures):
@@ -392,6 +395,7 @@ class HistoryChecker:
         if first:
             record.number = seat.round
             self.seats.assigned(record, uid, seat)
+            self.shapes.assigned(record, node, seat)
             self.instances.seated(node, record.members, record.daemon)
 
     # -------------------------------------------------------------------------------------------------- workers

@@ -95,6 +95,10 @@ def _aged(cluster: Cluster, fault: Fault) -> None:
         cluster.world.after(0.25, _aged, cluster, fault)
 
 
+def _gpu(cluster: Cluster, fault: Fault) -> None:
+    cluster.job.checker.shapes.break_gpu(cluster.nodes[fault.who], fault.for_s)
+
+
 def _stores(cluster: Cluster, fault: Fault) -> None:
     cluster.nodes[fault.who].lose_stores()
 
@@ -294,6 +298,7 @@ FAULTS: dict[str, Callable[[Cluster, Fault], None]] = {
     "requeue": _requeue,
     "slow-reader": _slow_reader,
     "aged": _aged,
+    "gpu": _gpu,
     "stores": _stores,
     "pause": _pause,
     "slow": _slow,

@@ -41,7 +41,7 @@ class HangGuard:
                 self._suspected = group.round_uid
                 self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=True))
 
-    async def after_timeout(self, desired_state: Any) -> None:
+    async def after_timeout(self, desired_state: Any, survivors: frozenset[int]) -> None:
         """Do nothing, because no simulated collective times out."""
 
     async def reply(self, order: orders.CollectEvidence) -> None:

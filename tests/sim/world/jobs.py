@@ -74,6 +74,8 @@ class JobRun:
         conf = [f"join_timeout={SPARE_JOIN_S:g}", f"grow={plan.grow}"]
         scheduled = plan.wide.scheduled
         conf += [f"submission={token}"] if token and not scheduled else []
+        shape = plan.wide.shape
+        conf += [f"topology={self.checker.shapes.rack(name)}"] if shape and shape.has_labels else []
         return (
             *([f"SLURM_JOB_ID={token}"] if token and scheduled else []),
             f"--nnodes={plan.size}",
@@ -86,6 +88,8 @@ class JobRun:
             f"--local-addr={name}",
             f"--shutdown-timeout={plan.grace_s:g}",
             "--start-method=exec",
+            *((f"--node-multiple={shape.multiple}",) if shape else ()),
+            *((f"--segment-size={shape.segment}",) if shape and shape.segment else ()),
             *(("--on-daemon-loss=stop",) if plan.wide.stop else ()),
             *(("--recovery=inprocess",) if self._survives(name) else ()),
             *(("--hang-timeout=1",) if plan.seed % 2 else ()),
@@ -118,10 +122,13 @@ class JobRun:
 
     def _worker_left(self, worker: Worker) -> None:
         self.checker.worker_left(worker)
+        self.checker.shapes.went_idle(worker.node)
         self._stop_calls(worker)
 
     def _worker_ended(self, worker: Worker) -> None:
         self.checker.worker_ended(worker)
+        if not worker.waits:
+            self.checker.shapes.went_idle(worker.node)
         self._stop_calls(worker)
 
     def _stop_calls(self, worker: Worker) -> None:
@@ -140,8 +147,9 @@ class JobRun:
         if self.cluster.host in self.nodes and any(node.up for node in self.nodes.values()):
             self.cluster.restart_node(self.nodes[self.cluster.host])  # without it there is no daemon
         willing = sum(node.up for node in self.nodes.values() if node.kind in ("same", "name"))
+        needed = plan.min_nodes if plan.wide.shape is None else plan.nodes + 2  # whole segments, whichever have joined
         for i in range(plan.min_nodes + 8):
-            if willing >= plan.min_nodes or self.checker.endings:
+            if willing >= needed or self.checker.endings:
                 break
             name = f"{plan.names}{i}"
             node = self.nodes.get(name) or self.add_node(name, {"ahead_s": 7.0, "rate": 1.0})

@@ -35,6 +35,16 @@ class Fault:
 
 
 @dataclass(frozen=True)
+class Shape:
+    """The properties of a job on GPUs."""
+
+    multiple: int
+    segment: int  # 0: no segments
+    racks: str  # one letter for each planned node, repeated for further ones
+    has_labels: bool  # otherwise the racks are NVLink domains
+
+
+@dataclass(frozen=True)
 class Wide:
     """The properties of a run beyond one uniform job on default daemons and a default etcd."""
 
@@ -52,6 +62,7 @@ class Wide:
     quiet_at_s: float = QUIET_AT_S
     hosted: bool = False  # the launcher of the first node hosts the daemon
     survive: float = 0.0  # the share of nodes with --recovery=inprocess
+    shape: Shape | None = None
     story: str = ""  # the sequence that was added to the faults
 
 
@@ -147,7 +158,7 @@ KINDS = (
     *("restart", "close", "remove"),
 )
 OF_ETCD = ("etcd-late", "etcd-leaderless", "etcd-alone", "etcd-cut") * 2
-GENTLE = ("kill", "power", "fail", "leave", "remove", "restart", "stores", "drain", "warned")
+GENTLE = ("kill", "power", "fail", "leave", "remove", "restart", "stores", "drain", "warned", "gpu")
 
 
 def plan(seed: int, mode: Mode | None = None) -> Plan:

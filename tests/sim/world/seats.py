@@ -80,6 +80,9 @@ class Seats:
                 continue  # it was lost, and is a newcomer now
             if self._failed_twice(uid, last):
                 continue  # it may have to sit out
+            shapes = self._checker.shapes
+            if shapes.may_be_unfit(uid) or shapes.may_be_left_over(uid, record.members - last.members):
+                continue
             if (
                 fact.offer_after == record.before
                 and not fact.alive
@@ -98,6 +101,8 @@ class Seats:
         last, host = self._checker.books.get(record.before), self._checker.cluster.host
         if not host or last is None or last.sent is None or len(record.seats) < last.sent[1] or self._names_twice():
             return
+        if self._checker.job.plan.wide.shape is not None:
+            return  # segments take precedence, and a spare may have the seat
         ranks = [
             {uid.partition(".")[0]: (rank, uid) for rank, (uid, *_) in found.seats.items()} for found in (last, record)
         ]

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from tests.sim.world import plan as plans
 from tests.sim.world.plan import QUIET_AT_S, Fault, Mode, Plan, Wide
+from tests.sim.world.shapes import shaped
 
 # Known limitations of the daemon are not drawn: "defaults" that differ from daemon to daemon, and some sequences.
 PENDING: tuple[str, ...] = ()
@@ -18,6 +19,8 @@ HOSTED = 0.3  # of the runs with one daemon and one job
 SURVIVE = 0.3  # of the jobs have nodes whose workers survive a round
 POLITE = 4  # one seed in so many has agreed stops
 FULL = 0.15  # of the runs with etcd: it is out of space for a while
+# Lower seeds are left as they are, because they find the deliberate bugs.
+SHAPED_FROM, SHAPED = 10**6, 5  # one seed in so many is a job on GPUs
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
@@ -26,6 +29,9 @@ def plan(seed: int, mode: Mode | None = None) -> Plan:
     narrow = plans.plan(seed, mode)
     chance = random.Random(f"plan2 {seed}")
     found = narrow if chance.random() < 0.5 else _widened(narrow, chance)
+    is_plain = found.nodes == narrow.nodes and found.wide.beside is None and not found.wide.story
+    if is_plain and seed >= SHAPED_FROM and seed % SHAPED == 0:
+        found = shaped(found, random.Random(f"shaped {seed}"))
     chance = random.Random(f"hosted {seed}")
     several = found.size != "1"  # a daemon for one node waits for ever for a second one
     may_host = several and not found.members and found.wide.beside is None and not found.wide.story
