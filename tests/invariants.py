@@ -310,13 +310,13 @@ class InvariantChecker(ReportRecords):
         lasted = record.broken_at - record.sealed_at >= before.spec.timing.growth_backoff_reset_s
         own = [e for e in record.causes if e.kind.is_failure and e.uid and (e.spawn or not e.victim)]
         if not first.kind.is_failure:
-            blamed: set[NodeUid] = set()
+            blamed = {first.uid} if first.kind is CauseKind.HARDWARE else set()
         elif len({e.uid for e in own}) == 1 or 2 * len({e.uid for e in own}) < len(record.seats):
             blamed = {e.uid for e in own}
         else:
             blamed = {e.uid for e in own if e.spawn}
         was = dict(self.faulty) if not lasted else {}
-        if lasted or first.kind.is_failure:
+        if lasted or first.kind.is_failure or first.kind is CauseKind.HARDWARE:
             for name in names.values():
                 self.faulty.pop(name, None)
         for name in {names[uid] for uid in blamed}:

@@ -58,7 +58,7 @@ def main() -> int:
     from rdzv.launcher.launcher import Launcher
     from rendezvousd import aio
 
-    make = Launcher
+    make: Callable[..., Launcher] = Launcher
     if options.self_test:
         from rdzv.launcher.self_test.node import SelfTestNode, for_self_test
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from rendezvousd.core.model import Failure
 
 # Linux numbers, as in signal(7). The core cannot ask the operating system, and nodes may run on another one.
@@ -47,6 +49,16 @@ PRELOAD = "preload"
 HUNG = "hung"
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
+
+
+@lru_cache(maxsize=64)  # the causes of a round are sorted again for each new one
+def timeout_in(text: str) -> str:
+    """Return which wait for other workers has timed out, by the text of a failure. Empty: none."""
+    if "Watchdog caught collective operation timeout" in text:
+        return "NCCL's timeout"
+    if "Timed out waiting " in text and ("for recv operation" in text or "for send operation" in text):
+        return "gloo's timeout"
+    return "the timeout of the process group" if "wait timeout after" in text and "distributed_c10d.py" in text else ""
 
 
 def describe_end(failure: Failure) -> str:

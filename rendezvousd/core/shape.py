@@ -39,11 +39,19 @@ def usable_without(job: Job, out: Collection[NodeUid]) -> int:
 
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
     """Return the counts after a node has changed. `size`: of a segment."""
+    if before is not None and after is not None and (name := after.domain) == before.domain:
+        # Each node comes here with each offer, so this case has no further calls.
+        is_able, is_usable = after.offer_state in _ABLE, after.usable
+        if is_usable == before.usable:
+            if not is_usable or is_able == (before.offer_state in _ABLE):
+                return domains
+            nodes = domains.nodes
+            usable_, able = nodes[name]
+            now = able + 1 if is_able else able - 1
+            return Domains(
+                nodes.set(name, (usable_, now)), domains.usable, domains.able + (now // size - able // size) * size
+            )
     old, new = _part(before), _part(after)
-    if old == new:
-        return domains
-    if old is not None and new is not None and old[0] == new[0]:
-        return _added(domains, size, new[0], 0, new[1] - old[1])
     if old is not None:
         domains = _added(domains, size, old[0], -1, -old[1])
     return domains if new is None else _added(domains, size, new[0], 1, new[1])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter as Count
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -31,6 +32,7 @@ JOB_BUCKETS = (0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 CALL_BUCKETS = (0.001, 0.005, 0.01, 0.05, 0.1, 0.5, 1, 5)
 HEALTH_CHECKS = sorted({*BUILT_IN, *CONSEQUENCES, "command"})
 PREFIX = "rendezvousd"
+_XID = re.compile(r"reported Xid ([0-9]{1,3})\b")  # in the event of a node
 # These activities delay a recovery. Training and waiting for nodes may take days.
 SHORT_ACTIVITIES = (Activity.STOPPING, Activity.FORMING, Activity.STARTING)
 
@@ -212,6 +214,13 @@ def _health(jobs: Sequence[Job]) -> Iterator[Metric]:
     for check in (*HEALTH_CHECKS, "other"):
         failing.add_metric([check], counts[check])
     yield failing
+    events = (node.health.event for job in jobs for node in job.nodes.values() if node.health)
+    xids = Count(xid for event in events if event for xid in set(_XID.findall(event)))
+    text = "Nodes without a seat whose GPUs have reported this Xid in their last round."
+    reported = GaugeMetricFamily(f"{PREFIX}_nodes_with_xid", text, labels=["xid"])
+    for xid, count in sorted(xids.items()):
+        reported.add_metric([xid], count)
+    yield reported
     distrusted = sum(len(job.distrusted) for job in jobs)
     yield _gauge(
         "distrusted_health_checks", "Checks that are ignored, because most nodes of a job fail them.", distrusted

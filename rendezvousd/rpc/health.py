@@ -30,9 +30,14 @@ def _line(text: str) -> str:
     return cut(text, TEXT_BYTES, one_line=True)
 
 
+def why_unfit(node: Node) -> str:
+    """Return why a node gets no seat, with what has happened to its GPUs in its last round. Empty: it is fit."""
+    return "; ".join(filter(None, (node.unfit, node.health.event))) if node.unfit and node.health is not None else ""
+
+
 def health_warning(job: Job, node: Node) -> str:
     """Return what is wrong with a node, apart from what makes it unfit."""
     if node.health is None:
         return ""
     ignored = (it.text for it in node.health.findings if it.check in job.distrusted)
-    return "; ".join(filter(None, (*ignored, node.health.warning)))
+    return "; ".join(filter(None, (*ignored, node.health.warning, "" if node.unfit else node.health.event)))

@@ -26,7 +26,7 @@ from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.convert import PHASE_NUMBERS
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
-from rendezvousd.rpc.health import health_warning
+from rendezvousd.rpc.health import health_warning, why_unfit
 from rendezvousd.rpc.progress import progress_pb
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -213,7 +213,7 @@ def _nodes_view(
             address=node.offer.address if node.offer is not None else "",
             silent_ms=int(silent_s * 1000),
             state_ms=int((engine.now() - node.state_at) * 1000),
-            unfit=node.unfit,
+            unfit=why_unfit(node),
             health_warning=health_warning(job, node),
             domain=node.domain,
         )

@@ -31,7 +31,8 @@ def states(jobs):
 
 @needs_nvml
 def test_a_spare_takes_over_from_a_broken_gpu_without_a_restart(jobs):
-    jobs.daemon()
+    port = free_port()
+    jobs.daemon(f"--http=127.0.0.1:{port}")
     host = Host(jobs.directory, "b")
     a, b = jobs.launch("a", "2", options=["--node-rank=0"]), jobs.launch("b", "2", env=host.env)
     first = jobs.world(2)
@@ -48,7 +49,10 @@ def test_a_spare_takes_over_from_a_broken_gpu_without_a_restart(jobs):
     )
     a.prints("hardware fault")
     b.prints("health check failed: GPU 0 .* is lost")
-    assert f"{name} is lost" in next(line for line in ctl(jobs, "nodes", "job").splitlines() if "unfit" in line)
+    why = f"{name} is lost; {name} reported Xid 79"
+    assert why in next(line for line in ctl(jobs, "nodes", "job").splitlines() if "unfit" in line)
+    assert why in json.loads(get(port, "/api/job?id=job")[1])["health"]["b"]["unfit"]
+    assert 'rendezvousd_nodes_with_xid{xid="79"} 1.0' in get(port, "/metrics")[1]
     jobs.until(lambda: not jobs.alive("b", "probe.py"), "the GPU is released for a reset")
 
 

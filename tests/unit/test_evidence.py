@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.agent.model import Collective, WorkerEvidence
-from rdzv.launcher import evidence, nccl_timeouts
+from rdzv.launcher import evidence, timeouts
 from rdzv.launcher.pages import WorkerPage
 from rdzv.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
@@ -157,11 +157,12 @@ def test_nccl_and_gloo_count_apart_and_a_pending_receive_counts_as_waiting() -> 
         ("Watchdog caught collective operation timeout: WorkNCCL(SeqNum=7, OpType=_ALLGATHER_BASE, NumelIn=1", [7]),
         ("Last enqueued NCCL work: 9, last completed NCCL work: 6.This is", [9]),
         ("Last enqueued NCCL work: 6, last completed NCCL work: 6.This is", []),
+        ("Last enqueued NCCL work: -1, last completed NCCL work: -1.This is", []),  # it has used only other groups
     ],
 )
 def test_torchs_lines_show_whether_a_worker_had_entered_the_collective(line: str, numbers: list[int]) -> None:
-    assert nccl_timeouts.mentions_timeout(line)
-    assert [it.number for it in nccl_timeouts.pending(line)] == numbers
+    assert timeouts.of_nccl(line)
+    assert [it.number for it in timeouts.pending(line)] == numbers
 
 
 def test_the_frames_of_an_uncaught_cpp_exception_do_not_push_its_message_out() -> None:

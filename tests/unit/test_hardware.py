@@ -91,6 +91,19 @@ def test_a_gpu_that_disappears_is_missed_although_the_others_move_up(node):
 
 
 @needs_nvml
+def test_a_lost_gpu_stays_lost_until_it_answers_and_no_other_counts_as_lost(node):
+    node.start()
+    for error in (NvmlError.GPU_IS_LOST, NvmlError.UNKNOWN):
+        node.host.set(2, error=error)
+        node.release()
+        assert node.check() == [f"{node.name(2)} is lost"]
+    node.host.set(2, error=0)
+    assert node.check() == []
+    node.host.set(2, error=NvmlError.GPU_IS_LOST)  # now it belongs to another job
+    assert (node.start(CUDA_VISIBLE_DEVICES=node.host.uuid(5)), len(node.reading.gpus)) == ([], 1)
+
+
+@needs_nvml
 def test_healthy_hosts_raise_no_false_alarm(node):
     node.host.set(0, links_down=18)  # a PCIe card without a bridge
     node.host.set(1, links=12)  # an A100 has fewer links than NVML allows

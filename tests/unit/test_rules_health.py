@@ -74,6 +74,13 @@ def test_a_contained_error_costs_neither_a_restart_nor_the_seat():
     assert (sim.roster(), sim.round.number, sim.job.watermark.restarts_used) == (["a", "b"], 2, 0)
 
 
+def test_a_node_whose_hardware_keeps_failing_sits_out_although_it_passes_its_checks():
+    sim, _, b, _ = started("2", "abc")
+    for _ in range(2):
+        fail(sim, b, Health(event="GPU 0 reported Xid 74, NVLink error", is_fault=True))
+    assert (sim.roster(), sim.job.watermark.restarts_used) == (["a", "c"], 0)
+
+
 def test_an_xid_of_the_program_is_named_and_uses_a_restart():
     sim, _, b = started("2", "ab", max_restarts=1)
     fail(sim, b, Health(event="GPU 0 reported Xid 31"))
@@ -145,12 +152,13 @@ def test_a_long_check_keeps_the_seat_and_an_endless_one_does_not():
     assert sim.roster() == ["a", "c"]
 
 
-def timed_out(*workers):
-    """Return the cause after rank 0 has failed by NCCL's timeout. Each node has one of these workers."""
+def timed_out(*workers, text=""):
+    """Return the cause after rank 0 has failed by a timeout. Each node has one of these workers; None: it has ended."""
     sim, *nodes = started(str(len(workers)), "abcde"[: len(workers)], Unchecked())
     for rank, (node, does) in enumerate(zip(nodes, workers, strict=True)):
-        node.worker_group = replace(node.worker_group, hang=Hang(workers=(WorkerEvidence(rank=rank, **does),)))
-    nodes[0].fail(sim.now, failure(0, signal=6, likely_secondary=True))
+        found = () if does is None else (WorkerEvidence(rank=rank, **does),)
+        node.worker_group = replace(node.worker_group, hang=Hang(workers=found))
+    nodes[0].fail(sim.now, replace(failure(0, signal=6, likely_secondary=True), text=text))
     sim.exchange()
     return sim.ending.cause
 
@@ -168,3 +176,35 @@ def test_after_a_timeout_the_worker_that_has_not_entered_the_collective_is_the_c
 @pytest.mark.parametrize("workers", [(WAITS, WAITS), (WAITS, {}, {})], ids=["all wait", "most print nothing"])
 def test_after_a_timeout_no_worker_is_blamed_without_evidence(workers):
     assert timed_out(*workers).note.endswith("it is not known which worker is the reason")
+
+
+GLOO = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 3000ms for recv operation to complete"
+STORE = 'File "torch/distributed/distributed_c10d.py", line 9\nDistStoreError: wait timeout after 3000ms, keys: /0'
+LOADS, SAVES = {"stack": ("load (data.py:12)",)}, {"stack": ("save (train.py:7)",)}
+REDUCES = {"stack": ("all_reduce (torch/distributed/distributed_c10d.py:9)",)}
+
+
+@pytest.mark.parametrize(
+    ("text", "workers", "start"),
+    [
+        (GLOO, (None, LOADS, None), "rank 1 on b hangs at load (data.py:12): gloo's timeout"),
+        (GLOO, (None, LOADS, LOADS), "rank 1 on b and rank 2 on c hang at load"),
+        (GLOO, (None, {}), "rank 1 on b hangs: gloo's timeout"),
+        (STORE, (None, REDUCES, LOADS), "rank 2 on c hangs at load (data.py:12): the timeout of the process group"),
+    ],
+)
+def test_after_a_timeout_that_was_raised_the_worker_that_still_runs_is_the_cause(text, workers, start):
+    assert timed_out(*workers, text=text).text.startswith(start)
+
+
+@pytest.mark.parametrize("workers", [(None, None), (None, REDUCES), (SAVES, LOADS), (None, {}, {})])
+def test_after_a_timeout_of_gloo_no_worker_is_blamed_without_evidence(workers):
+    assert timed_out(*workers, text=GLOO).note == "gloo's timeout; it is not known which worker is the reason"
+
+
+def test_a_timeout_comes_before_the_connections_that_it_has_closed():
+    sim, a, b = started("2", "ab", Unchecked())
+    a.fail(sim.now - 1, replace(failure(0, likely_secondary=True), text="Connection closed by peer"))
+    b.fail(sim.now, replace(failure(1, likely_secondary=True), text=GLOO))
+    sim.exchange()
+    assert sim.ending.cause.name == "b"

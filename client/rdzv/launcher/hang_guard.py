@@ -14,11 +14,13 @@ from rdzv.agent.model import DesiredState, WorkerEvidence, WorkerGroup, WorkerGr
 from rdzv.agent.orders import CollectEvidence
 from rdzv.agent.progress_watch import LEARNT_MIN_S, TICK_S, Idle, ProgressWatch
 from rdzv.cli.options import Options
-from rdzv.launcher import nccl_timeouts
+from rdzv.launcher import timeouts
 from rdzv.launcher.evidence import collect, outer_pids, process_state
 from rdzv.net.run_blocking import run_blocking
+from rdzv.output.failure_report import last_output
 from rdzv.page.layout import Word
 from rdzv.processes.supervisor import Supervisor
+from rdzv.secondary import looks_like_victim
 
 if TYPE_CHECKING:
     from rdzv.launcher.workers import Workers  # it imports grpc, which takes long
@@ -104,25 +106,30 @@ class HangGuard:
             )
         )
 
-    async def after_timeout(self, desired_state: DesiredState | None) -> None:
-        """If NCCL's timeout has broken the round, report which workers had entered the collective, and where the others
-        are. Call it before they are stopped."""
+    async def after_timeout(self, desired_state: DesiredState | None, survivors: frozenset[int]) -> None:
+        """If a timeout has broken the round, report which workers had entered the collective, and where the others
+        are. Call it before they are stopped. `survivors`: the local ranks that have left the round."""
         group = self._worker_group()
         cause = desired_state.cause if desired_state is not None and not desired_state.active_round_uid else None
         failures = [
             *(group.failures if group is not None else ()),
             *([cause.failure] if cause and cause.failure else []),
         ]
-        if group is None or not any(it.victim and nccl_timeouts.mentions_timeout(it.text) for it in failures):
+        texts = "\n".join(it.text for it in failures if it.victim)
+        is_nccl = timeouts.of_nccl(texts)
+        if group is None or not (is_nccl or timeouts.was_raised(texts)):
             return
         first_rank, pids, outputs = group.assignment.first_rank, self._pids(), await self._workers.last_errors()
 
         async def about(rank: int) -> WorkerEvidence | None:
-            calls = nccl_timeouts.pending(outputs[rank])
-            if not calls and rank not in pids:
+            calls, answers = timeouts.pending(outputs[rank]), timeouts.of_nccl(outputs[rank])
+            # A victim of gloo has printed its exception, and may need long to exit.
+            is_victim = not is_nccl and looks_like_victim(last_output(outputs[rank].encode()))
+            if not calls and (rank not in pids or rank in survivors or is_victim):
                 return None
             found = await self._about(first_rank, rank, 0 if calls else pids[rank], may_signal=True)
-            return replace(found, collectives=calls, answers=nccl_timeouts.mentions_timeout(outputs[rank]))
+            pending = tuple(replace(it, name="") for it in found.collectives if it.pending)  # of any process group
+            return replace(found, collectives=calls or pending, answers=answers)
 
         workers = tuple(it for it in await asyncio.gather(*map(about, outputs)) if it is not None)
         step = self._workers.pages.step()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core import exit_codes
 from rendezvousd.core.counts import recompute, update_node
-from rendezvousd.core.exit_text import PRELOAD
+from rendezvousd.core.exit_text import PRELOAD, timeout_in
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
     Cause,
@@ -122,10 +122,12 @@ def _apart_at(job: Job, round_: Round) -> float | None:
     return None if lasted else job.apart_at  # a short round may have broken before a node noticed it
 
 
-def _order(cause: Cause) -> tuple[bool, bool, float]:
+def _order(cause: Cause) -> tuple[bool, bool, bool, float]:
     """Return the sort key of a cause. Causes that no restart can repair come first, consequences of other failures
-    last. A lost node counts from its last message, a failure from the time when it happened."""
-    return (not hopeless(cause), cause.failure is not None and cause.failure.likely_secondary, cause.at)
+    last. Of those, a timeout comes first, because it closes connections. A lost node counts from its last message, a
+    failure from the time when it happened."""
+    victim = cause.failure if cause.failure is not None and cause.failure.likely_secondary else None
+    return (not hopeless(cause), victim is not None, victim is not None and not timeout_in(victim.text), cause.at)
 
 
 def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:

@@ -14,7 +14,7 @@ from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.exit_text import OPTIONS, SPAWN
 from rendezvousd.core.lease_math import pause_s
-from rendezvousd.core.model import Cause, Job, Node, NodeUid, Round, SitOut, Suspect
+from rendezvousd.core.model import Cause, CauseKind, Job, Node, NodeUid, Round, SitOut, Suspect
 
 # The most likely causes that are kept of one round. More cannot change the root cause, and 10,000 nodes may report
 # failures at once.
@@ -39,7 +39,7 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     """
     assert round_.broken_at is not None
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.growth_backoff_reset_s
-    if round_.cause is None or not round_.cause.kind.is_failure:
+    if round_.cause is None or not (round_.cause.kind.is_failure or round_.cause.kind is CauseKind.HARDWARE):
         return (_clear(job, round_) if lasted else job), frozenset()
     blamed = _to_blame(round_)
     seats = {uid: round_.seats[round_.index[uid]].name for uid in blamed}
@@ -94,8 +94,10 @@ def _to_blame(round_: Round) -> frozenset[NodeUid]:
     script.
 
     A single node always counts as few; several nodes if they are less than half of the round. A worker that could not
-    be started is always the node's problem.
+    be started is always the node's problem, and so is a fault of its hardware.
     """
+    if round_.causes[0].kind is CauseKind.HARDWARE:
+        return frozenset({round_.causes[0].uid})
     own = [cause for cause in round_.causes if _own(cause)]
     few = frozenset(cause.uid for cause in own)
     counted = len(round_.causes) < CAUSES_MAX or not _own(round_.causes[-1])

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.core.hang import Culprit
+from rendezvousd.core.exit_text import timeout_in
+from rendezvousd.core.hang import Culprit, WorkerEvidence
 from rendezvousd.core.model import Job
 from rendezvousd.core.rules.hangs import hung
 
@@ -30,21 +31,36 @@ def blame(job: Job) -> Job:
         if group is not None and group.round_uid == round_.uid and group.hang is not None
         for worker in (group.hang.workers if group.hang.check == UNASKED else ())
     ]
-    calls = [call for worker, _ in found for call in worker.collectives if call.name]
-    if not calls:
+    workers = [worker for worker, _ in found]
+    if calls := [call for worker in workers for call in worker.collectives if call.name]:
+        first = min(calls, key=lambda call: call.number)
+        lasted, culprit = f"NCCL's timeout in {first.name} {first.number}", _by_lines(workers)
+    elif lasted := timeout_in(failure.text):
+        culprit = _by_stacks(workers)
+    else:
         return job
-    first = min(calls, key=lambda call: call.number)
-    waiting = sum(bool(worker.collectives) for worker, _ in found)
-    absent = tuple(worker for worker, _ in found if not worker.collectives)
+    if not culprit.workers:
+        note = f"{lasted}; it is not known which worker is the reason"
+        return replace(job, round=replace(round_, causes=(replace(round_.causes[0], note=note), *round_.causes[1:])))
+    if not culprit.workers[0].stack and culprit.workers[0].no_stack:
+        culprit = replace(culprit, why=f"{culprit.why}; {culprit.workers[0].no_stack}")
+    cause = hung(culprit, {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at)
+    return replace(job, round=replace(round_, causes=(cause,)))
+
+
+def _by_lines(workers: list[WorkerEvidence]) -> Culprit:
+    """Name the workers without a pending collective. With NCCL, torch prints this on each rank."""
+    waiting = sum(it.waits for it in workers)
+    absent = tuple(it for it in workers if not it.waits)
     # Without a line of its own, a worker may only have had no time to print one.
     if sum(not it.answers for it in absent) > waiting:
         absent = tuple(it for it in absent if it.answers)
-    lasted = f"NCCL's timeout in {first.name} {first.number}"
-    if not absent:
-        note = f"{lasted}; it is not known which worker is the reason"
-        return replace(job, round=replace(round_, causes=(replace(round_.causes[0], note=note), *round_.causes[1:])))
-    why = f"{waiting} other{'s' if waiting > 1 else ''} had entered it"
-    if not absent[0].stack and absent[0].no_stack:
-        why += f"; {absent[0].no_stack}"
-    cause = hung(Culprit(absent, why), {worker.rank: seat for worker, seat in found}, lasted, round_.causes[0].at)
-    return replace(job, round=replace(round_, causes=(cause,)))
+    return Culprit(absent, f"{waiting} other{'s' if waiting > 1 else ''} had entered it")
+
+
+def _by_stacks(workers: list[WorkerEvidence]) -> Culprit:
+    """Name the workers that still run, outside of any collective. Workers at different places may include a victim
+    that handles its exception, so then none is named."""
+    absent = tuple(it for it in workers if not it.waits)
+    is_clear = len(absent) == 1 or all(it.place and it.place == absent[0].place for it in absent)
+    return Culprit(absent if is_clear else (), "others waited in a collective")

@@ -79,9 +79,11 @@ int nvmlDeviceGetHandleByIndex_v2(unsigned index, Device *device) {
   return *device ? query(*device) : INVALID_ARGUMENT;
 }
 
+// It returns GPU_IS_LOST "if any GPU has fallen off the bus or is otherwise inaccessible".
 int nvmlDeviceGetHandleByUUID(const char *wanted, Device *device) {
   char uuid[64];
   for (int index = 0; index < gpu_count(); index++) {
+    if (query(gpu_at(index) + 1) == GPU_IS_LOST) return GPU_IS_LOST;
     gpu_uuid(gpu_at(index), uuid, sizeof uuid);
     if (!strcmp(uuid, wanted)) return nvmlDeviceGetHandleByIndex_v2(index, device);
   }

@@ -38,6 +38,7 @@ class Gpus:
         self._environ, self._count = environ, count
         self._supervisor, self._tasks = supervisor, tasks
         self._names: dict[int, str] = {}  # of the GPUs that have answered, by position
+        self._troubles: dict[int, dict[str, Any]] = {}  # the last states of those that NVML cannot use
         self._probe: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._ending: asyncio.Task[None] | None = None  # of the last probe
         self._asking = asyncio.Lock()
@@ -105,9 +106,14 @@ class Gpus:
         """Return the readings, and ask for the same GPUs by UUID from now on: indices move if a GPU disappears."""
         wanted = self._wanted or [str(index) for index in range(len(states))]
         found = {}
-        for at, state in enumerate(states):
+        for at, reply in enumerate(states):
+            # After its next start, NVML may only report an unknown error for a GPU that is still lost.
+            state = reply or self._troubles.get(at)
+            self._troubles.pop(at, None)
             if state is None or ("trouble" in state and at not in self._names and "disappeared" in state["trouble"]):
                 continue  # a wrong entry of CUDA_VISIBLE_DEVICES is no fault of the host
+            if "trouble" in state:
+                self._troubles[at] = state
             uuid, index = state.pop("uuid", None), state.pop("index", None)
             if uuid:
                 wanted[at] = uuid

@@ -95,9 +95,11 @@ class Probe:
             if bytes(handle) not in self._positions and self._events is not None:
                 self._positions[bytes(handle)] = position
                 ask(nvml.nvmlDeviceRegisterEvents, handle, nvml.nvmlEventTypeXidCriticalError, self._events)
-            return _state(handle)
+            state = _state(handle)
         except Trouble as trouble:
             return {"trouble": str(trouble)}
+        self._handles.setdefault(state["uuid"] or entry, handle)  # the next request names it by its UUID
+        return state
 
 
 def _is_numbered_like_cuda(present: int) -> bool:
@@ -107,7 +109,7 @@ def _is_numbered_like_cuda(present: int) -> bool:
     return len(set(_of_each(present, nvml.nvmlDeviceGetName))) <= 1
 
 
-def _of_each(present: int, query: Callable[[Any], str]) -> Iterator[str]:
+def _of_each(present: int, query: Callable[[Any], T]) -> Iterator[T]:
     """Yield a value of each GPU that answers."""
     for index in range(present):
         with contextlib.suppress(nvml.NVMLError):
@@ -121,9 +123,11 @@ def _find(entry: str, present: int) -> Any:
         return ask(nvml.nvmlDeviceGetHandleByIndex, int(entry))
     if not entry.startswith("GPU-"):
         return None
-    if entry.count("-") < 5:
-        uuids = [uuid for uuid in _of_each(present, nvml.nvmlDeviceGetUUID) if uuid.startswith(entry)]
-        return ask(nvml.nvmlDeviceGetHandleByUUID, uuids[0]) if len(uuids) == 1 else None
+    # NVML's own search fails if any GPU of the host is lost, so it only explains why this one does not answer.
+    handles = _of_each(present, lambda handle: handle if nvml.nvmlDeviceGetUUID(handle).startswith(entry) else None)
+    found = [handle for handle in handles if handle is not None]
+    if found or entry.count("-") < 5:
+        return found[0] if len(found) == 1 else None
     try:
         return nvml.nvmlDeviceGetHandleByUUID(entry)
     except nvml.NVMLError as error:

@@ -9,16 +9,15 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 import rdzv
 from rdzv.agent import orders
 from rdzv.agent.model import Waiting, WaitReason
 from rdzv.cli.options import Options
-from rdzv.hosting.moving import Meeting
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.self_test import report
 from rdzv.launcher.self_test.report import FOLDER, FOUND_FAULT, STEP_S
-from rdzv.output.console import Console
 from rdzv.output.failure_report import headline
 
 KILLS = 2
@@ -48,18 +47,11 @@ def for_self_test(options: Options) -> Options:
 class SelfTestNode(Launcher):
     """`run` returns 0 if the test has passed, and 1 or the launcher's own exit code if not."""
 
-    def __init__(
-        self,
-        options: Options,
-        environ: Mapping[str, str],
-        console: Console,
-        began_at: float,
-        meeting: Meeting | None = None,
-    ) -> None:
+    def __init__(self, options: Options, environ: Mapping[str, str], *more: Any) -> None:
         self._folder = TemporaryDirectory(prefix="rdzv-self-test-")
         self._was_spare = False
         self._broken_link = ""  # the launchers have found it, and a job with a range of nodes has gone on without one
-        super().__init__(options, {**environ, FOLDER: self._folder.name}, console, began_at, meeting)
+        super().__init__(options, {**environ, FOLDER: self._folder.name}, *more)
 
     async def run(self) -> orders.Exit:
         with self._folder:

@@ -1,7 +1,8 @@
-"""Read from the end of a worker's stderr whether it has waited in a collective until NCCL's timeout. Pure.
+"""Read from the end of a worker's stderr whether it has waited in a collective until a timeout. Pure.
 
-The lines are those of torch's ProcessGroupNCCL. Each worker whose collective times out prints the first. It notifies
-all others, which print the second. So this evidence needs no option and no change of the script.
+With torch's ProcessGroupNCCL, each worker whose collective times out prints one line. It notifies all others, which
+print the counts of their default group, where -1 means none. gloo and the store raise an exception. So this evidence
+needs no option and no change of the script.
 """
 
 from __future__ import annotations
@@ -11,11 +12,17 @@ import re
 from rdzv.agent.model import Collective
 
 _TIMED_OUT = re.compile(r"Watchdog caught collective operation timeout: WorkNCCL\(SeqNum=(\d+), OpType=(\w+)")
-_NOTIFIED = re.compile(r"Last enqueued NCCL work: (\d+), last completed NCCL work: (-?\d+)")
+_NOTIFIED = re.compile(r"Last enqueued NCCL work: (-?\d+), last completed NCCL work: (-?\d+)")
+_RAISED = re.compile(r"Timed out waiting \d+ms for (?:recv|send) operation|wait timeout after")
 
 
-def mentions_timeout(text: str) -> bool:
+def of_nccl(text: str) -> bool:
     return bool(_TIMED_OUT.search(text) or _NOTIFIED.search(text))
+
+
+def was_raised(text: str) -> bool:
+    """Return whether gloo or the store has timed out."""
+    return bool(_RAISED.search(text))
 
 
 def pending(text: str) -> tuple[Collective, ...]:
