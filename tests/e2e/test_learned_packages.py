@@ -16,7 +16,6 @@ USES = {
     "numpy": "import numpy; print(numpy.linalg.det(numpy.eye(3)))",
     "scipy": "import scipy.stats; print(scipy.stats.norm.cdf(1))",
     "pandas": "import pandas; print(pandas.DataFrame({'a': ['x', 'x'], 'b': [1, 2]}).groupby('a').sum())",
-    # After pandas: pyarrow imports it at its first use, and keeps it. docs/zygote.md lists this difference.
     "pyarrow": "import pyarrow, pyarrow.compute as pc; print(pc.sum(pyarrow.array([1, 2])))",
     "sklearn": "from sklearn.linear_model import Ridge; print(Ridge().fit([[0], [1]], [0, 1]).coef_)",
     "tqdm": "import tqdm; print(list(tqdm.tqdm(range(2))))",

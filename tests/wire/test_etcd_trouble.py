@@ -129,7 +129,8 @@ def test_restore_a_live_job_replaces_its_dead_predecessor_and_a_lost_write_is_an
         assert lost.value.refusal == "StoreLost"
         assert "etcd went back from revision" in served.text()
 
-    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--ended-job-ttl=0") as served:
+    # The daemon must keep the lead while etcd is frozen for the copy.
+    with etcd(tmp_path) as cluster, serving(cluster, tmp_path, "--ended-job-ttl=0", "--leader-ttl=8") as served:
         play(served, story)
 
 

@@ -20,7 +20,8 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.processes.facts import WorkerExited
 
 NO_HANDLER = "null"
-CLOSE_S = 10.0  # for the last events, and to import torch if the job was short
+IMPORT_S = 120.0  # to import torch, which can take longer than a short job
+CLOSE_S = 10.0  # for the last events
 
 State = Literal["START", "SUCCEEDED", "FAILED", "TERMINATED"]
 
@@ -37,6 +38,7 @@ class TorchEvents:
         self._seat: Assignment | None = None
         self.stopping = False  # by this launcher
         self.has_outcome = False  # the node has stayed until the end of the job
+        self._has_imported = threading.Event()
         self._thread: threading.Thread | None = None
         if options.event_log_handler != NO_HANDLER:
             self._thread = threading.Thread(target=self._send_all, daemon=True)
@@ -66,6 +68,7 @@ class TorchEvents:
         self._record("SUCCEEDED" if self.has_outcome else "FAILED")
         self._queue.put(None)
         try:
+            await run_blocking(self._has_imported.wait, within_s=IMPORT_S)
             await run_blocking(self._thread.join, within_s=CLOSE_S)
         except TimeoutError:
             self._warn(f"--event-log-handler={self._options.event_log_handler} takes too long: events are lost")
@@ -109,8 +112,10 @@ class TorchEvents:
     def _send_all(self) -> None:
         """Run in the thread: import torch, and send events until the end."""
         try:
-            from torch.distributed.elastic import events
-
+            try:
+                from torch.distributed.elastic import events
+            finally:
+                self._has_imported.set()
             while (event := self._queue.get()) is not None:
                 source, metadata = event
                 name = f"torchelastic.worker.status.{metadata['state']}"

@@ -9,21 +9,38 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import mmap
+import os
 
 HUGE = 2 << 20
 MADV_COLLAPSE = 25  # Linux 6.1; older kernels refuse it
-USED = 0.75  # a range with a smaller share of pages in memory stays as it is
+# The move copies pages that the zygote shares, and fills missing ones. So it must have this share of a range to itself.
+OWN = 0.75
 _SETTING = "/sys/kernel/mm/transparent_hugepage/enabled"
+_ENTRY_BYTES = 8  # of a page in /proc/PID/pagemap
+_EXCLUSIVE_BIT = 56  # of an entry: the page is in memory, and no other process maps it
 
 
 def collapse() -> None:
     """Do it as far as the kernel can, unless the administrator has turned huge pages off."""
-    libc, present = ctypes.CDLL(None), ctypes.create_string_buffer(HUGE // mmap.PAGESIZE)
-    with contextlib.suppress(OSError), open(_SETTING) as setting, open("/proc/self/maps", "rb") as maps:
-        for line in maps.readlines() if "[never]" not in setting.read() else ():
-            span, access, _, _, inode, *_ = line.split()
+    libc = ctypes.CDLL(None)
+    with contextlib.suppress(OSError), open(_SETTING) as setting, open("/proc/self/pagemap", "rb", 0) as pages:
+        for address in _ranges() if "[never]" not in setting.read() else ():
+            if _own_share(pages.fileno(), address) >= OWN:
+                libc.madvise(ctypes.c_void_p(address), ctypes.c_size_t(HUGE), MADV_COLLAPSE)
+
+
+def _ranges() -> list[int]:
+    """Return the addresses at which a huge page fits into anonymous memory."""
+    found: list[int] = []
+    with open("/proc/self/maps", "rb") as maps:
+        for span, access, _, _, inode, *_ in map(bytes.split, maps):
             start, end = (int(address, 16) for address in span.split(b"-"))
-            for address in range(start + -start % HUGE, end - HUGE + 1, HUGE) if access + inode == b"rw-p0" else ():
-                place = ctypes.c_void_p(address), ctypes.c_size_t(HUGE)
-                if libc.mincore(*place, present) == 0 and present.raw.count(1) >= USED * len(present):
-                    libc.madvise(*place, MADV_COLLAPSE)
+            if access + inode == b"rw-p0":
+                found += range(start + -start % HUGE, end - HUGE + 1, HUGE)
+    return found
+
+
+def _own_share(pagemap: int, address: int) -> float:
+    count = HUGE // mmap.PAGESIZE
+    entries = memoryview(os.pread(pagemap, count * _ENTRY_BYTES, address // mmap.PAGESIZE * _ENTRY_BYTES)).cast("Q")
+    return sum(entry >> _EXCLUSIVE_BIT & 1 for entry in entries) / count

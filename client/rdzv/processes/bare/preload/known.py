@@ -71,8 +71,8 @@ def _delete(deletion: CodeType, attributes: dict[str, Any]) -> None:
 
 
 def renew(modules: Any) -> None:
-    """Renew random state, and values that depend on the process, after a fork. (`random` does this itself.) `modules`
-    has a method `get`."""
+    """Renew random state, values that depend on the process, and late imports, after a fork. (`random` does this
+    itself.) `modules` has a method `get`."""
     if (tempfile := modules.get("tempfile")) is not None:
         vars(tempfile)["tempdir"] = None
     if (threading := modules.get("threading")) is not None:
@@ -83,3 +83,6 @@ def renew(modules: Any) -> None:
         numpy_random.seed()
     if (torch := modules.get("torch")) is not None:
         torch.default_generator.seed()
+    # pyarrow imports pandas at its first use, which may have been in another package's import.
+    if (pandas_of_pyarrow := getattr(modules.get("pyarrow.lib"), "_pandas_api", None)) is not None:
+        type(pandas_of_pyarrow).__init__(pandas_of_pyarrow)
