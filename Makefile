@@ -18,15 +18,16 @@ unexport PYTHONDONTWRITEBYTECODE
 
 INSTALL = $(BIN)/python -m pip install --disable-pip-version-check $(PIP_FLAGS) $(CONSTRAINTS)
 
-$(VENV)/.installed-demo: pyproject.toml constraints.txt
-	@echo "Installing rendezvousd, torch and scikit-learn in $(VENV). The first time, this takes a few minutes."
+$(BIN)/pip:
 	$(PYTHON) -m venv $(VENV)
+
+$(VENV)/.installed-demo: pyproject.toml constraints.txt | $(BIN)/pip
+	@echo "Installing rendezvousd, torch and scikit-learn in $(VENV). The first time, this takes a few minutes."
 	$(INSTALL) '$(TORCH)' --editable '.[torch,demo]'
 	@touch $@
 
-$(VENV)/.installed: pyproject.toml constraints.txt
+$(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
 	@echo "Installing rendezvousd, torch and the test tools in $(VENV). The first time, this takes a few minutes."
-	$(PYTHON) -m venv $(VENV)
 	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo,dev,docs,trainers]'
 	$(INSTALL) --quiet --no-deps torchx
 	@touch $@ $(VENV)/.installed-demo
@@ -57,16 +58,16 @@ test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers te
 
 # Beside the usual torch, with the other packages of the usual environment. Only imported modules are compiled.
 NEW_TORCH = build/torch-2.14
-$(NEW_TORCH)/.installed: | $(VENV)/.installed
+$(NEW_TORCH)/.installed: | $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(NEW_TORCH) torch==2.14.1
 	@touch $@
 
-test-kept-wrappers: $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a round, which need torch 2.14 (5 GB)
+test-kept-wrappers: $(VENV)/.installed $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a round, which need torch 2.14 (5 GB)
 	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
 KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
 test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
 
-test-cuda: $(NEW_TORCH)/.installed  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
+test-cuda: $(VENV)/.installed $(NEW_TORCH)/.installed  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
 	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
 CUDA_CASES = not slow
 test-all: CUDA_CASES =

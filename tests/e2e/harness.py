@@ -7,6 +7,7 @@ process has written or done something. That something does *not* happen is shown
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
 import re
@@ -43,6 +44,7 @@ CONF = {"last_call_timeout": "1", "growth_delay": "1"}
 STEPS = 5  # training continues if it makes this many further steps
 
 Event = Mapping[str, Any]
+_event: Callable[[bytes], Event] = functools.lru_cache(maxsize=20_000)(json.loads)  # each poll reads all lines
 
 
 @dataclass(frozen=True)
@@ -193,7 +195,8 @@ class JobHarness:
         mine = {"RDZV_TEST_MARK": self.mark, "HARNESS_DIR": str(self.directory), "HARNESS_NODE": name}
         mine["COLUMNS"] = str(self.columns)
         if not self.real_torch:
-            mine["PYTHONPATH"] = str(Path(__file__).with_name("no_torch"))
+            path = [str(Path(__file__).with_name("no_torch")), os.environ.get("PYTHONPATH")]
+            mine["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         return {**os.environ, **mine, **(more or {})}
 
     def job(self, run_id: str = "job") -> pb.JobView:
@@ -212,7 +215,7 @@ class JobHarness:
         """Return all events of the workers that have these values."""
         # A line that is just being written may be incomplete.
         lines = (self.directory / "progress.jsonl").read_bytes().rpartition(b"\n")[0].splitlines()
-        return [e for e in map(json.loads, lines) if all(e[key] == value for key, value in wanted.items())]
+        return [e for e in map(_event, lines) if all(e[key] == value for key, value in wanted.items())]
 
     def world(self, size: int, *, after: TrainingRound | int = 0, run: str | None = None) -> TrainingRound:
         """Wait until every rank of a round later than `after` has made a step in a world of this size."""

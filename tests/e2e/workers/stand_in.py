@@ -19,9 +19,7 @@ files in $HARNESS_DIR/orders. `finish` and `finish-NODE` end it with success. `r
 from __future__ import annotations
 
 import argparse
-import atexit
 import contextlib
-import gc
 import json
 import os
 import signal
@@ -240,7 +238,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    # Garbage collections during the import of torch, and at the exit, would be a third of this process's time.
-    gc.set_threshold(200_000)
-    atexit.register(gc.freeze)
     main()
