@@ -1,29 +1,38 @@
-"""When Python looks for garbage in the daemon: rarely, and mostly among the newest objects."""
+"""When Python looks for garbage in the daemon: rarely, and only once at objects that live long."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
+from collections.abc import Sized
 
 # Garbage collections are rare and cheap, because the objects of a stream live for hours. With the default thresholds,
 # measurements showed that the cost of a node grows with the number of nodes.
 THRESHOLDS = (50_000, 20, 100)
-FREEZE_S = 10.0  # interval at which long-lived objects are excluded from collections
-FULL_S = 600.0  # interval of full collections, which find cycles among these objects
+A_STREAM = 25  # further new objects before a collection; a message to all nodes needs them for a moment
+LITTLE = 0.1  # of the new objects; gRPC leaves a few in a cycle for each stream
+FULL_S = 600.0  # interval of full collections, which find cycles among the excluded objects
 
 
-async def keep_collector_away() -> None:
-    """Keep garbage collection away from the code that nodes wait for."""
+async def keep_collector_away(streams: Sized = ()) -> None:
+    """Keep garbage collection away from the code that nodes wait for, until cancelled."""
+
+    def collected(phase: str, info: dict[str, int]) -> None:
+        if phase == "stop":
+            # With much garbage, the survivors may be calls that gRPC is about to refuse. Each would leave some KB until
+            # the next full collection.
+            if info["collected"] < LITTLE * gc.get_threshold()[0]:
+                gc.freeze()
+            gc.set_threshold(THRESHOLDS[0] + A_STREAM * len(streams))
+
     gc.set_threshold(*THRESHOLDS)
     gc.freeze()
-    loop = asyncio.get_running_loop()
-    full_at = loop.time() + FULL_S
-    while True:
-        await asyncio.sleep(FREEZE_S)
-        if loop.time() >= full_at:
+    gc.callbacks.append(collected)
+    try:
+        while True:
+            await asyncio.sleep(FULL_S)
             gc.unfreeze()
             gc.collect()
-            full_at = loop.time() + FULL_S
-        # Garbage that is frozen stays until the next full collection. Each call that gRPC refuses leaves some KB.
-        gc.collect(1)
-        gc.freeze()
+            gc.freeze()
+    finally:
+        gc.callbacks.remove(collected)

@@ -132,7 +132,7 @@ async def running(
         ):
             tasks = [
                 group.create_task(serve_terms(config, services, advertised(config, addresses))),
-                group.create_task(keep_collector_away()),
+                group.create_task(keep_collector_away(streams)),
             ]
             if permissions is not None:
                 tasks.append(group.create_task(permissions.end_refused_calls()))

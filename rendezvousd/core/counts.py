@@ -6,6 +6,10 @@ round is sealed, broken or ended) goes through `recompute`.
 
 from __future__ import annotations
 
+import functools
+from collections import Counter
+from collections.abc import Iterable
+
 from immutables import Map
 from msgspec.structs import replace
 
@@ -71,9 +75,7 @@ def update_node(job: Job, node: Node, now: float) -> Job:
     before = job.nodes.get(node.uid)
     if before is not None and before == node:
         return job
-    counts = _add(job.counts, node, +1)
-    if before is not None:
-        counts = _add(counts, before, -1)
+    counts = _moved(job.counts, before, node)
     domains = shape.moved(job.domains, size, before, node) if (size := job.spec.segment_size) else job.domains
     nodes = job.nodes.set(node.uid, node)
     return replace(job, nodes=nodes, counts=counts, domains=domains, scan_at=sooner(job.scan_at, node))
@@ -85,29 +87,25 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
     if node is None:
         return job
     domains = shape.moved(job.domains, size, node, None) if (size := job.spec.segment_size) else job.domains
-    return replace(job, nodes=job.nodes.delete(uid), counts=_add(job.counts, node, -1), domains=domains)
+    return replace(job, nodes=job.nodes.delete(uid), counts=_moved(job.counts, node, None), domains=domains)
 
 
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
     """Return the job with the offer states of all nodes derived again. Looks at every node. `silence_s`: after this
     time a silent node is lost, if that is longer than a lease."""
-    counts, scan_at = NodeCounts(), None
+    scan_at = None
     nodes = job.nodes.mutate()
     for uid, old in job.nodes.items():
         node = nodes[uid] = _derive(job, old, now, restart=True, silence_s=silence_s)
-        counts = _add(counts, node, +1)
         scan_at = sooner(scan_at, node)
     derived = nodes.finish()
     domains = shape.count(derived.values(), size) if (size := job.spec.segment_size) else job.domains
-    return replace(job, nodes=derived, counts=counts, domains=domains, scan_at=scan_at)
+    return replace(job, nodes=derived, counts=_count(derived.values()), domains=domains, scan_at=scan_at)
 
 
 def recount(job: Job) -> NodeCounts:
     """Return the counts, computed from all nodes. For checks."""
-    counts = NodeCounts()
-    for node in job.nodes.values():
-        counts = _add(counts, node, +1)
-    return counts
+    return _count(job.nodes.values())
 
 
 def stop_due_at(job: Job, node: Node, now: float, silence_s: float = 0.0) -> float:
@@ -128,47 +126,69 @@ def _derive(job: Job, node: Node, now: float, *, restart: bool = False, silence_
     if node.health is not None or node.unfit:
         why = "" if new is OfferState.RUNNING else unfit(node.health, job.distrusted)
         node, member = node if why == node.unfit else replace(node, unfit=why), member and not why
-    if node.uid in job.nodes and new is node.offer_state and (not restart or node.overdue):
+    is_same = new is node.offer_state and node.uid in job.nodes
+    if is_same and (not restart or node.overdue):
         return node if member == node.member else replace(node, member=member)
     due_at = None
     if new is OfferState.BUSY:
         due_at = stop_due_at(job, node, now, silence_s)
     elif new is OfferState.UNREADY and job.gathering:
         due_at = now + job.spec.timing.offer_s + _check_s(node)
-    state_at = node.state_at if node.uid in job.nodes and new is node.offer_state else now
+    state_at = node.state_at if is_same else now
     promise = node.promise if new is OfferState.RUNNING else NO_PROMISE
     return replace(
         node, offer_state=new, member=member, state_at=state_at, due_at=due_at, overdue=False, promise=promise
     )
 
 
-def _add(counts: NodeCounts, node: Node, sign: int) -> NodeCounts:
-    ready = node.offer_state is OfferState.READY
-    member = node.member and not node.overdue
-    trains = (
-        node.offer_state is OfferState.RUNNING
-        and node.worker_group is not None
-        and node.worker_group.phase is WorkerGroupPhase.RUNNING
-    )
-    promised = node.member and bool(node.promise.call or node.promise.refusal)
-    usable, sits_out = node.usable, node.cooling_until_at is not None and node.leaving is None
-    return NodeCounts(
-        members=counts.members + sign * member,
-        members_ready=counts.members_ready + sign * (member and ready),
-        newcomers_ready=counts.newcomers_ready + sign * (usable and ready and not member),
-        usable=counts.usable + sign * usable,
-        unready=counts.unready + sign * (usable and node.offer_state is OfferState.UNREADY),
-        busy=counts.busy + sign * (node.offer_state is OfferState.BUSY and not node.overdue),
-        sitting_out=counts.sitting_out + sign * sits_out,
-        suspended=counts.suspended + sign * (sits_out and node.sits_out is not SitOut.UNREACHABLE),
-        seen=counts.seen + sign * node.outcome_seen,
-        training=counts.training + sign * trains,
-        promised=counts.promised + sign * promised,
-        refused=counts.refused + sign * (promised and bool(node.promise.refusal)),
-        unfit=counts.unfit + sign if node.unfit else counts.unfit,
-        failing=counts.failing if node.health is None else _failing(counts.failing, node, sign),
-        holders=counts.holders + sign * (member and node.work is not None and node.work.holds_state),
-    )
+def _counted_in(node: Node) -> tuple[str, ...]:
+    """Return the fields of NodeCounts that count this node."""
+    state, usable, member = node.offer_state, node.usable, node.member and not node.overdue
+    fields = ["usable"] if usable else []
+    if member:
+        fields += ("members", "holders") if node.work is not None and node.work.holds_state else ("members",)
+    if state is OfferState.READY:
+        fields += ("members_ready",) if member else ("newcomers_ready",) if usable else ()
+    elif state is OfferState.RUNNING:
+        if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
+            fields.append("training")
+    elif state is OfferState.BUSY:
+        fields += () if node.overdue else ("busy",)
+    elif usable:
+        fields.append("unready")
+    if node.cooling_until_at is not None and node.leaving is None:
+        fields += ("sitting_out",) if node.sits_out is SitOut.UNREACHABLE else ("sitting_out", "suspended")
+    if node.member and (node.promise.call or node.promise.refusal):
+        fields += ("promised", "refused") if node.promise.refusal else ("promised",)
+    fields += ("seen",) if node.outcome_seen else ()
+    return (*fields, "unfit") if node.unfit else tuple(fields)
+
+
+@functools.lru_cache(maxsize=256)
+def _changes(before: tuple[str, ...], after: tuple[str, ...]) -> tuple[tuple[str, int], ...]:
+    """Return by how much each field changes. Most nodes of a job make the same change."""
+    return tuple((name, 1 if name in after else -1) for name in set(before) ^ set(after))
+
+
+def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeCounts:
+    """Return the counts after the change of a node. None: it is not in the job."""
+    changes = _changes(() if before is None else _counted_in(before), () if after is None else _counted_in(after))
+    failing = counts.failing
+    if before is not None and before.health is not None:
+        failing = _failing(failing, before, -1)
+    if after is not None and after.health is not None:
+        failing = _failing(failing, after, +1)
+    return replace(counts, failing=failing, **{name: getattr(counts, name) + by for name, by in changes})
+
+
+def _count(nodes: Iterable[Node]) -> NodeCounts:
+    fields: list[str] = []
+    failing: Map[str, int] = Map()
+    for node in nodes:
+        fields += _counted_in(node)
+        if node.health is not None:
+            failing = _failing(failing, node, +1)
+    return NodeCounts(failing=failing, **Counter(fields))
 
 
 def _failing(failing: Map[str, int], node: Node, sign: int) -> Map[str, int]:

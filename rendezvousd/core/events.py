@@ -9,7 +9,7 @@ from msgspec import Struct
 from rendezvousd.core.model import NodeReport, NodeUid
 
 
-class NodeReported(Struct, frozen=True):
+class NodeReported(Struct, frozen=True, gc=False):
     """A node sent its whole actual state."""
 
     report: NodeReport

@@ -39,7 +39,7 @@ class JobEventKind(enum.Enum):
     WENT_BACK = "went back"
 
 
-class JobEvent(Struct, frozen=True, kw_only=True):
+class JobEvent(Struct, frozen=True, kw_only=True, gc=False):
     """Something that happened. `round` and `restarts_used` are those of the job after it."""
 
     kind: JobEventKind

@@ -1,7 +1,8 @@
 """The values of a job: its nodes, its last sealed round, and what is known about how that round ended.
 
 Everything here is immutable. Instants (`..._at`) are seconds of the daemon's own clock. They have no meaning elsewhere
-and are never stored. Durations end in `_s`.
+and are never stored. Durations end in `_s`. Immutable values form no cycles, so those that exist for each node are
+hidden from the garbage collector.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ class JobSpec(Struct, frozen=True, kw_only=True):
         return self.max_nodes == 1 and self.on_daemon_loss is OnDaemonLoss.CONTINUE
 
 
-class NodeSpec(Struct, frozen=True, kw_only=True):
+class NodeSpec(Struct, frozen=True, kw_only=True, gc=False):
     """Options that may differ between nodes."""
 
     slots: int = 1
@@ -114,7 +115,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     preceding: str = ""  # the lines of its stderr before the traceback, for the page
 
 
-class Assignment(Struct, frozen=True, kw_only=True):
+class Assignment(Struct, frozen=True, kw_only=True, gc=False):
     """The assignment that a node received for a round, as the node returns it."""
 
     group_rank: int
@@ -131,7 +132,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     host_seat: int = 0  # see Round
 
 
-class WorkerGroupStatus(Struct, frozen=True, kw_only=True):
+class WorkerGroupStatus(Struct, frozen=True, kw_only=True, gc=False):
     """The one round that a node's processes belong to, or belonged to."""
 
     round_uid: RoundUid
@@ -145,7 +146,7 @@ class WorkerGroupStatus(Struct, frozen=True, kw_only=True):
     hang: Hang | None = None  # None: no worker hangs, as far as the node knows
 
 
-class Offer(Struct, frozen=True, kw_only=True):
+class Offer(Struct, frozen=True, kw_only=True, gc=False):
     """A node's promise that no process on it acts in `after` or an earlier round, and that this store is new."""
 
     offer_id: str
@@ -183,7 +184,7 @@ class Drain(Struct, frozen=True):
     grace_s: float  # for the workers to save their state
 
 
-class NodeReport(Struct, frozen=True, kw_only=True):
+class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     """The whole actual state of a node, as it sent it."""
 
     uid: NodeUid
@@ -260,7 +261,7 @@ class Suspect(Struct, frozen=True, kw_only=True):
     why: SitOut = SitOut.FAILING  # the reason for the pause
 
 
-class Node(Struct, frozen=True, kw_only=True):
+class Node(Struct, frozen=True, kw_only=True, gc=False):
     """One admitted launcher process."""
 
     uid: NodeUid
@@ -309,7 +310,7 @@ class Node(Struct, frozen=True, kw_only=True):
         return (self.health is not None and self.health.domain) or self.spec.topology
 
 
-class Seat(Struct, frozen=True, kw_only=True):
+class Seat(Struct, frozen=True, kw_only=True, gc=False):
     """The assignment of one node in a round. It never changes."""
 
     uid: NodeUid

@@ -3,6 +3,7 @@ sums."""
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
@@ -141,10 +142,11 @@ def _place(node: Node) -> tuple[object, ...]:
     return (node.health.domain if node.health is not None else ""), *natural(node.spec.topology)
 
 
-def natural(label: str) -> tuple[list[str | int], str]:
+@functools.lru_cache(maxsize=1024)  # many nodes share a label
+def natural(label: str) -> tuple[tuple[str | int, ...], str]:
     """Return a sort key that compares numbers in labels by value: node8 comes before node66."""
     parts = re.split(r"([0-9]+)", label)
-    return [int(part) if i % 2 else part for i, part in enumerate(parts)], label
+    return tuple(int(part) if i % 2 else part for i, part in enumerate(parts)), label
 
 
 def unmet_wishes(nodes: Sequence[Node], newcomers: Collection[NodeUid]) -> str:
@@ -157,8 +159,8 @@ def unmet_wishes(nodes: Sequence[Node], newcomers: Collection[NodeUid]) -> str:
         if node.uid in newcomers and node.spec.node_rank is not None:
             asked[node.spec.node_rank].append(node)
     texts = [_unmet(nodes, rank, those) for rank, those in sorted(asked.items())]
-    for name, those in sorted(named.items()):
-        if len(those) > 1 and any(node.uid in newcomers for node in those):
+    for name, those in sorted(item for item in named.items() if len(item[1]) > 1):
+        if any(node.uid in newcomers for node in those):
             texts.append(f"{len(those)} nodes are named {name}: --node-name gives each its own")
     texts = [text for text in texts if text]
     more = [f"{len(texts) - NAMES_MAX} more such"] if len(texts) > NAMES_MAX else []

@@ -11,8 +11,8 @@ import inspect
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sized
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Sized
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, TypeAlias
 
 import grpc
@@ -122,11 +122,11 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         parse = None if handler.request_streaming else handler.request_deserializer
 
         async def one_reply(requests: Any, context: Context) -> Any:
-            async with self._admitted(method, context):
+            with await self._admit(method, context):
                 return await call(requests if parse is None else await self._request(parse, context), context)
 
         async def many_replies(requests: Any, context: Context) -> AsyncIterator[Any]:
-            async with self._admitted(method, context):
+            with await self._admit(method, context):
                 async for reply in call(requests if parse is None else await self._request(parse, context), context):
                     yield reply
 
@@ -138,9 +138,8 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         function = many_replies if inspect.isasyncgenfunction(call) else one_reply
         return make(function, None if parse else handler.request_deserializer, handler.response_serializer)
 
-    @asynccontextmanager
-    async def _admitted(self, method: str, context: Context) -> AsyncIterator[None]:
-        """Let a call run in this scope, or refuse it."""
+    async def _admit(self, method: str, context: Context) -> AbstractContextManager[None]:
+        """Return the scope in which a call runs, or refuse it."""
         token, refusal = "", None
         if self._permissions is not None:
             token, refusal = self._permissions.look(method, context)
@@ -151,6 +150,10 @@ class Admission(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             self._shares.begin_call(token)
         except NoRoom as full:
             await self._refuse(context, grpc.StatusCode.UNAVAILABLE, str(full))
+        return self._counted(token, method, context)
+
+    @contextmanager
+    def _counted(self, token: str, method: str, context: Context) -> Iterator[None]:
         try:
             yield
         except grpc.aio.AbortError:

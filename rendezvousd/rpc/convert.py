@@ -358,17 +358,15 @@ def _failure(failure: pb.Failure, limits: Limits) -> Failure:
 
 
 def _offer(offer: pb.Offer) -> model.Offer:
-    _check_name("offer.offer_id", offer.offer_id, UID_BYTES, required=True)
-    _check_name("offer.after_round_uid", offer.after_round_uid, UID_BYTES)
-    _check_name("offer.address", offer.address, ADDRESS_BYTES, required=True)
-    if not 1 <= offer.port <= PORT_MAX:
-        raise BadRequest(f"offer.port: need 1 to {PORT_MAX}, got {offer.port}")
-    return model.Offer(
-        offer_id=offer.offer_id,
-        after=RoundUid(offer.after_round_uid),
-        address=offer.address,
-        port=offer.port,
+    found = model.Offer(
+        offer_id=offer.offer_id, after=RoundUid(offer.after_round_uid), address=offer.address, port=offer.port
     )
+    _check_name("offer.offer_id", found.offer_id, UID_BYTES, required=True)
+    _check_name("offer.after_round_uid", found.after, UID_BYTES)
+    _check_name("offer.address", found.address, ADDRESS_BYTES, required=True)
+    if not 1 <= found.port <= PORT_MAX:
+        raise BadRequest(f"offer.port: need 1 to {PORT_MAX}, got {found.port}")
+    return found
 
 
 @functools.lru_cache(maxsize=256)

@@ -26,6 +26,7 @@ from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.engine.successors import is_unconfirmed
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
+from rendezvousd.rpc.batches import Batches
 from rendezvousd.rpc.convert import Specs, peer_host, read_report, read_spec
 from rendezvousd.rpc.health import read_health
 from rendezvousd.rpc.peers import read_replies
@@ -49,6 +50,7 @@ CLOSE_S = 1.0
 # as soon as the stream is open, but a daemon that thousands of nodes reach at once reads late.
 IDLE_S = 30.0
 SWEEP_S = 5.0  # interval of the search for such streams
+CROWD = 500  # with more open streams, new ones begin in batches
 
 
 class JoinStream:
@@ -271,6 +273,7 @@ class RendezvousStreams:
         self._leader_gate = leader_gate
         self._shares = Shares(Limits()) if shares is None else shares
         self._hosting = hosting
+        self._batches = Batches()
         self._renderer: Renderer | None = None
         self._open: dict[asyncio.Task[Any], JoinStream] = {}
         self._sweeping: asyncio.Task[None] | None = None  # while there are any
@@ -281,8 +284,7 @@ class RendezvousStreams:
 
     async def join(self, _: object, context: Context) -> None:
         """Serve one Join stream (raw bytes)."""
-        async with refusals(context):
-            engine = self._leader_gate.engine
+        engine = await self._engine_for(context)
         if self._renderer is None or self._renderer.engine is not engine:
             self._renderer = Renderer(engine, self._hosting)
         task = asyncio.current_task()
@@ -312,6 +314,16 @@ class RendezvousStreams:
             if not self._open and self._sweeping is not None:
                 self._sweeping.cancel()
                 self._sweeping = None
+
+    async def _engine_for(self, context: Context) -> Engine:
+        """Return the engine when a new stream may begin, or end the stream if this daemon does not lead."""
+        if len(self._open) > CROWD:
+            await self._batches.wait()
+        try:
+            return self._leader_gate.engine
+        except NotLeader:
+            async with refusals(context):  # this scope would cost too much for each stream
+                raise
 
     def _why_ended(self, stream: JoinStream) -> tuple[grpc.StatusCode, str] | None:
         """Return why this daemon has ended a stream. None: the node has."""

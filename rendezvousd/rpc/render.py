@@ -28,7 +28,7 @@ from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.waiting import Waiter
 from rendezvousd.rpc.peers import add_check
-from rendezvousd.rpc.replies import last_cause_pb, status_pb, watermark_pb
+from rendezvousd.rpc.replies import last_cause_pb, set_seat, status_pb, watermark_pb
 from rendezvousd.rpc.work import add_work
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -55,6 +55,7 @@ class _Common:
     failure: bytes  # empty: it has no text
     failure_since: int
     waiting: bytes = b""  # the status of all nodes that wait alike; empty: not made yet
+    assigned: pb.DesiredState | None = None  # the status of the last member, in which only the seat differs
 
 
 class Renderer:
@@ -79,7 +80,10 @@ class Renderer:
         waiter = self.engine.waiter(run_id, uid)
         if waiter is not None:
             return self._outside(job_entry, waiter) + SEQ_TAG + seq
-        return b"".join((self._common_bytes(job_entry, uid), self._own_bytes(job_entry, uid), SEQ_TAG, seq))
+        common = self._common_of(job_entry)
+        is_brief = common.failure and self.engine.has_applied(run_id, uid, common.failure_since)
+        own = self._own_bytes(job_entry, common, uid)
+        return b"".join((common.brief if is_brief else common.whole, own, SEQ_TAG, seq))
 
     def _outside(self, job_entry: JobEntry, waiter: Waiter) -> bytes:
         """Return the answer to a node that waits for the end of the job with its run id: only why it waits."""
@@ -123,14 +127,12 @@ class Renderer:
         """Drop the bytes of a node whose stream is gone."""
         self._own.pop((run_id, uid), None)
 
-    def _common_bytes(self, job_entry: JobEntry, uid: NodeUid) -> bytes:
+    def _common_of(self, job_entry: JobEntry) -> _Common:
         now = self.engine.now()
         kept = self._common.get(job_entry)
         if kept is None or kept.job is not job_entry.job or kept.revision != job_entry.revision or now >= kept.stale_at:
             kept = self._common[job_entry] = self._make_common(job_entry, kept, now)
-        if kept.failure and self.engine.has_applied(job_entry.job.run_id, uid, kept.failure_since):
-            return kept.brief
-        return kept.whole
+        return kept
 
     def _make_common(self, job_entry: JobEntry, last: _Common | None, now: float) -> _Common:
         job = job_entry.job
@@ -161,18 +163,24 @@ class Renderer:
             brief = message.SerializeToString()
         return _Common(job, job_entry.revision, now + COMMON_FRESH_S, whole, brief, failure, since)
 
-    def _own_bytes(self, job_entry: JobEntry, uid: NodeUid) -> bytes:
+    def _own_bytes(self, job_entry: JobEntry, common: _Common, uid: NodeUid) -> bytes:
         job, engine = job_entry.job, self.engine
         kept, running = self._own.get((job.run_id, uid)), job.running
         if kept is not None and running is not None and kept[0] is running:
             return kept[1]
-        common, node = self._common[job_entry], job.nodes.get(uid)
+        node = job.nodes.get(uid)
         # the nodes of a large job that wait for a round all wait for the same thing
         is_alike = running is None and job_entry.is_large and node is not None and waits_like_all(job, node)
         if is_alike and common.waiting:
             return common.waiting
         it = desired_state(job, uid, engine.now())
-        message = status_pb(it, job.spec.max_restarts, engine.term)
+        if isinstance(it, Assigned) and node is not None and node.drain is None:
+            if common.assigned is None:
+                common.assigned = status_pb(it, job.spec.max_restarts, engine.term)
+            message = common.assigned
+            set_seat(message.assigned, it.seat)
+        else:
+            message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting) and it.reason is Wait.SPARE:
             message.explain = explain_spare(job, engine.now())  # replaces the explanation for all nodes
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:

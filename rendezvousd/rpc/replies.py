@@ -93,7 +93,9 @@ def status_pb(desired_state: DesiredState, max_restarts: int, generation: str) -
     """Return a DesiredState that has only the status of this node."""
     match desired_state:
         case Assigned():
-            return pb.DesiredState(assigned=_assigned_pb(desired_state, max_restarts, generation))
+            message = pb.DesiredState(assigned=_round_pb(desired_state.round, max_restarts, generation))
+            set_seat(message.assigned, desired_state.seat)
+            return message
         case Waiting():
             return pb.DesiredState(waiting=waiting_pb(desired_state))
         case Ending():
@@ -109,18 +111,13 @@ def waiting_pb(waiting: Waiting) -> pb.Waiting:
     return pb.Waiting(reason=WAITS[waiting.reason], left_ms=left_ms)
 
 
-def _assigned_pb(desired_state: Assigned, max_restarts: int, generation: str) -> pb.Assigned:
-    round_, seat = desired_state.round, desired_state.seat
+def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Assigned:
+    """Return the part of an assignment that all members share."""
     return pb.Assigned(
         round=round_.number,
         round_uid=round_.uid,
-        group_rank=seat.group_rank,
         group_size=len(round_.seats),
-        first_rank=seat.first_rank,
-        slots=seat.slots,
         world_size=round_.world_size,
-        role_first_rank=seat.role_first_rank,
-        role_world_size=seat.role_world_size,
         restart_count=round_.restart_count,
         max_restarts=max_restarts,
         master_addr=round_.master.address,
@@ -130,3 +127,9 @@ def _assigned_pb(desired_state: Assigned, max_restarts: int, generation: str) ->
         notice=round_.notice,
         host_seat=round_.host_seat,
     )
+
+
+def set_seat(assigned: pb.Assigned, seat: model.Seat) -> None:
+    """Set the fields of an assignment that differ between members."""
+    assigned.group_rank, assigned.first_rank, assigned.slots = seat.group_rank, seat.first_rank, seat.slots
+    assigned.role_first_rank, assigned.role_world_size = seat.role_first_rank, seat.role_world_size

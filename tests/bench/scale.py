@@ -25,6 +25,12 @@ ROWS = (
     ("first_down", "messages to a node, first round", ""),
     ("next_up", "messages from a node, next round", ""),
     ("next_down", "messages to a node, next round", ""),
+    ("first_work_cpu_us", "until quiet: CPU a node, first round", "us"),
+    ("next_work_cpu_us", "until quiet: CPU a node, next round", "us"),
+    ("first_work_up", "until quiet: from a node, first round", ""),
+    ("first_work_down", "until quiet: to a node, first round", ""),
+    ("next_work_up", "until quiet: from a node, next round", ""),
+    ("next_work_down", "until quiet: to a node, next round", ""),
     ("view_s", "GetJob", "s"),
     ("view_mb", "GetJob", "MB"),
     ("rss_mb", "server memory", "MB"),
@@ -89,10 +95,13 @@ def table(size: int, runs: dict[str, list[Figures]]) -> list[str]:
         ours, echo = middles["daemon"], middles["echo"]
         pair_us = echo["next_cpu_us"] / echo["next_up"]
         bare_first_us = echo["first_cpu_us"] + (ours["first_up"] - 1) * pair_us
+        bare_work_us = echo["first_cpu_us"] + (ours["first_work_up"] - 1) * pair_us
         lines += [
             f"  one message and its echo, bare: {pair_us:.1f} us; on a new stream: {echo['first_cpu_us']:.1f} us",
             f"  first round: {ours['first_cpu_us'] / bare_first_us:.2f} x bare streams with as many messages",
             f"  next round:  {ours['next_cpu_us'] / ours['next_up'] / pair_us:.2f} x a bare message and its echo, "
             f"for each message from a node",
+            f"  until quiet, without the heartbeats that follow: first {ours['first_work_cpu_us'] / bare_work_us:.2f}, "
+            f"next {ours['next_work_cpu_us'] / ours['next_work_up'] / pair_us:.2f}",
         ]
     return lines

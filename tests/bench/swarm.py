@@ -38,6 +38,7 @@ SEQ_TAG = bytes.fromhex("f901")  # field 31, fixed64
 SEQ = struct.Struct("<Q")
 TICK_S = 0.001  # the pacer runs this often, so that heartbeats arrive one by one, like those of a thousand launchers
 PHASE_BOUND_S = 120.0
+QUIET_S, QUIET_SHARE = 0.3, 0.1  # a server has done its work if it uses less of a core for this long
 OPEN_AT_ONCE = 50  # streams; the open ones send heartbeats between these portions
 
 
@@ -54,6 +55,14 @@ class Figures:
     first_down: float = 0.0
     next_up: float = 0.0
     next_down: float = 0.0
+    # The same until the daemon has done its work. It may reply to a report with the next heartbeat, and these cheap
+    # messages would lower the cost of each.
+    first_work_cpu_us: float = 0.0
+    next_work_cpu_us: float = 0.0
+    first_work_up: float = 0.0
+    first_work_down: float = 0.0
+    next_work_up: float = 0.0
+    next_work_down: float = 0.0
     view_s: float = 0.0  # GetJob, which shows all nodes
     view_mb: float = 0.0
     rss_mb: float = 0.0  # the server's, at the end
@@ -297,7 +306,20 @@ class Meter:
     def read(self) -> tuple[float, float, float]:
         """Return microseconds of CPU, messages up and messages down since the last call."""
         before, self._last = self._last, self._look()
-        cpu_s, up, down = (now - then for now, then in zip(self._last, before, strict=True))
+        return self._between(before, self._last)
+
+    async def work(self, milestone: str) -> tuple[float, float, float]:
+        """Return what `read` would at this milestone, or earlier if the server has become quiet."""
+        reached = asyncio.ensure_future(self._swarm.milestones.wait(milestone))
+        while True:
+            cpu_s = self._server.cpu_s()
+            await asyncio.wait([reached], timeout=QUIET_S)
+            if reached.done() or self._server.cpu_s() - cpu_s < QUIET_SHARE * QUIET_S:
+                reached.cancel()
+                return self._between(self._last, self._look())
+
+    def _between(self, before: tuple[float, ...], after: tuple[float, ...]) -> tuple[float, float, float]:
+        cpu_s, up, down = (now - then for now, then in zip(after, before, strict=True))
         size = self._swarm.size
         return cpu_s * 1e6 / size, up / size, down / size
 
@@ -364,12 +386,14 @@ async def until(failed: asyncio.Future[None]) -> None:
 async def play_rounds(swarm: Swarm, nodes: list[Any], meter: Meter, figures: Figures, began: float) -> None:
     """Let all nodes get an assignment. Then one node fails, all stop, and all get another assignment."""
     figures.first_s = await swarm.milestones.wait("assigned to round 1") - began
+    figures.first_work_cpu_us, figures.first_work_up, figures.first_work_down = await meter.work("running in round 1")
     await swarm.milestones.wait("running in round 1")
     figures.first_cpu_us, figures.first_up, figures.first_down = meter.read()
     began = time.perf_counter()
     nodes[0].fail()
     figures.stop_received_s = await swarm.milestones.wait("asked to stop round 1") - began
     figures.next_s = await swarm.milestones.wait("assigned to round 2") - began
+    figures.next_work_cpu_us, figures.next_work_up, figures.next_work_down = await meter.work("running in round 2")
     await swarm.milestones.wait("running in round 2")
     figures.next_cpu_us, figures.next_up, figures.next_down = meter.read()
 

@@ -13,7 +13,8 @@ from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import LeaderGate
-from rendezvousd.rpc.join import IDLE_S, SWEEP_S, RendezvousStreams
+from rendezvousd.rpc.batches import BATCH_S
+from rendezvousd.rpc.join import CROWD, IDLE_S, SWEEP_S, RendezvousStreams
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.simloop import simulate
 
@@ -83,6 +84,27 @@ def test_a_stream_without_any_message_is_ended_so_that_a_launcher_would_reconnec
             assert text.startswith("nothing was sent on this stream for 3")
             assert len(streams) == 0
             assert streams._sweeping is None
+
+    simulate(story())
+
+
+def test_streams_of_a_crowd_begin_together_and_one_that_ends_delays_no_other() -> None:
+    async def story() -> None:
+        async with daemon(Timing()) as streams:
+            tasks = [join(streams, FakeContext()) for _ in range(CROWD + 1)]
+            await asyncio.sleep(0)
+            assert len(streams) == CROWD + 1
+            for _ in range(2):
+                before = len(streams)
+                for _ in range(3):
+                    tasks.append(join(streams, FakeContext()))
+                    await asyncio.sleep(BATCH_S / 4)
+                tasks[-3].cancel()
+                assert len(streams) == before
+                await asyncio.sleep(BATCH_S / 2)
+                assert len(streams) == before + 2
+            await streams.end_all("over")
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     simulate(story())
 

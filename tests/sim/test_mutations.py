@@ -52,7 +52,7 @@ BY_HISTORIES: dict[str, Mutation] = {
         " and node.offer.after == job.watermark.round_uid",
         "",
     ),
-    "a count never decreases": (counts._add, "busy=counts.busy + sign * (", "busy=counts.busy + ("),
+    "a count never decreases": (counts._moved, "name) + by", 'name) + (by if name != "busy" else 1)'),
     "a seat that was given up still counts": (counts.holds_seat, "and node.uid not in job.round.given_up", ""),
     "a member whose end is not known counts as stopped": (
         counts.offer_state,

@@ -4,9 +4,6 @@ import asyncio
 import gc
 import weakref
 
-import pytest
-
-from rendezvousd import aio
 from rendezvousd.app import garbage
 
 
@@ -17,19 +14,24 @@ class Call:
         self.itself = self
 
 
-def test_garbage_is_not_kept_until_the_next_full_collection(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_survivors_are_excluded_only_if_there_is_little_garbage() -> None:
     thresholds = gc.get_threshold()
 
     async def story() -> None:
-        keeper = asyncio.create_task(garbage.keep_collector_away())
+        keeper = asyncio.create_task(garbage.keep_collector_away(range(4)))
         await asyncio.sleep(0)
-        call = weakref.ref(Call())
-        async with aio.timeout(60):
-            while call() is not None:  # noqa: ASYNC110 -- no event tells of it
-                await asyncio.sleep(0.01)
+        in_progress, frozen = Call(), gc.get_freeze_count()
+        call = weakref.ref(in_progress)
+        for _ in range(2 * garbage.THRESHOLDS[0]):
+            Call()
+        del in_progress
+        gc.collect(1)
+        assert call() is None
+        kept = [[] for _ in range(2 * garbage.THRESHOLDS[0])]
+        assert gc.get_freeze_count() > frozen + len(kept) // 3
+        assert gc.get_threshold()[0] == garbage.THRESHOLDS[0] + 4 * garbage.A_STREAM
         keeper.cancel()
 
-    monkeypatch.setattr(garbage, "FREEZE_S", 0.01)
     try:
         asyncio.run(story())
     finally:
