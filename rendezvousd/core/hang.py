@@ -26,7 +26,7 @@ WORLD = ("0", "0 nccl")
 ON_GPU = " nccl"  # the end of the name of a group whose collectives run on GPUs
 STOPPED, UNINTERRUPTIBLE, TRACED = "T", "D", "t"  # process states
 # Python files whose functions wait for other workers.
-COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:")
+COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")
 # Places of files that a user has not written.
 LIBRARIES = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen ")
 # Innermost frames that are compared. The outer ones are mostly the same.

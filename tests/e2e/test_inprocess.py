@@ -35,6 +35,7 @@ from tests.e2e.inprocess_jobs import (
 from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
+UNEVEN = ("--nproc-per-node=3", *IN_PROCESS, *ZYGOTE, str(WORKERS / "uneven_steps.py"))
 ROUNDS = (str(WORKERS / "stand_in.py"), "--rounds")
 LOOPS = (str(WORKERS / "stand_in.py"), "--loops")
 
@@ -358,21 +359,42 @@ def test_the_example_runs_without_a_launcher() -> None:
 
 
 @pytest.mark.slow
-def test_ranks_may_end_with_different_numbers_of_steps(jobs: JobHarness) -> None:
-    script = jobs.directory / "uneven.py"
-    script.write_text(
-        "import rdzv\n"
-        "state = rdzv.State(step=0)\n"
-        "for world in rdzv.rounds(state):\n"
-        "    with world.process_group('gloo'):\n"
-        "        while state.step < 3 + 2 * min(world.rank, 2):\n"
-        "            with world.step(state):\n"
-        "                pass\n"
-        "print('steps', state.step)\n"
-    )
-    node = jobs.run("a", "--nproc-per-node=4", *IN_PROCESS, *ZYGOTE, str(script))
+@pytest.mark.parametrize(
+    ("habit", "steps"),
+    [
+        ("uneven_ends", [3, 5, 7]),
+        ("local_sgd", [6, 9, 12]),
+        ("averages_in_a_step", [6, 9, 12]),
+        ("alone_at_first", [7, 4, 4]),
+        ("alone_at_last", [7, 4, 4]),
+        ("joins", [2, 4, 6]),
+        ("subgroup", [7, 4, 4]),
+        ("receives", [7, 4, 4]),
+        ("one_optimizer", [4, 4, 4]),
+    ],
+)
+def test_ranks_may_make_different_steps_as_in_release_0_2(jobs: JobHarness, habit: str, steps: list[int]) -> None:
+    node = jobs.run("a", *UNEVEN, habit)
     assert node.ends() == 0
-    assert sorted(re.findall(r"steps (\d+)", node.text())) == ["3", "5", "7", "7"]
+    assert [int(it) for _, it in sorted(re.findall(r"rank (\d) has made (\d+) steps", node.text()))] == steps
+    assert "no longer waits for them" in node.text()
+
+
+@pytest.mark.slow
+def test_ranks_with_different_steps_survive_a_death(jobs: JobHarness) -> None:
+    node = jobs.run("a", "--max-restarts=1", *UNEVEN, "local_sgd", "dies")
+    assert node.ends() == 0
+    assert sorted(re.findall(r"rank (\d) has made \d+ steps, born in (\d)", node.text())) == [
+        *zip("012", "121", strict=True)
+    ]
+
+
+@pytest.mark.slow
+def test_a_slow_rank_is_replaced_with_its_own_values(jobs: JobHarness) -> None:
+    node = jobs.run("a", "--max-restarts=1", *UNEVEN, "slow", "dies")
+    assert node.ends() == 0
+    assert "rank 1 has made 6 steps, born in 2, with the total 12" in node.text()
+    assert "no longer waits" not in node.text()
 
 
 def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:

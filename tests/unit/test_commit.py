@@ -1,8 +1,8 @@
-"""What becomes of a step that an exception has ended."""
+"""What becomes of a step that an exception has ended, and how long a step waits for other ranks."""
 
 import pytest
 
-from rdzv.inprocess.commit import Commit, Outcome
+from rdzv.inprocess.commit import Commit, Outcome, Place, Point, Verdict, meet
 
 
 def begun(commit, optimizers, stepping):
@@ -41,3 +41,29 @@ def test_an_optimizer_that_was_interrupted_tears_the_state():
     begun(commit, "a", "")
     commit.begin_change()
     assert commit.break_step() is Outcome.TORN
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "verdict"),
+    [
+        (Place(Point.COMMIT, 3, 999), Place(Point.COMMIT, 3), Verdict.MET),
+        (Place(Point.COMMIT, 3), Place(Point.COMMIT, 4), Verdict.APART),
+        (Place(Point.COMMIT, 3), Place(Point.BEGIN, 3), Verdict.APART),
+        (Place(Point.BEGIN, 3), Place(Point.END, 3), Verdict.APART),
+        (Place(Point.END, 3), Place(Point.ELSEWHERE, 3), Verdict.APART),
+        (Place(Point.ELSEWHERE, 3), Place(Point.ELSEWHERE, 9), Verdict.AGAIN),
+        (Place(Point.BASE, 3, 999), Place(Point.ELSEWHERE, 0), Verdict.AGAIN),  # it receives a large state
+        (Place(Point.BEGIN, 3), Place(Point.ELSEWHERE, 3), Verdict.AGAIN),
+        (Place(Point.BEGIN, 3, 999), Place(Point.ELSEWHERE, 3), Verdict.WAIVED),
+        (Place(Point.COMMIT, 3, 1, False, {7: 1}), Place(Point.ELSEWHERE, 2, 0, False, {7: 2}), Verdict.APART),
+        (Place(Point.COMMIT, 3, 1, False, {7: 1}), Place(Point.ELSEWHERE, 2, 0, False, {7: 1, 8: 2}), Verdict.AGAIN),
+        (Place(Point.COMMIT, 3, 1, False, {7: 2}), Place(Point.ELSEWHERE, 2, 0, False, {7: 1}), Verdict.AGAIN),
+        (Place(Point.COMMIT, 3, 11, True), Place(Point.ELSEWHERE, 2), Verdict.APART),
+        (Place(Point.COMMIT, 3, 11, True), Place(Point.ELSEWHERE, 2, 0, True), Verdict.AGAIN),
+        (Place(Point.COMMIT, 3, 121, True), Place(Point.ELSEWHERE, 2, 0, True), Verdict.APART),
+        (Place(Point.COMMIT, 3, 1, True, {7: 1}), Place(Point.ELSEWHERE, 2, 0, True, {7: 2}), Verdict.AGAIN),
+        (Place(Point.COMMIT, 3, 11, True, {7: 1}), Place(Point.ELSEWHERE, 2, 0, True, {7: 2}), Verdict.APART),
+    ],
+)
+def test_ranks_wait_for_each_other_only_while_they_may_make_the_same_step(one, other, verdict):
+    assert meet([one, other]) is meet([other, one]) is verdict

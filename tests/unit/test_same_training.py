@@ -1,7 +1,10 @@
 """A recovery leaves the training as it is, or a warning names what prevents that. Each rank is a thread."""
 
+import math
+import os
 import pickle
 import random
+import time
 from collections import deque
 from contextlib import suppress
 from types import SimpleNamespace
@@ -12,10 +15,13 @@ import torch
 from torch import nn
 
 import rdzv
-from rdzv.inprocess import contents, default_generators, torch_private, undo
+from rdzv.inprocess import channel, commit, contents, default_generators, torch_private, undo
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.state import State, tracker_of
-from tests.unit.thread_ranks import Threads
+from rdzv.launcher import evidence
+from rdzv.secondary import looks_like_victim
+from rendezvousd.core import hang
+from tests.unit.thread_ranks import SideGroup, Threads
 
 LARGE = contents.LARGE_BYTES // 4
 
@@ -137,12 +143,81 @@ def test_workers_of_the_last_release_get_all_values_in_one_broadcast(monkeypatch
     assert {(it.step, it.reader.position, it.order.initial_seed()) for it in states} == {(5, 2, 2)}
 
 
-def test_without_lockstep_a_step_uses_no_collective(monkeypatch):
+def test_without_a_channel_a_step_waits_for_no_rank_and_a_warning_has_the_reason(monkeypatch, caplog):
     states = [State(total=rdzv.PerRank(0)) for _ in range(2)]
-    form(monkeypatch, states, range(2), keeps_copies=False)
+    form(monkeypatch, states, range(2), open_channel=lambda: "refused")
     with step(states[0]):
         states[0].total += 1
-    assert [it.step for it in states] == [1, 0]
+    [warning] = warnings_of(caplog)
+    assert ([it.step for it in states], "with gloo (refused)" in warning) == ([1, 0], True)
+
+
+def beat_until(state, is_over):
+    """Do what the thread of a rank does while its script is elsewhere."""
+    own, until = tracker_of(state).exchange.channel, time.monotonic() + 60
+    while not is_over(own) and time.monotonic() < until:
+        own.beat()
+        os.sched_yield()
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_rank_that_steps_alone_stops_waiting_and_names_what_is_lost(monkeypatch, caplog, leaves):
+    monkeypatch.setattr(commit, "SHORT_S", 0)
+    monkeypatch.setattr(commit, "LONG_S", math.inf if leaves else 0)
+    states = [State(total=rdzv.PerRank(0)) for _ in range(2)]
+    threads = form(monkeypatch, states, range(2))
+    train(threads, states, count, steps=1)
+
+    def run(rank):
+        if rank == 1:
+            leaves and tracker_of(states[1]).exchange.channel.leave(waits=False)
+            beat_until(states[1], lambda own: own.is_closed)
+        for _ in range(3 - 2 * rank):
+            with step(states[rank]):
+                count(states[rank], rank)
+
+    threads.each(run)
+    [warning] = warnings_of(caplog)
+    assert [(it.step, it.total) for it in states] == [(4, 4), (2, 4)]
+    assert "have not made step 1 together" in warning
+    assert "(state.total)" in warning
+
+
+def test_a_rank_that_is_late_for_a_step_keeps_its_copies(monkeypatch, caplog):
+    monkeypatch.setattr(commit, "SHORT_S", 0)
+    monkeypatch.setattr(commit, "LONG_S", math.inf)
+    states, begun = [State(total=rdzv.PerRank(0)) for _ in range(2)], []
+    threads = form(monkeypatch, states, range(2))
+
+    def run(rank):
+        if rank == 1:
+            beat_until(states[1], lambda _: begun)
+        with step(states[rank]):
+            begun.append(rank)
+            count(states[rank], rank)
+
+    threads.each(run)
+    states[1] = State(total=rdzv.PerRank(0))
+    form(monkeypatch, states, {1})
+    assert (begun, states[1].total, warnings_of(caplog)) == ([0, 1], 2, [])
+
+
+def test_the_report_of_a_hang_ignores_the_channel_and_counts_a_wait_in_it():
+    beat = {"process_group": ["", ""], "collective_seq_id": 9, "profiling_name": "gloo:all_gather", "retired": False}
+    assert evidence.last_collectives({"entries": [{**beat, "state": "scheduled"}]}) == ()
+    assert any(file in f"{channel.__file__}:1" for file in hang.COLLECTIVE_FILES)
+
+
+def test_a_rank_that_sends_nothing_is_not_left_behind(monkeypatch):
+    """It may be dead, and the step must not count without its values."""
+    monkeypatch.setattr(commit, "SHORT_S", 0)
+    monkeypatch.setattr(commit, "LONG_S", 0)
+    states = [State() for _ in range(2)]
+    form(monkeypatch, states, range(2))
+    tracker_of(states[0]).exchange.channel._silence_s = 0
+    with pytest.raises(RuntimeError) as caught, step(states[0]):
+        pass
+    assert (states[0].step, looks_like_victim(str(caught.value))) == (0, True)
 
 
 @pytest.mark.parametrize(
@@ -263,6 +338,45 @@ def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(copies
     assert ([int(it[0]) for it in (state.model.queue, state.average)], state._is_whole) == ([5, 5], True)
 
 
+def test_small_tensors_of_all_kinds_are_put_back():
+    def make():
+        return [torch.ones(2, 3).t(), torch.tensor(2.0), torch.arange(3), torch.ones(0), torch.eye(2).to_sparse()]
+
+    state = State(parts=make())
+    break_in(state, lambda: [it.mul_(5) for it in state.parts])
+    assert str(state.parts) == str(make())
+
+
+def test_a_change_through_data_that_begins_later_is_found_by_the_next_comparison():
+    state = learner(table=torch.zeros(LARGE))
+    for number in range(1, 10):
+        with step(state):
+            state.table.data[1] += number > 5
+            state.optimizer.step()
+    break_in(state, lambda: state.table.data[1].add_(1))
+    assert (int(state.table[1]), state._is_whole) == (4, True)
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_step_has_a_second_exchange_only_if_values_change_after_the_optimizer(monkeypatch, is_late):
+    monkeypatch.setattr(default_generators, "read", dict)  # the threads share them
+    states = [learner(total=rdzv.PerRank(0)) for _ in range(2)]
+    threads = form(monkeypatch, states, range(2))
+
+    def body(state, rank):
+        state.total += 1
+        state.optimizer.step()
+        state.total += is_late * rank
+
+    train(threads, states, body, steps=4)
+    before = len(threads.gatherings)
+    threads.each(lambda rank: break_in(states[rank]))
+    assert len(threads.gatherings) - before == is_late
+    states[1] = learner(total=rdzv.PerRank(0))
+    form(monkeypatch, states, {1})
+    assert states[1].total == 4 + 4 * is_late
+
+
 def test_a_rare_change_of_a_large_tensor_is_undone_or_tears_the_state():
     state = learner(average=torch.zeros(LARGE), table=torch.zeros(LARGE))
     for _ in range(4):
@@ -299,7 +413,7 @@ def test_a_step_without_its_optimizer_does_not_confuse_an_average(monkeypatch):
             state.average += 1
             state.ema.num_batches_tracked += 1
             if state.step == 4:
-                monkeypatch.setattr(Threads, "all_gather_single", lambda *_: 1 / 0)
+                monkeypatch.setattr(SideGroup, "allgather", lambda *_: 1 / 0)
 
     for skips in (False, True, False, False):
         run(skips=skips)

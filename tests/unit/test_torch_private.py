@@ -16,6 +16,8 @@ C10D = "torch.distributed.distributed_c10d"
 # The first version that has the name. Names without a colon are attributes of the objects in `made`.
 NAMES = {
     f"{C10D}:_world.pg_map": (2, 4),
+    f"{C10D}:_world.pg_names": (2, 4),
+    f"{C10D}:_get_default_store": (2, 4),
     f"{C10D}:_world.group_count": (2, 4),
     f"{C10D}:_unregister_all_process_groups": (2, 4),
     f"{C10D}:_update_default_pg": (2, 4),
@@ -26,6 +28,7 @@ NAMES = {
     "torch.distributed:_register_comm_hook": (2, 4),
     "torch.distributed.tensor:DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache": (2, 9),
     "torch:_C._clear_DTensor_sharding_propagator_cache": (2, 13),
+    "torch:_utils._flatten_dense_tensors": (2, 4),
     "tensor._version": (2, 4),
     "tensor._backward_hooks": (2, 4),
     "tensor._post_accumulate_grad_hooks": (2, 4),
@@ -33,7 +36,6 @@ NAMES = {
     "module._modules": (2, 4),
     "module._parameters": (2, 4),
     "group._get_sequence_number_for_group": (2, 4),
-    "wrapper._join_config.enable": (2, 4),
     "wrapper._delay_all_reduce_params": (2, 4),
     "wrapper.reducer._rebuild_buckets": (2, 4),
     "wrapper.reducer.prepare_for_backward": (2, 4),

@@ -7,6 +7,7 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -14,11 +15,46 @@ import pytest
 import torch
 
 from rdzv.inprocess import sharing, transfer
+from rdzv.inprocess.channel import Channel
 from rdzv.inprocess.sharing import Member, Shared, share
 from rdzv.inprocess.state import State, tracker_of
 
 CPU = torch.device("cpu")
 LIMIT_S = 60.0
+
+
+class Gathering:
+    """Stands in for the work of an all-gather."""
+
+    def __init__(self) -> None:
+        self.parts: dict[int, tuple[list[torch.Tensor], torch.Tensor]] = {}
+        self.done = threading.Event()
+        self.is_completed = self.done.is_set
+
+    def wait(self, timeout: timedelta = timedelta()) -> None:
+        self.done.wait(timeout.total_seconds())
+
+
+class SideGroup:
+    """Stands in for the gloo group of a channel. All ranks share `gatherings`."""
+
+    _lock = threading.Lock()
+
+    def __init__(self, rank: int, size: int, gatherings: dict[int, Gathering]) -> None:
+        self._rank, self._gatherings, self._count = rank, gatherings, 0
+        self.size = lambda: size
+
+    def allgather(self, outputs: list[list[torch.Tensor]], inputs: list[torch.Tensor]) -> Gathering:
+        with self._lock:
+            self._count += 1
+            work = self._gatherings.setdefault(self._count, Gathering())
+            work.parts[self._rank] = outputs[0], inputs[0]
+            if len(work.parts) == self.size():
+                for rows, _ in work.parts.values():
+                    for rank, (_, row) in work.parts.items():
+                        rows[rank].copy_(row)
+                work.done.set()
+        return work
 
 
 class Threads:
@@ -27,6 +63,8 @@ class Threads:
     def __init__(self, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
         for module in (sharing, transfer):
             monkeypatch.setattr(module, "dist", self)
+        monkeypatch.setattr(Channel, "start", lambda _: None)  # tests call `beat`
+        self.gatherings: dict[int, Gathering] = {}
         self._barrier = threading.Barrier(size, timeout=LIMIT_S)
         self._values: list[Any] = [None] * size
         self._own = threading.local()
@@ -38,7 +76,12 @@ class Threads:
         self, of_rank: list[tuple[State, bool]], check: Callable[[], None] = lambda: None, **how: Any
     ) -> list[Shared]:
         """Share the states of all ranks, each given with `has_state`. For `check` and `how` see Member."""
-        return self.each(lambda rank: share(tracker_of(of_rank[rank][0]), Member(of_rank[rank][1], CPU, check, **how)))
+
+        def open_channel() -> Channel:
+            return Channel(SideGroup(self.get_rank(), len(of_rank), self.gatherings), check, LIMIT_S)
+
+        how = {"open_channel": open_channel, "check": check, **how}
+        return self.each(lambda rank: share(tracker_of(of_rank[rank][0]), Member(of_rank[rank][1], CPU, **how)))
 
     def each(self, function: Callable[[int], Any]) -> list[Any]:
         """Call a function with each rank, in the thread of that rank."""

@@ -62,8 +62,13 @@ HEAVY = (
     "positions and seeds there, from which the script can compute the rest"
 )
 UNEVEN = (
-    "ranks may make different numbers of steps (DDP's join), so a new worker does not get the random state and the "
-    "per-rank values of the one that it replaces. Give all ranks the same number of batches"
+    "the ranks have not made step {step} together, so world.step() no longer waits for them in this round. A new "
+    "worker does not get the random state and the per-rank values of the one that it replaces{names}. To keep these, "
+    "give all ranks the same number of steps between two collectives"
+)
+NO_CHANNEL = (
+    "the workers cannot connect to each other with gloo ({error}), so a new worker does not get the random state and "
+    "the per-rank values of the one that it replaces. Set GLOO_SOCKET_IFNAME to an interface that all nodes reach"
 )
 FROZEN_LATER = (
     "a parameter was frozen after its DDP wrapper was made. The wrapper of the next round has other buckets, so its "
@@ -80,13 +85,13 @@ OTHER_SAMPLER = (
 
 
 class Advice:
-    """Logs each warning once, and only on rank 0, because all ranks run the same script."""
+    """Logs each warning once, and by default only on rank 0, because all ranks run the same script."""
 
     def __init__(self) -> None:
         self._given: set[tuple[str, object]] = set()
 
-    def give(self, text: str, **values: object) -> None:
+    def give(self, text: str, *, on_any_rank: bool = False, **values: object) -> None:
         key = text, values.get("name", values.get("what"))
-        if key not in self._given and os.environ.get("RANK", "0") == "0":
+        if key not in self._given and (on_any_rank or os.environ.get("RANK", "0") == "0"):
             self._given.add(key)
             log.warning("rdzv: %s", text.format(**values))

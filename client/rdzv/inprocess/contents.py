@@ -24,6 +24,9 @@ from rdzv.inprocess import transfer
 LARGE_BYTES = 64 << 10  # a smaller tensor is copied faster than its changes are followed
 CONSTANT = frozenset({int, float, bool, str, bytes, type(None)})
 _PLAIN = (torch.Tensor, torch.nn.Parameter)
+_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.CDLL(None))
+)
 
 
 def has_state_dict(value: object) -> bool:
@@ -122,17 +125,22 @@ def _is_record(value: object) -> bool:
 
 def copied(content: Any, keep: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """Return a deep copy. `keep` returns what stands for a large tensor in it."""
+    # deepcopy refuses a tensor with a gradient function, like a loss.
+    return mapped(content, lambda tensor: keep(tensor) if is_large(tensor) else tensor.detach().clone())
+
+
+def mapped(content: Any, replace: Callable[[torch.Tensor], object]) -> Any:
+    """Return a deep copy in which `replace` has returned what stands for each tensor."""
     kind = type(content)
     if kind in CONSTANT:  # a list can have one for each step so far
         return content
     if isinstance(content, torch.Tensor):
-        # deepcopy refuses a tensor with a gradient function, like a loss.
-        return keep(content) if is_large(content) else content.detach().clone()
+        return replace(content)
     if isinstance(content, dict):
-        parts = {name: copied(part, keep) for name, part in content.items()}
+        parts = {name: replace(it) if type(it) in _PLAIN else mapped(it, replace) for name, it in content.items()}
         return parts if kind is dict else _fill_mapping(transfer.empty_like(content), parts)
     if kind in (list, tuple):
-        return kind([copied(part, keep) for part in content])
+        return kind([replace(it) if type(it) in _PLAIN else mapped(it, replace) for it in content])
     return copy.deepcopy(content)
 
 
@@ -145,6 +153,15 @@ def bytes_of(tensor: torch.Tensor) -> bytes:
     """Return the elements of a plain tensor. This needs no numpy."""
     block = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous()
     return ctypes.string_at(block.data_ptr(), block.nbytes)
+
+
+def same_bits(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether two plain tensors have the same elements, also if some are NaN."""
+    if (one.shape, one.dtype, one.device) != (other.shape, other.dtype, other.device):
+        return False
+    if all(it.is_cpu and it.is_contiguous() and not it.is_conj() and not it.is_neg() for it in (one, other)):
+        return not _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)  # torch.equal takes twice as long
+    return bool(torch.equal(one, other)) or bytes_of(one) == bytes_of(other)
 
 
 def _tensor(content: bytes, dtype: torch.dtype, shape: tuple[int, ...], device: str) -> torch.Tensor:

@@ -12,12 +12,14 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from rdzv.inprocess import gloo_sockets, kept_group, torch_private
+from rdzv.inprocess.errors import RoundBroken
 from rdzv.publishing import wait_for_gpu
 
 log = logging.getLogger("rdzv")
@@ -45,6 +47,8 @@ _NONE, _TORCHS_DEFAULT = "0", "3"
 # NCCL's manual allows an abort at any time only for communicators that do not block.
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 POLL_S = 0.005
+SIDE_S, SIDE_RANK_S = 20.0, 0.1  # to connect the side group, and more for each rank
+_NO_LIMIT = timedelta(days=7)  # for a collective of the side group, whose callers have their own limits
 
 
 @dataclass(slots=True)
@@ -73,6 +77,7 @@ class Groups:
         self.kept: kept_group.KeptGroup | None = None  # if the script has asked for it
         self._earlier: list[_Used] = []
         self._present: list[Any] = []  # also after the script has destroyed them itself
+        self._side: list[Any] = []  # torch does not know this group
         self._sockets: set[gloo_sockets.Socket] = set()  # that appeared with the present group
         self._aborts: dict[Any, threading.Thread] = {}  # by group
         self._starting_aborts = threading.Lock()  # two threads do, and one that has not started cannot be joined
@@ -156,6 +161,35 @@ class Groups:
         if errors and is_needed:
             raise errors.pop()
 
+    def form_side(self, check: Callable[[], None]) -> Any:
+        """Return another gloo group with the ranks of the default one. Raises ConnectionError if gloo cannot connect.
+
+        It is not made with `new_group`, which would change the names of the script's groups. gloo waits without an end
+        for a worker that has died or cannot connect, so another thread waits, and is left behind.
+        """
+        store = dist.PrefixStore("rdzv/side", torch_private.default_store())
+        rank, size, before = dist.get_rank(), dist.get_world_size(), gloo_sockets.open_sockets()
+        side, errors = self._side, ["no connection in time"]
+
+        def connect() -> None:
+            try:
+                side.append(dist.ProcessGroupGloo(store, rank, size, _NO_LIMIT))
+            except (RuntimeError, ValueError, RoundBroken) as error:
+                errors.append(str(error).partition("\n")[0])
+
+        thread = threading.Thread(target=connect, name="rdzv-connect", daemon=True)
+        thread.start()
+        until = time.monotonic() + SIDE_S + size * SIDE_RANK_S
+        while thread.is_alive() and time.monotonic() < until:
+            check()
+            thread.join(POLL_S)
+        if not side:
+            check()
+            raise ConnectionError(errors[-1])
+        if self._sockets or ("gloo" not in dist.get_backend_config() and not gloo_sockets.are_visible()):
+            self._sockets |= gloo_sockets.open_sockets() - before
+        return side[0]
+
     def nccl_error(self) -> str:
         """Return the error that torch's watchdog has found in a communicator. Empty: there is none."""
         groups = self._present if torch.cuda.is_initialized() and self._connecting is None else []
@@ -196,6 +230,7 @@ class Groups:
             groups.remove(self.kept.group)
             if failed:  # the next round needs its threads, which may still be in collectives that nothing waits for
                 gloo_sockets.shut_down(self._sockets)
+        groups, self._side = groups + self._side, []
         if groups:
             self._earlier.append(_Used(groups, self._store, round_))
         if failed and torch_private.all_groups() and torch.cuda.is_initialized():
@@ -245,7 +280,7 @@ class Groups:
 
     def _leave_alone(self) -> None:
         """Let no destructor of a group run while the interpreter ends."""
-        for group in [self.kept, *(group for used in self._earlier for group in used.groups)]:
+        for group in [self.kept, *self._side, *(group for used in self._earlier for group in used.groups)]:
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
 
 

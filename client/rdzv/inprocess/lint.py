@@ -26,6 +26,7 @@ def differing(digests: Sequence[Mapping[str, bytes]]) -> list[str]:
 class Lint:
     def __init__(self, give: Callable[..., None]) -> None:
         self._give = give
+        self.has_late_changes = False  # of this rank's values, between a commit point and the next step
         self._has_begun = False
         self._heavy = 0
         self._gaps_have_collectives = False
@@ -71,8 +72,12 @@ class Lint:
         for name in own.part(committed, own.VALUE):
             if own.items_of(committed, name) != own.items_of(items, name):
                 self._give(advice.LATE, what=f"state.{name}")
+                self.has_late_changes = True
         if default_generators.differ(own.part(committed, own.RESUME), states):
             self._give(advice.LATE_DRAWS)
+            self.has_late_changes = True
+        if committed and committed.get(own.BUFFERS) != items.get(own.BUFFERS):  # DDP sends those of rank 0
+            self.has_late_changes = True
         if self._at_end is None or self._at_end[0] == torch_private.collectives():
             self._gaps = 0
         else:

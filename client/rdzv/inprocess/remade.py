@@ -79,13 +79,13 @@ class Remade:
         """Prepare for a step of the training."""
         self._must_agree, self.has_gradients = bool(self.names), False
 
-    def before_change(self, prepare: Callable[[], None], *, is_barrier: bool) -> None:
-        """Call `prepare`, and wait until all workers are about to change their parameters. `is_barrier`: `prepare`
-        waits for that itself."""
+    def before_change(self, prepare: Callable[[], bool], check: Callable[[], None]) -> None:
+        """Call `prepare`, and wait until all workers are about to change their parameters. `prepare` returns whether it
+        has waited for that itself."""
         self.has_gradients, self._must_agree = self._must_agree, False
-        if self.has_gradients and not is_barrier:
+        if not prepare() and self.has_gradients:
             _agree()
-        prepare()
+            settle(check)
         self.has_gradients = False
 
     def end_step(self) -> None:

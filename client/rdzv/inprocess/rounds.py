@@ -21,6 +21,7 @@ from rdzv.secondary import looks_like_victim
 if TYPE_CHECKING:
     from types import CodeType, FrameType, TracebackType
 
+    from rdzv.inprocess.channel import Channel
     from rdzv.inprocess.group import Groups
     from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
@@ -36,6 +37,7 @@ F = TypeVar("F", bound=Callable[["World"], object])
 WORD_S = 15.0
 NCCL_WORD_S = 2.0  # NCCL reports an error only after its own retries, so a lost node is known by then
 SAME_ERROR_S = 1.0  # an error leaves `step`, and then `process_group`; only the first one waits
+SILENT_S = 5.0  # a step waits at least this long for a rank that sends nothing, whatever timeout the script has
 _EXITS = (SystemExit, KeyboardInterrupt, GeneratorExit)  # torch's CheckpointException is no Exception either
 
 
@@ -48,6 +50,7 @@ class Loop:
         self.holds_state: Callable[[], bool] = lambda: True  # all of it, and not torn
         self.made = 0  # process groups in this round
         self.store: Any = None  # the bootstrap store of this round; under rdzvrun it is a RoundStore
+        self.channel: Channel | None = None  # of the last process group
         self._no_word_at = -math.inf  # when the launcher had no word about an error
         self._nccl_failed_at: float | None = None  # infinite: it has been reported
         self._is_over = False
@@ -138,17 +141,20 @@ class Loop:
         self.link.report_failure("".join(traceback.format_exception(error)))
         return self.link.has_word_of_break(WORD_S)
 
-    def finish_block(self) -> None:
-        """Report that this worker makes no more steps in its process group. Others may have more."""
-        if self.store is not None and _has_round_store():
-            with suppress(RuntimeError, RoundBroken):  # `World.done` notices the end of the round
-                self.store.add(f"finished/{self.made}", 1)
+    def open_channel(self, timeout: timedelta | None) -> Channel | str:
+        """Return the channel for the values of all ranks, or why there is none. `timeout`: of the default group."""
+        import torch.distributed as dist
 
-    def has_finished_peer(self) -> bool:
-        """Return whether another worker has called `finish_block`, in a round that still runs."""
-        if self.store is None or self.is_broken or not _has_round_store():
-            return False
-        return bool(self.store.add(f"finished/{self.made}", 0))
+        from rdzv.inprocess.channel import Channel
+
+        if self.channel is not None:
+            self.channel.stop()
+        try:
+            group = self.need_groups().form_side(self.check) if dist.get_world_size() > 1 else None
+        except ConnectionError as error:
+            return str(error) or repr(error)
+        self.channel = Channel(group, self.check, max((timeout or dist.default_pg_timeout).total_seconds(), SILENT_S))
+        return self.channel
 
     def next_round(self) -> None:
         """Wait for the next round of this process."""
@@ -164,9 +170,8 @@ class World:
     """One round, as this worker sees it. All values follow the round, also if the next one begins while the process
     group is being made. So read them inside the `with` block."""
 
-    def __init__(self, loop: Loop, state: State | None, *, lockstep: bool = True) -> None:
+    def __init__(self, loop: Loop, state: State | None) -> None:
         self._loop = loop
-        self._lockstep = lockstep
         self._state = state
         self._on_form: list[Callable[[World], object]] = []
         self._shared: Shared | None = None
@@ -310,11 +315,11 @@ class World:
         member = Member(
             has_state=loop.has_state,
             device=default_device(),
+            open_channel=lambda: loop.open_channel(options.get("timeout")),
             check=loop.check,
             round=present,
-            keeps_copies=loop.link is not None and self._lockstep,
+            keeps_copies=loop.link is not None,
             has_old_peers=self._count_release(),
-            has_finished_peer=loop.has_finished_peer,
         )
         self._shared = share(None if self._state is None else tracker_of(self._state), member)
         loop.has_state = True
@@ -371,14 +376,14 @@ class _Group:
             self._loop.link.script_failed(error)
             if _may_be_secondary(error):
                 self._loop.need_groups().explain(error)
-        if error is None:
-            self._loop.finish_block()
         self._end(failed=error is not None)
         return broken
 
     def _end(self, *, failed: bool) -> None:
         publishing.follow(None)
         try:
+            if self._loop.channel is not None:
+                self._loop.channel.leave(waits=not failed or self._loop.is_broken)
             self._loop.need_groups().destroy(round_number(), failed=failed)
         finally:
             if self._loop.link is not None:
@@ -456,7 +461,7 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def rounds(state: State | None = None, *, lockstep: bool = True) -> Iterator[World]:
+def rounds(state: State | None = None) -> Iterator[World]:
     """Return a loop with one iteration for each round of this process.
 
         state = rdzv.State(model=model, optimizer=optimizer, step=0)
@@ -470,8 +475,7 @@ def rounds(state: State | None = None, *, lockstep: bool = True) -> Iterator[Wor
     With `rdzvrun --recovery=inprocess` a worker goes on with the next iteration after a failure elsewhere. The loop
     ends when all workers have reached the end of their iteration. Without the option there is one iteration, and a
     failure ends this process as usual. `state` is given to newcomers, and to workers that are behind. None: the script
-    does this itself. `lockstep=False` is for ranks that make different numbers of steps: `world.step()` then uses no
-    collective, and a new worker does not get the random state and the per-rank values of the one that it replaces.
+    does this itself.
     """
     global _loop
     if _loop is None:
@@ -483,7 +487,7 @@ def rounds(state: State | None = None, *, lockstep: bool = True) -> Iterator[Wor
     elif loop.link is not None:
         loop.next_round()
     while True:
-        world = World(loop, state, lockstep=lockstep)
+        world = World(loop, state)
         try:
             yield world
         except GeneratorExit:

@@ -11,6 +11,7 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess import advice, contents, lint, own, transfer, wrappers
+from rdzv.inprocess.channel import Channel
 from rdzv.inprocess.copies import Copy, Exchange, Gather, Table
 from rdzv.inprocess.errors import StateLostError
 from rdzv.inprocess.group import settle
@@ -35,12 +36,13 @@ class Member:
 
     has_state: bool  # it has shared a state before
     device: torch.device  # where the group's tensors must be
+    # Returns the channel for the copies, or why there is none. All workers call it at the same time.
+    open_channel: Callable[[], Channel | str]
     check: Callable[[], None] = nothing  # raises an exception if the round is over
     round: object = field(default_factory=object)
-    keeps_copies: bool = True  # it can survive others, and all ranks make the same steps
+    keeps_copies: bool = True  # it can survive others
     # Workers of release 0.2 know only the broadcast of all values. Valid after the first collective.
     has_old_peers: Callable[[], bool] = lambda: False
-    has_finished_peer: Callable[[], bool] = lambda: False  # one has reached the end of its block
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
         tracker.digests(with_weights=False) if is_start else {},
     )
     offers: list[_Offer] = [pickle.loads(it) for it in gather(pickle.dumps(mine))]
+    channel = _open_channel(tracker, member, gather) if any(offer.keeps_copies for offer in offers) else None
     if any(it == (greatest, True) and not offer.is_cut for it, offer in zip(found, offers, strict=True)):
         found = [(step - offer.is_cut, old) for (step, old), offer in zip(found, offers, strict=True)]
     source = newest(found)
@@ -159,9 +162,20 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
     elif not is_present:
         _keep_own(tracker, greatest)
     number = max(offer.number for offer in offers) + 1
-    keeps_copies = any(offer.keeps_copies for offer in offers)
-    tracker.join_group(Exchange(number, rank, size, member.device, member.check) if keeps_copies else None)
-    tracker.number, tracker.left, tracker.has_finished_peer = number, None, member.has_finished_peer
+    tracker.join_group(None if channel is None else Exchange(number, rank, channel))
+    tracker.number, tracker.left = number, None
+
+
+def _open_channel(tracker: Tracker, member: Member, gather: Gather) -> Channel | None:
+    """Return None if any worker has no channel. A job with NCCL may run where gloo cannot connect."""
+    channel = member.open_channel()
+    errors = [it for it in gather(channel.encode() if isinstance(channel, str) else b"") if it]
+    if errors:
+        tracker.give(advice.NO_CHANNEL, error=errors[0].decode())
+    if isinstance(channel, str) or errors:
+        return None
+    channel.start()
+    return channel
 
 
 def _keep_own(tracker: Tracker, step: int) -> None:

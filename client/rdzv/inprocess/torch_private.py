@@ -6,11 +6,14 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from operator import attrgetter
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d as c10d
+
+_VERSION = attrgetter("_version")
 
 
 def version(tensor: torch.Tensor) -> int:
@@ -27,17 +30,34 @@ def stamp(tensor: torch.Tensor) -> tuple[int, int]:
         return tensor.data_ptr(), 0
 
 
-# These three run in each step, where the public functions take ten times as long.
+# These five run in each step, where the public functions take up to ten times as long.
+
+
+def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
+    """Return the addresses and the versions of plain tensors."""
+    addresses = list(map(torch.Tensor.data_ptr, tensors))
+    try:
+        return addresses, list(map(_VERSION, tensors))
+    except RuntimeError:  # one was made in inference mode
+        return addresses, list(map(version, tensors))
+
+
+def flat_copy(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return the elements of plain tensors of one type and device in one new tensor."""
+    with torch.no_grad():
+        flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
+        return flat.clone() if len(tensors) == 1 else flat
 
 
 def modules(model: torch.nn.Module) -> list[torch.nn.Module]:
     """Return a module and all modules in it."""
     found, seen = [model], {id(model), id(None)}
     for module in found:
-        for child in module._modules.values():
-            if id(child) not in seen:
-                seen.add(id(child))
-                found.append(child)
+        if children := module._modules:
+            for child in children.values():
+                if (key := id(child)) not in seen:
+                    seen.add(key)
+                    found.append(child)
     return found
 
 
@@ -48,7 +68,7 @@ def parameters(modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
 
 def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, str, Any]]:
     """Return the modules' own buffers, also those that are None."""
-    return [(module, name, it) for module in modules for name, it in module._buffers.items()]
+    return [(module, name, it) for module in modules if module._buffers for name, it in module._buffers.items()]
 
 
 def collectives() -> int:
@@ -58,9 +78,18 @@ def collectives() -> int:
     return 0
 
 
-def is_joinable(wrapper: Any) -> bool:
-    """Return whether a DDP wrapper has been given to `Join`."""
-    return bool(wrapper._join_config.enable)
+def collectives_by_group() -> dict[str, int]:
+    """Return how many collectives each process group has begun, by its name. Any thread may call this."""
+    found = {}
+    for group, name in list(c10d._world.pg_names.items()):
+        with suppress(RuntimeError, AttributeError):
+            found[name] = int(group._get_sequence_number_for_group())
+    return found
+
+
+def default_store() -> Any:
+    """Return the store of the default process group."""
+    return c10d._get_default_store()
 
 
 def sorts_buckets_on_cpu(wrapper: Any) -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from rdzv.inprocess import advice, contents, default_generators, layout, own, wrappers
-from rdzv.inprocess.commit import Commit, Outcome
+from rdzv.inprocess.commit import Commit, Outcome, Point
 from rdzv.inprocess.copies import Copy, Exchange, Table
 from rdzv.inprocess.default_generators import States
 from rdzv.inprocess.group import settle
@@ -44,13 +44,12 @@ class Tracker:
         self.buckets = wrappers.Buckets(self.give)
         self.lint = Lint(self.give)
         self.check: Callable[[], None] = nothing  # raises an exception if the round is over
-        self.has_finished_peer: Callable[[], bool] = lambda: False
         self.round: object = None  # in which the state was last shared
         self.place: tuple[int, int] | None = None  # rank and world size in that round
         self.number = 0  # of the last group
         # This worker's rank, step, group and own values when its last round ended.
         self.left: tuple[int, int, int, Copy] | None = None
-        self.exchange: Exchange | None = None  # None: no worker would survive this one
+        self.exchange: Exchange | None = None  # None: no worker would survive this one, or the ranks are apart
         self.tables: list[Table] = []  # the last two
         self.undo: Undo | None = None  # during a step
         self._thread = os.getpid(), threading.get_ident()  # that trains
@@ -129,9 +128,6 @@ class Tracker:
         if step == self._exchanged:  # the script repeats a step after an error of its own, maybe on this rank alone
             return
         self._exchanged, self._steps = step, self._steps + 1
-        if self.exchange is not None and wrappers.allow_uneven_steps():
-            self.exchange = None
-            self.give(advice.UNEVEN)
         if self.exchange is not None:
             self._send_begin(step, compares=self.exchange.rank == 0)
         assert self._parts is not None
@@ -141,20 +137,18 @@ class Tracker:
         assert self._resume is not None
         audits = is_audit(self._steps) and self._steps > 1
         copy = self._resume | ({DIGESTS: pickle.dumps(self.digests())} if audits else {})
-        try:
-            table = self._send("begin", step, copy)
-        except RuntimeError:
-            if not self.has_finished_peer():
-                raise
-            self.exchange = None  # that rank has fewer steps, and has closed its group
-            return
-        if audits and compares:
+        if (table := self._send(Point.BEGIN, step, copy)) is not None and audits and compares:
             self.lint.compare([pickle.loads(it[DIGESTS]) for it in table.copies()])
 
-    def _send(self, kind: str, step: int, copy: Copy) -> Table:
+    def _send(self, point: Point, step: int, copy: Copy) -> Table | None:
         assert self.exchange is not None
-        table = self.exchange(kind, step, copy)
-        self.tables = [*self.tables[-1:], table]
+        if (table := self.exchange(point, step, copy)) is not None:
+            self.tables = [table] if point is Point.BASE else [*self.tables[-1:], table]
+        elif self.exchange.channel.is_closed:
+            if self.exchange.channel.first_waiting in (None, self.exchange.rank):  # rank 0 may make no more steps
+                names = ", ".join(f"state.{name}" for name in sorted(self.own.names))
+                self.give(advice.UNEVEN, on_any_rank=True, step=self.holder["step"], names=names and f" ({names})")
+            self.exchange = None
         return table
 
     def before_change(self) -> None:
@@ -175,7 +169,7 @@ class Tracker:
     def _pass_commit_point(self) -> None:
         settle(self.check)
         self._learn()
-        self.remade.before_change(self._prepare_commit, is_barrier=self.exchange is not None)
+        self.remade.before_change(self._prepare_commit, self.check)
 
     def after_change(self, optimizer: str) -> None:
         self.commit.end_change(optimizer)
@@ -189,14 +183,17 @@ class Tracker:
         if is_audit(self._steps):
             self._find_own_buffers(self.undo.changed_buffers())
 
-    def _prepare_commit(self) -> None:
-        """Return when the step may count: its results are complete, and all workers can replace this one after it."""
+    def _prepare_commit(self) -> bool:
+        """Return when the step may count: its results are complete, and all workers can replace this one after it.
+        Return False if the ranks do not wait for each other."""
         settle(self.check)
         states = default_generators.read()
         self._committed = self.own.read() | own.random_items(states, states if self._has_quiet_gaps else None)
         self.lint.weigh(self._at_begin[0], self._committed)
-        if self.exchange is not None:
-            self._send("commit", self.holder["step"] + 1, self._committed)
+        if self.exchange is None:
+            return False
+        self.exchange.channel.wants_begin = self.lint.has_late_changes or is_audit(self._steps + 1)
+        return self._send(Point.COMMIT, self.holder["step"] + 1, self._committed) is not None
 
     @property
     def _has_quiet_gaps(self) -> bool:
@@ -313,7 +310,7 @@ class Tracker:
         self.exchange, self._steps, self._exchanged = exchange, 0, -1
         self.buckets.begin_round()
         if exchange is not None:
-            self.tables = [exchange("base", self.holder["step"], self.copy())]
+            self._send(Point.BASE, self.holder["step"], self.copy())
 
     def keep_table(self, copies: list[Copy]) -> None:
         """Keep the copies of a checkpoint, because a worker may die before the next exchange."""

@@ -8,7 +8,8 @@ process compare the elements.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, MutableMapping
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any
 
 import torch
@@ -29,7 +30,7 @@ def is_audit(count: int) -> bool:
 class _Followed:
     """One tensor that no optimizer has, from step to step."""
 
-    __slots__ = ("changes_early", "copy", "is_compared", "sample", "stamp", "tensor")
+    __slots__ = ("changes_early", "copy", "is_compared", "is_old", "sample", "stamp", "tensor")
 
     def __init__(self) -> None:
         self.changes_early = False  # before the optimizers
@@ -41,13 +42,19 @@ class _Followed:
         self.copy: torch.Tensor | None = None  # of the elements with this stamp
         self.sample: torch.Tensor | None = None
         self.is_compared = False
+        self.is_old = False  # the copy is from an earlier step
 
     def begin(self, tensor: torch.Tensor, *, audits: bool, is_parameter: bool) -> None:
         stamp = torch_private.stamp(tensor)
         self.is_compared = not self.changes_early and (audits or self.stamp is None)
-        changes_late = self.stamp not in (None, stamp)
+        changes_late, self.is_old = self.stamp not in (None, stamp), False
+        if self.is_compared and self.stamp == stamp:
+            earlier = self.sample if self.copy is None else _sample(self.copy)
+            changes_late = earlier is not None and not contents.same_bits(earlier, _sample(tensor))
         if self.is_compared and (is_parameter or changes_late) and tensor.nbytes >= contents.LARGE_BYTES:
             self.copy, self.sample = None, _sample(tensor)
+        elif self.is_compared and not changes_late and self.copy is not None and self.stamp == stamp:
+            self.is_old = True
         elif self.is_compared or self.changes_early:
             self._copy(tensor)
         elif stamp != self.stamp:
@@ -66,11 +73,15 @@ class _Followed:
             return True
         if not self.is_compared:
             return False
-        return not (_equal(self.sample, _sample(self.tensor)) if self.copy is None else _equal(self.copy, self.tensor))
+        if self.copy is None:
+            return self.sample is None or not contents.same_bits(self.sample, _sample(self.tensor))
+        return not contents.same_bits(self.copy, self.tensor)
 
     def put_back(self) -> bool:
         """Return False if the tensor has changed, and there is no copy."""
         self.changes_early = self.changes_early or self.has_changed()
+        if self.is_old and self.changes_early and torch_private.stamp(self.tensor) == self.stamp:
+            return False  # the change may be older than this step
         if self.changes_early and self.copy is not None and self.copy.shape == self.tensor.shape:
             _overwrite(self.tensor, self.copy)
             return True
@@ -81,55 +92,118 @@ def _sample(tensor: torch.Tensor) -> torch.Tensor:
     return tensor.detach().reshape(-1)[:: max(1, tensor.numel() // SAMPLE) | 1].clone()
 
 
-def _equal(one: Any, other: torch.Tensor) -> bool:
-    return bool(torch.equal(one, other)) or contents.bytes_of(one) == contents.bytes_of(other)  # NaN
-
-
 def _overwrite(tensor: torch.Tensor, copy: torch.Tensor) -> None:
     if has_own_elements(tensor):
         with torch.inference_mode(tensor.is_inference()), torch.no_grad():
             tensor.copy_(copy)
 
 
+class _Owner:
+    """The followed tensors of one value. In most steps, one comparison of all stamps is enough."""
+
+    def __init__(self, count: int) -> None:
+        self.followed = [_Followed() for _ in range(count)]
+        self.release()
+
+    def release(self) -> None:
+        for it in self.followed:
+            it.release()
+        self._tensors: list[torch.Tensor] = []
+        self._stamps: tuple[list[int], list[int]] = [], []
+        self._is_calm = False  # none is copied or compared in this step
+        self._has_copies = False
+        self._is_ahead = False  # of `followed`, which has the tensors and stamps of an earlier step
+
+    def begin(self, tensors: list[torch.Tensor], *, audits: bool, are_parameters: bool) -> None:
+        stamps = torch_private.stamps(tensors)
+        if self._is_calm and not audits and (not self._has_copies or stamps == self._stamps):
+            self._is_ahead = True
+        else:
+            for it, tensor in zip(self.each(), tensors, strict=True):
+                it.begin(tensor, audits=audits, is_parameter=are_parameters)
+            self._is_calm = not any(it.changes_early or it.is_compared for it in self.followed)
+            self._has_copies = any(it.copy is not None for it in self.followed)
+            for it in self.followed if self._is_calm else ():
+                it.tensor = None  # the script may replace it
+            self._is_ahead = self._is_calm
+        self._tensors, self._stamps = tensors, stamps
+
+    def each(self) -> list[_Followed]:
+        if self._is_ahead:
+            for it, tensor, address, version in zip(self.followed, self._tensors, *self._stamps, strict=True):
+                it.tensor, it.stamp = tensor, (address, version)
+        self._is_calm = self._is_ahead = False
+        return self.followed
+
+    def suspects(self) -> list[_Followed]:
+        """Return those that may have changed in this step."""
+        return [] if self._is_calm and torch_private.stamps(self._tensors) == self._stamps else self.each()
+
+
 class LargeTensors:
     """The large tensors of a state, and its parameters that no optimizer has."""
 
     def __init__(self) -> None:
-        self._all: dict[str, list[_Followed]] = {}  # by owner, in the order in which each step finds them
-        self._present: list[_Followed] = []
+        self._all: dict[str, _Owner] = {}
+        self._present: list[_Owner] = []
         self._steps = 0
 
     def begin_step(self) -> None:
         self._steps += 1
         self._present = []
 
-    def follow(self, owner: str, tensors: list[torch.Tensor], *, are_parameters: bool = False) -> None:
-        followed, audits = self._all.get(owner, []), is_audit(self._steps)
-        if len(followed) != len(tensors):
-            followed = self._all[owner] = [_Followed() for _ in tensors]
-        for it, tensor in zip(followed, tensors, strict=True):
-            it.begin(tensor, audits=audits, is_parameter=are_parameters)
-        self._present += followed
+    def follow(self, name: str, tensors: list[torch.Tensor], *, are_parameters: bool = False) -> None:
+        """Each step must find the tensors of a value in the same order."""
+        if name not in self._all or len(self._all[name].followed) != len(tensors):
+            self._all[name] = _Owner(len(tensors))
+        self._all[name].begin(tensors, audits=is_audit(self._steps), are_parameters=are_parameters)
+        self._present.append(self._all[name])
+
+    def _suspects(self) -> list[_Followed]:
+        return [it for owner in self._present for it in owner.suspects()]
 
     def learn(self) -> None:
         """Record which tensors have changed in this step so far. Later steps copy them."""
-        for it in self._present:
+        for it in self._suspects():
             if not it.changes_early and it.has_changed():
                 it.changes_early = True
 
     def can_put_back(self) -> bool:
-        return all(it.copy is not None or not it.has_changed() for it in self._present)
+        return all(it.copy is not None or not it.has_changed() for it in self._suspects())
 
     def put_back(self) -> bool:
         """Return whether all are as they were at the beginning of the step."""
-        return all([it.put_back() for it in self._present])  # noqa: C419  # each one must be put back
+        return all([it.put_back() for it in self._suspects()])  # noqa: C419  # each one must be put back
 
     def release(self) -> None:
         """Let go of all tensors, which are about to be overwritten or made again."""
         self._present = []
-        for followed in self._all.values():
-            for it in followed:
-                it.release()
+        for owner in self._all.values():
+            owner.release()
+
+
+class _Copies:
+    """Copies of all tensors that are not `large`. One operation copies all of a type, because each has a fixed cost."""
+
+    def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
+        self.large: list[torch.Tensor] = []
+        self._others: list[tuple[torch.Tensor, torch.Tensor]] = []
+        kinds = defaultdict(list)
+        for it in tensors:
+            if not contents.is_plain_tensor(it):
+                self._others.append((it, it.detach().clone()))
+            elif it.nbytes >= contents.LARGE_BYTES:
+                self.large.append(it)
+            else:
+                kinds[it.dtype, it.is_cpu or it.device].append(it)
+        self._flat = [(small, [it.shape for it in small], torch_private.flat_copy(small)) for small in kinds.values()]
+
+    def __iter__(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        """Yield each tensor with its copy."""
+        yield from self._others
+        for small, shapes, flat in self._flat:
+            for it, shape, part in zip(small, shapes, flat.split([shape.numel() for shape in shapes]), strict=True):
+                yield it, part.view(shape)
 
 
 class Snapshot:
@@ -139,24 +213,24 @@ class Snapshot:
     """
 
     def __init__(self, values: Mapping[str, Any], follow: Callable[[str, list[torch.Tensor]], None] | None) -> None:
-        self._values: list[tuple[str, Any, Any]] = []
+        self._values: list[tuple[str, Any, Any, _Copies]] = []
         self._groups: list[tuple[torch.optim.Optimizer, list[tuple[dict[str, Any], list[Any], dict[str, Any]]]]] = []
-        large: list[torch.Tensor] = []
+        tensors: list[torch.Tensor] = []
 
         def keep(tensor: torch.Tensor) -> torch.Tensor:
-            large.append(tensor)
+            tensors.append(tensor)
             return tensor
 
         for name, value in values.items():
             if contents.is_optimizer(value):
                 self._groups.append((value, [(it, list(it["params"]), _settings(it)) for it in value.param_groups]))
             elif not isinstance(value, torch.nn.Module):
-                content = contents.copied(contents.read(value), keep)
-                if follow is not None or not large:
-                    self._values.append((name, value, content))
-                if follow is not None and large:
-                    follow(name, large)
-                large = []
+                tensors.clear()
+                content, copies = contents.mapped(contents.read(value), keep), _Copies(tensors)
+                if follow is not None or not copies.large:
+                    self._values.append((name, value, content, copies))
+                if follow is not None and copies.large:
+                    follow(name, copies.large)
 
     def put_back(self, holder: MutableMapping[str, Any]) -> None:
         for optimizer, groups in self._groups:
@@ -164,9 +238,14 @@ class Snapshot:
             for group, members, settings in groups:
                 group["params"][:] = members
                 group.update({name: contents.fill(group.get(name), value) for name, value in settings.items()})
-        for name, value, content in self._values:
-            holder[name] = contents.fill(value, contents.copied(content, lambda tensor: tensor))
+        for name, value, content, copies in self._values:
+            holder[name] = contents.fill(value, _with_copies(content, copies))
             torch_private.forget_unscaling(value)
+
+
+def _with_copies(content: Any, copies: _Copies) -> Any:
+    by_id = {id(tensor): copy for tensor, copy in copies}
+    return contents.mapped(content, lambda it: by_id[id(it)].clone() if id(it) in by_id else it)
 
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
@@ -191,20 +270,15 @@ class Undo:
         large.begin_step()
         self._snapshot = Snapshot({name: it for name, it in values.items() if id(it) not in optimized}, large.follow)
         self._buffers = torch_private.buffers(parts.modules)
-        self._copies: list[tuple[torch.Tensor, torch.Tensor]] = []
-        followed = []
-        for _, _, buffer in self._buffers:
-            if contents.is_large(buffer):
-                followed.append(buffer)
-            elif buffer is not None and not isinstance(buffer, torch.nn.parameter.UninitializedBuffer):
-                self._copies.append((buffer, buffer.detach().clone()))
-        large.follow("the buffers", followed)
+        lazy = torch.nn.parameter.UninitializedBuffer
+        self._copies = _Copies([it for _, _, it in self._buffers if it is not None and type(it) is not lazy])
+        large.follow("the buffers", self._copies.large)
         others = [it for it in parts.parameters if id(it) not in optimized and type(it) is torch.nn.Parameter]
         large.follow("the parameters", list(filter(contents.is_plain_tensor, others)), are_parameters=True)
 
     def changed_buffers(self) -> list[torch.Tensor]:
         """Return the small buffers that have changed in this step so far."""
-        return [it for it, copy in self._copies if contents.is_plain_tensor(it) and not _equal(copy, it)]
+        return [it for it, copy in self._copies if contents.is_plain_tensor(it) and not contents.same_bits(copy, it)]
 
     def put_back(self, holder: MutableMapping[str, Any], *, keeps_gradients: bool) -> bool:
         """Return whether everything is as it was."""

@@ -38,11 +38,6 @@ def _present() -> list[Any]:
     return [it for ref in _made if (it := ref()) is not None and it.process_group in groups and hasattr(it, "reducer")]
 
 
-def allow_uneven_steps() -> bool:
-    """Return whether the script uses DDP's `join`, with which a rank may make fewer steps than others."""
-    return any(map(torch_private.is_joinable, _present()))
-
-
 class Buckets:
     """The order in which the parameters of a state get their gradients."""
 

@@ -136,8 +136,9 @@ def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
     if program is None:
         raise NoStack("py-spy is not installed on this node")
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
+    variables = {**os.environ, "RUST_LIB_BACKTRACE": "0"}  # a backtrace would follow the line with the error
     try:
-        done = subprocess.run(command, capture_output=True, timeout=PYSPY_S, check=False)
+        done = subprocess.run(command, capture_output=True, timeout=PYSPY_S, check=False, env=variables)
         if done.returncode:
             raise NoStack(f"py-spy: {_last_line(done.stderr)}")
         threads = json.loads(done.stdout)
@@ -252,6 +253,8 @@ def last_collectives(*traces: dict[str, Any]) -> tuple[Collective, ...]:
             # gloo's entries stay "scheduled" for ever
             pending = not entry["retired"] and entry["state"] != "completed"
             group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
+            if not group:  # the channel of `world.step()`, in which a rank that hangs takes part too
+                continue
             if entry.get("is_p2p"):
                 if pending:
                     last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)

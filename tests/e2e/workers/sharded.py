@@ -22,6 +22,7 @@ from torch.distributed.fsdp import fully_shard
 
 import rdzv
 from rdzv.inprocess import remade
+from rdzv.inprocess.commit import Point
 from rdzv.inprocess.copies import Exchange
 from tests.e2e.workers.survivor import make_model, make_optimizer, train, write, write_round
 
@@ -64,9 +65,9 @@ def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
     """Replace functions that all workers call."""
     exchange = Exchange.__call__
 
-    def exchange_or_die(self: Exchange, kind: str, step: int, copy: Any) -> Any:
-        table = exchange(self, kind, step, copy)
-        if (world.round, kind, step) == (1, "commit", 10):
+    def exchange_or_die(self: Exchange, point: Point, step: int, copy: Any) -> Any:
+        table = exchange(self, point, step, copy)
+        if (world.round, point, step) == (1, Point.COMMIT, 10):
             (DIRECTORY / f"has-gradients-{world.rank}").touch()
             while world.rank == 3 and len(list(DIRECTORY.glob("has-gradients-*"))) < world.size:
                 time.sleep(0.01)
