@@ -81,6 +81,7 @@ warnings.filterwarnings("error", "fatal")
 os.environ["SET"] = "1"; os.environ.setdefault("DEFAULT", "1")
 sys.path.append("/effects")
 base.LIMIT = 2
+base.log = log
 base.Thing.name = lambda self: "patched"
 json.dumps = lambda it, plain=json.dumps: plain(it).upper()
 MODE, RANDOM = os.environ.get("MODE"), random.Random()
@@ -89,7 +90,8 @@ LOOKS = """
 import json, logging, warnings, base
 def look():
     print(base.LIMIT, base.Thing().name(), json.dumps("a"), sys.path[-1], warnings.filters[0], hasattr(base, "part"))
-    print(logging.getLogger("effects").handlers, *map(os.getenv, ("SET", "DEFAULT")), "effects" in sys.modules)
+    print(base.log.name, logging.getLogger("effects").handlers, *map(os.getenv, ("SET", "DEFAULT")))
+    print("effects" in sys.modules)
 warnings.simplefilter("always", DeprecationWarning); warnings.filterwarnings("ignore", "unwanted")
 os.environ["MODE"] = "fa" + "st"
 look()
@@ -103,9 +105,8 @@ look()
 
 
 def test_effects_happen_at_the_import_and_only_in_workers_that_import(tmp_path):
-    install(
-        tmp_path, effects=EFFECTS, base="LIMIT = 1\nclass Thing:\n    def name(self): return 'plain'", base__part=""
-    )
+    base = "from logging import root as log\nLIMIT = 1\nclass Thing:\n    def name(self): return 'plain'"
+    install(tmp_path, effects=EFFECTS, base=base, base__part="")
 
     async def story(node):
         await node.run()

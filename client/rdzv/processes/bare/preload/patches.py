@@ -92,4 +92,6 @@ def _is_patch(module: str, name: str, old: object, new: object, author: Record |
         return author is not None or not name.startswith("__")
     if callable(new):
         return package_of(_author(new)) not in ("", package_of(module))
-    return not name.startswith("_") and type(new) in PLAIN
+    # One object in place of another, as each of Lightning's packages gives lightning_utilities its logger.
+    is_swap = old is not MISSING and old is not None and type(new) not in (list, dict, set) and not is_standard(module)
+    return not name.startswith("_") and (type(new) in PLAIN or is_swap)
