@@ -25,7 +25,12 @@ class Hint:
 
 
 def parse_hint(text: str) -> Hint | None:
-    """Return the hint that a text stands for, or None. Later versions may add fields."""
+    """Return the hint that a text stands for, or None. Raises OSError if it has a newer version.
+
+    A text without a version has version 1, to which later releases may add fields. Any other begins with `vN,`.
+    """
+    if newer := re.match(r"v([0-9]{1,9}),", text):
+        raise OSError(f"the leader's address has format {newer[1]}, and this version reads 1: upgrade it")
     found = re.match(r"([0-9]{1,20}),([0-9]{1,20}),([0-9a-f]*),([^,]*)", text)
     return found and Hint(urllib.parse.unquote(found[4]), found[3], int(found[2]), int(found[1]))
 

@@ -198,7 +198,7 @@ def _etcd_endpoint(text: str) -> str:
 
 def _advertise(text: str) -> str:
     address = _address(text)
-    if address.port == 0 or address.host in ("::", "0.0.0.0"):
+    if address.host in ("::", "0.0.0.0"):
         raise ValueError("expected HOST:PORT as nodes reach it")
     return str(address)
 
@@ -322,7 +322,7 @@ OPTIONS: tuple[Option, ...] = (
         "advertise",
         "advertise",
         "HOST:PORT",
-        "address of this daemon, for nodes that ask a standby",
+        "address of this daemon, for nodes that ask a standby; port 0 is the port that it listens on",
         _advertise,
     ),
     Option(

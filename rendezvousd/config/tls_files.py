@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import ssl
 
 from rendezvousd.text_files import read_ascii
+
+WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
 
 def find_problem(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str]) -> str:
@@ -30,6 +33,27 @@ def ca_warning(path: str) -> str:
         f"the certificate in {path} is a CA, so its key can sign certificates with any name: "
         "make a new CA and new certificates as in docs/security.md"
     )
+
+
+def is_valid_for(host: str, cert: str, key: str) -> bool:
+    """Return whether clients accept this name or address for a server with this certificate. Raises OSError if it has
+    another fault."""
+    server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server.load_cert_chain(cert, key or None, password="")
+    client.load_verify_locations(cert)
+    client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    # Python has no public function that reads the names, so the two shake hands in memory.
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    near, far = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
+    try:
+        for end in (near, far, near):
+            with contextlib.suppress(ssl.SSLWantReadError):
+                end.do_handshake()
+    except ssl.SSLCertVerificationError as error:
+        if error.verify_code not in (WRONG_NAME, WRONG_ADDRESS):
+            raise
+        return False
+    return True
 
 
 def _has_certificate(path: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -144,6 +145,6 @@ def advertised(config: Config, bound: list[Address]) -> str:
     """Return the address at which nodes reach this daemon, as far as it can be derived."""
     first = bound[0]
     if config.advertise:
-        return config.advertise
+        return re.sub(r":0$", f":{first.port}", config.advertise)
     host = socket.gethostname() if first.host in WILDCARDS else first.host
     return str(Address(host, first.port))

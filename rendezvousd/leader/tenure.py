@@ -39,7 +39,7 @@ HEARD_HEARTBEATS = 2.5  # a node that is silent for longer has given up its stre
 LAST_WRITE_S = 2.0
 CLOCKS_S = 1.0  # added to the age of an outcome, so that a new submission never receives it
 RECORDS = JobUid("leader")
-VERSION = 1  # of _Outcome
+VERSION = 1  # of _Outcome and of the RECORDS; without a stored version, it is 1
 
 
 class HandOver(NotLeader):
@@ -50,10 +50,13 @@ class HandOver(NotLeader):
         self.pause_s, self.is_planned = pause_s, is_planned
 
 
-class _Outcome(msgspec.Struct, kw_only=True):
+class _Versioned(msgspec.Struct, kw_only=True):
+    version: int
+
+
+class _Outcome(_Versioned, kw_only=True):
     """The record of an ended job, at `unix_s`."""
 
-    version: int
     unix_s: float
     ended_s: float  # since the end
     head: bytes
@@ -74,10 +77,15 @@ class Tenure:
         if not self._moves:
             return found
         records = await self._records.load(RECORDS)
+        if (version := records.get("version", b"1").decode(errors="replace")) != str(VERSION):
+            # They describe only the term before, so the job loses nothing but time.
+            log.warning("%s, so they are replaced", _too_new("the last leader's notes have", version))
+            await self._records.drop(RECORDS)
+            records = {}
         self._former_host, self._handed_over = (
             records.get(it, b"").decode(errors="replace") for it in ("host", "handed-over")
         )
-        await self._records.write(RECORDS, {"host": self._host.encode()})
+        await self._records.write(RECORDS, {"version": b"%d" % VERSION, "host": self._host.encode()})
         if (outcome := await self._storage.outcome()) is not None:
             now = self._engine.now()
             if not found and not self._storage.backend.unreadable and (job := _ended_job(*outcome, now)) is not None:
@@ -191,12 +199,18 @@ class Tenure:
             await asyncio.sleep(LOOK_S)
 
 
+def _too_new(subject: str, version: object) -> str:
+    return f"{subject} version {version}, and this daemon reads version {VERSION}"
+
+
 def _ended_job(data: bytes, vacant_s: float, now: float) -> Job | None:
     """Return the job of an outcome, with the time of its end. None: it cannot be read, or is too old."""
     try:
-        outcome = msgspec.msgpack.decode(zlib.decompress(data), type=_Outcome)
-        if outcome.version != VERSION:
+        data = zlib.decompress(data)
+        if (version := msgspec.msgpack.decode(data, type=_Versioned).version) != VERSION:
+            log.warning("%s, so a new job begins", _too_new("the outcome of the last job has", version))
             return None
+        outcome = msgspec.msgpack.decode(data, type=_Outcome)
         job = record_reader.load(outcome.head, outcome.parts, seed=secrets.token_hex(16), now=now)
     except (ValueError, zlib.error, RecordError) as error:
         log.warning("the outcome of the last job cannot be read, so a new job begins: %s", error)

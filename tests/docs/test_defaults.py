@@ -54,7 +54,7 @@ CONSTANTS = [
     ("failover", "(etcd: {};", "rdzv.hosting.meeting:ETCD_TTL_S"),
     ("failover", "folder: {}, on Lustre", "rendezvousd.folder_tree:TTL_S"),
     ("failover", "on Lustre {})", "rendezvousd.folder_tree:LUSTRE_TTL_S"),
-    ("failover", "nothing answers for {}", "rdzv.hosting.meeting:ETCD_START_S"),
+    ("failover", "nothing answers for {}", "rdzv.hosting.host_plan:ETCD_START_S"),
     ("failover", "address {} times a second", "rendezvousd.hints:HINTS_PER_S"),
 ]
 

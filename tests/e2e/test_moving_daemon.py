@@ -13,9 +13,11 @@ from pathlib import Path
 import pytest
 
 from rdzv.agent.exit_codes import DRAINED, USAGE
-from rdzv.net.arbiters import parse_place
+from rdzv.hosting.etcd_or_daemon import is_etcd
+from rdzv.net.arbiters import Etcd, parse_place
+from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.resolver import Resolver
-from tests.e2e.harness import STAND_IN, WORKERS, frozen
+from tests.e2e.harness import STAND_IN, WORKERS, frozen, until
 from tests.etcd import etcd
 from tests.ports import free_port
 from tests.slow import slow
@@ -364,3 +366,75 @@ def test_an_operators_drain_and_options_outlive_the_host(jobs, site):
     later = jobs.world(1, after=world)
     assert jobs.progress(event="start", round=later.round)[0]["env"]["TORCHELASTIC_MAX_RESTARTS"] == "7"
     draining.kill()
+
+
+def with_tls(jobs, names):
+    """Return the variables of a node whose daemon has a certificate with these names."""
+    ca = Authority(jobs.directory / "tls")
+    server, client = ca.sign("server", names), ca.sign("client")
+    files = {"CA": ca.pem, "CERT": f"{client}.pem", "KEY": f"{client}.key"}
+    found = {f"RENDEZVOUSD_CLIENT_{name}": str(path) for name, path in files.items()}
+    files = {"CLIENT_CA": ca.pem, "CERT": f"{server}.pem", "KEY": f"{server}.key"}
+    return found | {f"RENDEZVOUSD_TLS_{name}": str(path) for name, path in files.items()}
+
+
+@with_arbiters()
+@pytest.mark.parametrize("names", ["IP:127.0.0.1", "DNS:localhost"])
+def test_a_daemon_with_mutual_tls_moves_under_a_name_of_its_certificate(jobs, site, names, monkeypatch):
+    env = with_tls(jobs, names)
+    site.launch("ab", "1:2", env=env)
+    world = jobs.world(2)
+    for name, value in env.items():
+        monkeypatch.setenv(name, value)
+    assert site.hint().address.startswith(f"{names.partition(':')[2]}:")
+    host = site.host()
+    host.kill()
+    assert host.name not in jobs.world(1, after=world).nodes
+    assert site.host() is not host
+
+
+@with_arbiters(slow("folder"))
+def test_a_node_that_cannot_host_with_tls_prints_why(jobs, site):
+    env = with_tls(jobs, "DNS:elsewhere")
+    site.launch("a", "1", env=env)
+    site.launch("b", "1", env={name: it for name, it in env.items() if name.startswith("RENDEZVOUSD_CLIENT")})
+    assert site.nodes["a"].ends() == USAGE
+    assert site.nodes["a"].printed(r"has no name of this host \(127.0.0.1, localhost, ")
+    site.nodes["b"].prints("only a node that has RENDEZVOUSD_TLS_CERT hosts it")
+
+
+@pytest.mark.slow
+def test_torchruns_line_waits_for_an_etcd_that_starts_late(jobs):
+    with etcd(jobs.directory) as cluster:
+        cluster.members[0].kill()
+        line = ["--rdzv-backend=etcd", f"--rdzv-endpoint={cluster.endpoints[0]}", "--host-daemon=never"]
+        node = jobs.run("a", *line, "--no-python", "true")
+        node.prints("neither an etcd nor a daemon answers")
+        cluster.members[0].start()
+        node.prints("no daemon leads job 'none' at etcd://")
+
+
+@pytest.mark.slow
+def test_torchruns_line_for_etcd_hosts_a_daemon_if_it_names_this_node(jobs):
+    line = ["--rdzv-backend=etcd", f"--rdzv-endpoint=127.0.0.1:{free_port()}", "--rdzv-id=job"]
+    node = jobs.run("a", *line, "--no-python", "true")
+    assert node.ends() == 0
+    assert node.printed("hosting the rendezvous")
+
+
+@pytest.mark.slow
+def test_an_etcd_is_recognised_with_wrong_keys_and_a_daemon_beside_it_wins(jobs):
+    ca = Authority(jobs.directory / "tls")
+    good, bad = ca.sign("good"), Authority(jobs.directory / "other").sign("bad")
+    daemon = parse_endpoints(jobs.daemon().endpoint)
+    tls = (f"--tls-cert={good}.pem", f"--tls-key={good}.key", f"--tls-client-ca={ca.pem}")
+    secured = parse_endpoints(jobs.daemon(*tls).endpoint)
+    with etcd(jobs.directory) as cluster:
+        members = parse_endpoints(cluster.endpoints[0])
+        assert is_etcd(Etcd(members), daemon) is False
+        assert is_etcd(Etcd(members), parse_endpoints(f"127.0.0.1:{free_port()}")) is True
+        speak_tls(cluster.members[0], good, clients=ca)
+        until(lambda: is_etcd(Etcd(members), members), "etcd is back")
+        for keys in ({}, *({"cert": f"{it}.pem", "key": f"{it}.key"} for it in (good, bad, "missing"))):
+            found = [is_etcd(Etcd(at, **keys), at) for at in (members, daemon, secured)]
+            assert found == [True, False, False], keys

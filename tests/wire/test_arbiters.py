@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import zlib
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -13,9 +15,11 @@ from rdzv.net.resolver import Resolver
 from rendezvousd import aio
 from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.engine.actor import Engine
 from rendezvousd.hints import Hint, etcd_prefix
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter
 from rendezvousd.leader.folder_arbiter import FolderArbiter
+from rendezvousd.leader.tenure import RECORDS, Tenure
 from tests.etcd import etcd, until
 from tests.in_thread import in_thread
 from tests.wire.etcd_records import job
@@ -156,4 +160,41 @@ def test_clients_find_the_leader_and_only_the_outcome_outlives_the_job(place):
             await storage.drop_outcome()
             assert await storage.outcome() is None
 
+    aio.run(story())
+
+
+@pytest.mark.parametrize("version", [None, b"2"])
+def test_the_notes_and_the_outcome_of_a_leader_have_a_version(place, version, caplog):
+    async def story():
+        config = load(["--only-job=run", "--hosted-by=b", "--backend=folder", "--folder=/unused"], {})
+        async with place.term() as storage:
+            await storage.retire(zlib.compress(msgspec.msgpack.encode({"version": 2})), 300.0)
+        async with place.term() as storage:
+            notes = storage.stores("tenure")
+            await notes.write(RECORDS, {"version": version, "host": b"a", "handed-over": b"r"})
+            engine = Engine(storage.backend, config.timing, config.limits)
+            assert await Tenure(config, engine, storage, 1.0, "here:1").begin([]) == []
+            return await notes.load(RECORDS)
+
+    assert aio.run(story()) == {"version": b"1", "host": b"b", **({} if version else {"handed-over": b"r"})}
+    assert ("notes have version 2, and this daemon reads version 1" in caplog.text) is bool(version)
+    assert "the outcome of the last job has version 2" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "seen"), [("1,3,ab,host%3A7,more", "host:7"), ("v2,x", "has format 2, and this version reads 1: upgrade")]
+)
+def test_a_hint_may_gain_fields_and_a_newer_version_is_named(place, monkeypatch, text, seen):
+    def look():
+        try:
+            return place.resolver.hint().address
+        except OSError as error:
+            return str(error)
+
+    async def story():
+        async with place.term() as storage:
+            await storage.publish(Hint())
+            await until(lambda: seen in look())
+
+    monkeypatch.setattr(Hint, "__str__", lambda _: text)
     aio.run(story())

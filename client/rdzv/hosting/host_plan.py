@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
+from rdzv.agent import messages
 from rdzv.cli.options import Options
 from rdzv.cli.rdzv_conf import DEFAULT_JOIN_S, TORCH_STORE
 from rdzv.cli.rendezvous import NO_RUN_ID, without_notes
-from rdzv.hosting.host_rule import CannotHost, HostRule
-from rdzv.hosting.hosting import HostPlan
-from rdzv.hosting.meeting import is_etcd, meet
+from rdzv.hosting.host_rule import CannotHost, HostRule, is_host
+from rdzv.hosting.hosting import SERVER_CERT, HostPlan
+from rdzv.hosting.meeting import meet
 from rdzv.hosting.moving import Meeting
-from rdzv.net.arbiters import Folder
-from rdzv.net.run_blocking import run_blocking, run_slow
+from rdzv.hosting.own_daemon import NotServing
+from rdzv.net import credentials
+from rdzv.net.arbiters import Etcd, Folder
+from rdzv.net.run_blocking import SLOW_AGAIN_S, run_blocking, run_slow
 from rendezvousd import aio
 from rendezvousd.folder_tree import hangs
 
 _USUAL_S = 30.0  # the default of last_call_max
+ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
+ASK_S = 0.2  # between two attempts; later the pause grows to five times this
 
 
 async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[Options, Meeting | None]:
     """Return the options with their arbiter, and how this node takes part there. None: they name no arbiter. Raises
-    CannotHost."""
-    if (etcd := options.maybe_etcd) is not None and await run_blocking(partial(is_etcd, etcd), within_s=None):
+    CannotHost and NotServing."""
+    if (etcd := options.maybe_etcd) is not None and await _names_etcd(options, etcd, warn):
         notes = (
             it for it in without_notes(options.notes, TORCH_STORE[1:]) if not it.endswith("daemon is used instead")
         )
@@ -52,6 +59,28 @@ async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[O
         raise CannotHost(slow) from None
 
 
+async def _names_etcd(options: Options, etcd: Etcd, warn: Callable[[str], None]) -> bool:
+    """Return whether the endpoint names an etcd, once a server answers there or this node has to host a daemon. Raises
+    NotServing after the join timeout."""
+    from rdzv.hosting.etcd_or_daemon import is_etcd  # few launchers need its imports
+
+    time, plan = asyncio.get_running_loop().time, host_plan(options)
+    late_at = warn_at = time() + ETCD_START_S
+    give_up_at = time() + (options.rdzv_conf.join_s or DEFAULT_JOIN_S)
+    silence = f"neither an etcd nor a daemon answers at {', '.join(map(str, etcd.members))}"
+    while (found := await run_blocking(partial(is_etcd, etcd, options.endpoints), within_s=None)) is None:
+        is_late = time() >= min(late_at, give_up_at)
+        if is_late and plan and not etcd.access and await run_blocking(partial(is_host, plan.rule), within_s=None):
+            return False
+        if time() >= give_up_at:
+            raise NotServing(silence)
+        if time() >= warn_at:
+            warn(messages.no_daemon(silence, give_up_at - time(), ""))
+            warn_at = time() + SLOW_AGAIN_S
+        await asyncio.sleep(5 * ASK_S if is_late else ASK_S)
+    return found
+
+
 def host_plan(options: Options) -> HostPlan | None:
     """Return when this node hosts the daemon. None: never."""
     if not options.endpoints or options.host_daemon == "never":
@@ -77,6 +106,8 @@ def host_plan(options: Options) -> HostPlan | None:
 
 def host_hint(options: Options) -> str:
     """Return how to get a daemon at the endpoint, for the line of a node that finds none; empty: it has its own."""
+    if options.arbiter is not None and credentials.uses_tls() and not os.environ.get(SERVER_CERT):
+        return f"with TLS, only a node that has {SERVER_CERT} hosts it"
     if not options.endpoints:
         return ""
     host = options.endpoints[0].host

@@ -76,6 +76,14 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
         await asyncio.sleep(LOOK_S)
 
 
+def is_host(rule: HostRule) -> bool:
+    """Return whether this node hosts the daemon if none answers. Blocks."""
+    try:
+        return _may_host(rule, _resolve(rule.endpoints[0]))
+    except OSError:
+        return False  # the name may not exist yet
+
+
 def may_have_moved(host: str, environ: Mapping[str, str]) -> bool:
     """Return whether other nodes may still have another address for this name of the daemon's host. A pod gets a new
     address when it is replaced, and an alias may be moved. A machine's own name stays."""

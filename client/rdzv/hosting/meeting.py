@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import math
 import os
-import time
-from collections.abc import MutableMapping
+import socket
+from collections.abc import Iterator, Mapping, MutableMapping
 
 from rdzv.cli.rdzv_conf import RdzvConf
 from rdzv.hosting.host_rule import CannotHost
@@ -15,14 +15,13 @@ from rdzv.hosting.moving import Meeting
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem, local_address
 from rdzv.net.arbiters import Arbiter, Etcd, Folder
-from rdzv.net.endpoints import Endpoint, is_loopback
+from rdzv.net.endpoints import is_loopback
 from rdzv.net.interfaces import host_address
 from rendezvousd import folder_tree
 
 ETCD_TTL_S = 2  # etcd's minimum
-ASK_S = 1.0
-ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
 LOOPBACK = "127.0.0.1"
+SERVER_KEY = "RENDEZVOUSD_TLS_KEY"
 
 
 def meet(
@@ -54,15 +53,17 @@ def meet(
         for key, path in arbiter.access.items():
             if key != "user" and not os.access(path, os.R_OK):
                 raise CannotHost(f"{key} of etcd, {path}: no such file, or it cannot be read")
+    address, has_certificate = _address(arbiter, local_addr, is_alone=max_nodes == 1), bool(environ.get(SERVER_CERT))
     return Meeting(
         arbiter=arbiter,
         run_id=run_id,
         node_name=node_name,
         max_nodes=max_nodes,
         ttl_s=ttl_s,
-        address=_address(arbiter, local_addr, is_alone=max_nodes == 1),
+        address=address,
+        certified_name=_certified_name(address, environ) if may_host and has_certificate else "",
         # without a certificate, its own daemon would have no TLS
-        may_host=may_host and (bool(environ.get(SERVER_CERT)) or not credentials.uses_tls(environ)),
+        may_host=may_host and (has_certificate or not credentials.uses_tls(environ)),
         ports=conf.master_port_range,
     )
 
@@ -78,42 +79,28 @@ def _address(arbiter: Arbiter, given: str | None, *, is_alone: bool) -> str:
     return LOOPBACK if is_alone else host_address() or LOOPBACK
 
 
-def is_etcd(etcd: Etcd) -> bool:
-    """Return whether an etcd answers at the endpoint of torchrun's etcd backends. A daemon may run there instead, or
-    none yet. Blocks."""
-    give_up_at = time.monotonic() + ETCD_START_S
-    while True:
-        replies = {_replies_as_etcd(etcd, member) for member in etcd.members}
-        if replies != {None}:
-            return True in replies
-        if time.monotonic() >= give_up_at:
-            return bool(etcd.ca or etcd.cert)
-        time.sleep(ASK_S / 5)
+def _certified_name(address: str, environ: Mapping[str, str]) -> str:
+    """Return a name of this host that the certificate of its daemon has. Raises CannotHost."""
+    from rendezvousd.config.tls_files import is_valid_for  # most clusters use no TLS
+
+    cert, key = environ[SERVER_CERT], environ.get(SERVER_KEY, "")
+    tried: dict[str, None] = {}
+    for name in _own_names(address):
+        try:
+            if is_valid_for(name, cert, key):
+                return name
+        except OSError:
+            return address  # the daemon reports what is wrong with the files
+        tried[name] = None
+    raise CannotHost(
+        f"the certificate in {SERVER_CERT}={cert} has no name of this host ({', '.join(tried)}): "
+        "add one to it, or give one of its names with --local-addr"
+    )
 
 
-def _replies_as_etcd(etcd: Etcd, member: Endpoint) -> bool | None:
-    """Return None if nothing listens there."""
-    import http.client  # few launchers get here
-    import socket
-    import ssl
-
-    try:
-        connection = socket.create_connection((member.host, member.port), timeout=ASK_S)
-    except OSError:
-        return None
-    try:
-        if etcd.ca or etcd.cert:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # later connections check it
-            if etcd.cert:
-                context.load_cert_chain(etcd.cert, etcd.key)
-            connection = context.wrap_socket(connection, server_hostname=member.host)
-        connection.settimeout(3 * ASK_S)
-        connection.sendall(f"GET /version HTTP/1.1\r\nHost: {member}\r\nConnection: close\r\n\r\n".encode())
-        with http.client.HTTPResponse(connection) as reply:
-            reply.begin()
-            return b"etcdserver" in reply.read(1024)
-    except (OSError, http.client.HTTPException):
-        return False
-    finally:
-        connection.close()
+def _own_names(address: str) -> Iterator[str]:
+    yield address
+    if is_loopback(address):
+        yield "localhost"
+    yield socket.gethostname()
+    yield socket.getfqdn()  # last, because it may ask a name server

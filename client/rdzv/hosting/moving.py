@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import random
 import socket
 from collections.abc import Callable
@@ -14,7 +13,7 @@ from rdzv.agent import messages
 from rdzv.agent.candidacy import Candidate, Role, role
 from rdzv.daemon.leader_watch import LeaderWatch
 from rdzv.hosting.host_rule import ALL_ADDRESSES, CannotHost
-from rdzv.hosting.hosting import SERVER_CERT, START_S
+from rdzv.hosting.hosting import START_S
 from rdzv.hosting.own_daemon import NotServing, OwnDaemon, Start
 from rdzv.net import credentials
 from rdzv.net.arbiters import Arbiter, Folder
@@ -40,6 +39,7 @@ class Meeting:
     ttl_s: float  # of a leader
     address: str  # at which other nodes reach this host
     may_host: bool
+    certified_name: str = ""  # of this host, in the certificate of its daemon; empty: it has none
     ports: tuple[int, int] | None = None  # for its daemon; None: any
 
 
@@ -151,8 +151,9 @@ class MovingHost:
 
     def _listen(self) -> Endpoint:
         meeting = self._meeting
-        # At all addresses, the daemon publishes the host's name, which its certificate has.
-        host = ALL_ADDRESSES if os.environ.get(SERVER_CERT) and not is_loopback(meeting.address) else meeting.address
+        name = meeting.certified_name or meeting.address
+        # other nodes may have another address for the name
+        host = meeting.address if name == meeting.address or is_loopback(name) else ALL_ADDRESSES
         if meeting.ports is None:
             return Endpoint(host, 0)
         first, last = meeting.ports
@@ -165,6 +166,8 @@ class MovingHost:
         meeting, arbiter = self._meeting, self._meeting.arbiter
         found = [] if credentials.is_given() else ["--insecure"]
         found += [f"--only-job={meeting.run_id}", f"--hosted-by={meeting.node_name}"]
+        if meeting.certified_name:
+            found.append(f"--advertise={Endpoint(meeting.certified_name, 0)}")
         if isinstance(arbiter, Folder):
             return [*found, "--backend=folder", f"--folder={arbiter.path}", f"--folder-ttl={meeting.ttl_s}"]
         found += ["--backend=etcd", f"--etcd-endpoints={','.join(map(str, arbiter.members))}"]
