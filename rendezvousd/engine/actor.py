@@ -13,7 +13,7 @@ import logging
 import math
 import secrets
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -24,28 +24,22 @@ from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
 from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
-from rendezvousd.core.explain import WaitsFor, waits_for
 from rendezvousd.core.history import JobEvent
 from rendezvousd.core.kv import shown
-from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.lookalikes import Lookalikes
 from rendezvousd.core.machine import step, step_in_crowd
 from rendezvousd.core.model import NO_ROUND, Job, JobUid, NodeReport, NodeUid
-from rendezvousd.core.progress import Progress
 from rendezvousd.core.rules import restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.engine.cordons import Cordons
-from rendezvousd.engine.cordons import explain as explain_cordons
-from rendezvousd.engine.delivery import ABSENT, Delivery, Envelope, JobEntry
-from rendezvousd.engine.faults import Faults
+from rendezvousd.engine.delivery import ABSENT, Envelope, JobEntry
 from rendezvousd.engine.history import History
 from rendezvousd.engine.job_limit import JobLimit, next_look_at
 from rendezvousd.engine.job_log import log_changes, log_overlap
+from rendezvousd.engine.jobs import Jobs
 from rendezvousd.engine.namespaces import Lifetimes, Namespaces
-from rendezvousd.engine.node_leases import TICK_S, Clock, NodeLease, NodeLeases, Stream
+from rendezvousd.engine.node_leases import TICK_S, NodeLease, Stream
 from rendezvousd.engine.successors import Successors
-from rendezvousd.engine.waiting import Waiter, WaitingNodes, gave_up
+from rendezvousd.engine.waiting import gave_up
 
 log = logging.getLogger("rendezvousd.engine")
 
@@ -61,46 +55,28 @@ FINISHED_MAX = 4096
 WAITING_S = 0.3
 
 
-class Engine:
+class Engine(Jobs):
     """Owns all jobs. `run` is its main loop. All other methods may be called from any task of the same event loop."""
 
     def __init__(self, backend: Backend, timing: Timing, limits: Limits, shared: Shared | None = None) -> None:
         """`shared`: what daemons on one backend share. None: the backend is lost with this daemon."""
-        self._clock = Clock(asyncio.get_running_loop().time)
-        self._began_at = self._clock.now()
+        super().__init__(timing, limits, shared)
         self.term = secrets.token_hex(8)
-        self.shared = shared
         self.daemon_id = self.term if shared is None else shared.daemon_id  # a new term has no memory
-        self.takeover_s = 0.0 if shared is None else shared.takeover_s
-        self.timing, self.limits = timing, limits
-        self._leases = self.leases = NodeLeases(timing)
-        self._delivery = Delivery(self._clock, self._leases, timing, limits)
-        self.job_entries: dict[str, JobEntry] = {}
         self._backend = backend
         self._lifetimes = Lifetimes()
         self._inbox: dict[str, list[Envelope]] = {}
         self._arrivals = asyncio.Event()
-        self._serving: set[str] = set()  # jobs with a fold or a write in progress; new envelopes for them wait
         self._pending_calls: set[asyncio.Future[None]] = set()  # what callers of `apply` wait for
         self._over = False  # `run` has ended
         self._superseded: dict[str, set[NodeUid]] = {}  # by run id: nodes of jobs that are being replaced
         self._finished: OrderedDict[JobUid, str] = OrderedDict()
-        self._waiting = WaitingNodes()
-        self._lookalikes = Lookalikes()
-        self._faults = Faults(self.job_entries, self._leases, self._waiting)
         self._job_limit = JobLimit(limits.jobs, self.job_entries, self._faults.unserved)
         self.history = History()
-        self.cordons = Cordons()
         self.successors = Successors()
         self.host_uid = NodeUid("")  # the node whose launcher hosts this daemon, once it has reported
         self.before_losses: Callable[[list[NodeLease]], None] = lambda _: None  # may end the term with NotLeader
         self._waiting_at = 0.0  # when the waiting nodes are checked next
-
-    def check_lead(self) -> None:
-        """Return if this daemon leads. Call it after reading from a node and before answering. Raises NotLeader if
-        another daemon may lead."""
-        if self.shared is not None:
-            self.shared.check_lead()
 
     def take_over(self, job: Job, stored: int, now: float) -> None:
         """Serve a job that an earlier daemon stored at this revision. Only before `run`.
@@ -153,85 +129,16 @@ class Engine:
         if self._leases.stream_ended(row, stream, self.pace(row.run_id).heartbeat_s, self._clock.now()):
             self._post(row.run_id, Envelope(StreamBroke(uid=row.uid)))
 
-    # ---------------------------------------------------------------------------------------- queries and requests
-
-    @property
-    def revision(self) -> int:
-        """The newest revision of this term. No node has received a greater one."""
-        return self._delivery.revision
-
-    def now(self) -> float:
-        """Return the current instant of this daemon's clock, which hardly counts pauses of the process."""
-        return self._clock.now()
-
-    def up_s(self) -> float:
-        """Return how long this engine has been serving, in seconds."""
-        return self._clock.now() - self._began_at
-
-    def pace(self, run_id: str) -> Pace:
-        """Return how often nodes of this job must report now."""
-        return self._delivery.pace(self.job_entries.get(run_id))
-
-    def job_entry(self, run_id: str) -> JobEntry:
-        """Return the entry of a job. Raises NoSuchJob, NotServed."""
-        job_entry = self.job_entries.get(run_id)
-        if job_entry is None:
-            self._faults.check(run_id)
-            raise NoSuchJob(f"there is no job {shown(run_id)}; it never began, or ended some time ago")
-        return job_entry
-
-    def waiter(self, run_id: str, uid: NodeUid) -> Waiter | None:
-        """Return the node if it waits for the end of the job with its run id. None: it does not wait."""
-        return self._waiting.get(run_id, uid)
-
-    def last_report(self, run_id: str, uid: NodeUid) -> tuple[float, Progress | None]:
-        """Return how long ago the node sent its last message, in seconds, and the progress in it. 0 if it has no
-        lease."""
-        lease = self._leases.get(run_id, uid)
-        return (0.0, None) if lease is None else (self._clock.now() - lease.reported_at, lease.progress)
-
-    @property
-    def is_writing(self) -> bool:
-        """Whether a change may be stored that `job_entries` lacks."""
-        return bool(self._serving)
-
-    def last_startup(self, run_id: str, uid: NodeUid) -> bytes:
-        """Return the node's last Startup, serialised; empty: none."""
-        return b"" if (lease := self._leases.get(run_id, uid)) is None else lease.startup
-
-    def has_applied(self, run_id: str, uid: NodeUid, revision: int) -> bool:
-        """Return whether the node has confirmed this revision or a later one."""
-        lease = self._leases.get(run_id, uid)
-        return lease is not None and lease.confirmed >= revision
+    # ---------------------------------------------------------------------------------------------------- requests
 
     def add_keeper(self, keeper: Namespaces) -> None:
         """Notify this service of rounds and jobs that end, because it keeps the content of their stores."""
         self._lifetimes.add(keeper)
 
-    @property
-    def unserved(self) -> Mapping[str, str]:
-        """By run id: why this daemon does not serve the job."""
-        return self._faults.unserved
-
     def fail(self, run_id: str, when: str, error: Exception) -> None:
         """Stop serving this job after a fault. `when` completes a sentence: "was taken over"."""
         self._faults.fail(run_id, when, error)
         self._faults.send_back(run_id, self._inbox.pop(run_id, ()))
-
-    def explain(self, job_entry: JobEntry) -> str:
-        """Return why the job is in its state, and what is wrong with it or with the backend."""
-        if (why := self.unserved.get(job_entry.job.run_id)) is not None:
-            return why
-        trouble, now = "" if self.shared is None else self.shared.trouble(), self._clock.now()
-        alike = self._lookalikes.explain(job_entry.job, (it.job for it in self.job_entries.values()), now)
-        cordoned = ""
-        if waits_for(job_entry.job) is WaitsFor.NODES:
-            cordoned = explain_cordons(self.cordons.of(job_entry.job.run_id, now))
-        return "; ".join(filter(None, (job_entry.explain(now), cordoned, alike, job_entry.trouble, trouble)))
-
-    def kept_out(self, job: Job) -> list[str]:
-        """Return which nodes wait for the end of this job and why, for people. At most a few."""
-        return self._waiting.explain(job, self._clock.now())
 
     async def apply(self, run_id: str, event: Event) -> None:
         """Apply an event, and return when the change is durable. Raises NoSuchJob and NotServed, and NotLeader if this
@@ -263,12 +170,6 @@ class Engine:
             raise NoSuchJob(f"job {run_id!r} was submitted again; the job that you belong to is over")
         if round_uid and (job_entry.job.running is None or job_entry.job.running.uid != round_uid):
             raise RoundOver(f"the round that you belong to is over: {job_entry.explain(self._clock.now())}")
-
-    def _learning(self, run_id: str) -> bool:
-        """Return whether nodes may still report a state of this job from before this daemon."""
-        job_entry = self.job_entries.get(run_id)
-        unknown = job_entry is None or job_entry.job.recovering is not None
-        return unknown and self.shared is None and self._clock.now() < self.timing.recovery_max_s
 
     # ---------------------------------------------------------------------------------------------------- main loop
 
