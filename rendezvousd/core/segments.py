@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 
+from msgspec import Struct
+
 from rendezvousd.core.model import Node, Round
 from rendezvousd.core.ranks import natural
 
 
-class _Segment:
-    def __init__(self, domain: str, place: int | None, size: int) -> None:
-        self.domain = domain
-        self.place = place  # in the last round; None: it is new
-        self.nodes: list[Node | None] = [None] * size
-        self.survivors = 0
+class _Segment(Struct):
+    domain: str
+    nodes: list[Node | None]
+    place: int | None = None  # in the last round; None: it is new
+    survivors: int = 0
 
 
 def arrange(
@@ -33,7 +34,7 @@ def arrange(
     for domain in sorted({*old, *spares}, key=natural):
         whole = (sum(it.survivors for it in old[domain]) + len(spares[domain])) // size
         kept = sorted(old[domain], key=lambda it: -it.survivors)[:whole]
-        possible += [*kept, *(_Segment(domain, None, size) for _ in range(whole - len(kept)))]
+        possible += [*kept, *(_Segment(domain, [None] * size) for _ in range(whole - len(kept)))]
     possible.sort(key=lambda it: (-it.survivors, it.place or 0))
     chosen = possible[: total // size]
     # Members first: survivors of segments that are given up fill the gaps before newcomers do.
@@ -52,17 +53,20 @@ def arrange(
 
 def _old_segments(last: Round | None, survivors: Sequence[Node], size: int) -> dict[str, list[_Segment]]:
     """Return what is left of the segments of the last round, by domain, in their order."""
-    found: dict[tuple[int, str], _Segment] = {}
-    for node in survivors:
-        assert last is not None
-        place, position = divmod(last.index[node.uid], size)
-        if (segment := found.get((place, node.domain))) is None:
-            segment = found[place, node.domain] = _Segment(node.domain, place, size)
-        segment.nodes[position] = node
-        segment.survivors += 1
     by_domain: dict[str, list[_Segment]] = defaultdict(list)
-    for key in sorted(found):
-        by_domain[key[1]].append(found[key])
+    if last is None:
+        return by_domain
+    index = last.index
+    by_rank: list[Node | None] = [None] * (len(last.seats) + size)
+    for node in survivors:
+        by_rank[index[node.uid]] = node
+    for place, first in enumerate(range(0, len(last.seats), size)):
+        nodes = by_rank[first : first + size]
+        domains = [it.domain for it in nodes if it]
+        for domain in set(domains):  # several, if a node has reported another one since
+            count = domains.count(domain)
+            own = nodes if count == len(domains) else [it if it and it.domain == domain else None for it in nodes]
+            by_domain[domain].append(_Segment(domain, own, place, count))
     return by_domain
 
 

@@ -13,12 +13,12 @@ _ABLE = (OfferState.READY, OfferState.RUNNING)
 
 
 def seatable(job: Job) -> int:
-    """Return the size of the largest round that the ready nodes can form, with the members of a running round."""
+    """Return the size of the largest round that the ready nodes can form, with the members of a running round. With
+    segments it is an upper limit while a member is not ready; no round is sealed then."""
     counts = job.counts
-    if job.spec.segment_size:
+    able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
+    if job.spec.segment_size and job.domains.able < able:
         able = job.domains.able
-    else:
-        able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
     return able - able % job.spec.unit
 
 
@@ -39,19 +39,19 @@ def usable_without(job: Job, out: Collection[NodeUid]) -> int:
 
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
     """Return the counts after a node has changed. `size`: of a segment."""
-    if before is not None and after is not None and (name := after.domain) == before.domain:
-        # Each node comes here with each offer, so this case has no further calls.
-        is_able, is_usable = after.offer_state in _ABLE, after.usable
-        if is_usable == before.usable:
-            if not is_usable or is_able == (before.offer_state in _ABLE):
-                return domains
-            nodes = domains.nodes
-            usable_, able = nodes[name]
-            now = able + 1 if is_able else able - 1
-            return Domains(
-                nodes.set(name, (usable_, now)), domains.usable, domains.able + (now // size - able // size) * size
-            )
+    if (
+        before is not None
+        and after is not None
+        and before.member
+        and after.member
+        and before.overdue is after.overdue
+        and before.cooling_until_at is after.cooling_until_at
+        and (before.health is after.health or before.domain == after.domain)
+    ):
+        return domains  # most reports of a restart end here
     old, new = _part(before), _part(after)
+    if old == new:
+        return domains
     if old is not None:
         domains = _added(domains, size, old[0], -1, -old[1])
     return domains if new is None else _added(domains, size, new[0], 1, new[1])
@@ -69,18 +69,18 @@ def _added(domains: Domains, size: int, name: str, more_usable: int, more_able: 
 
 def count(nodes: Iterable[Node], size: int) -> Domains:
     """Return the counts, computed from all nodes."""
-    parts = Counter(map(_part, nodes))
-    names = {part[0] for part in parts if part is not None}
+    parts = Counter([(it.domain, it.member or it.offer_state in _ABLE) for it in nodes if it.usable])
+    names = {name for name, _ in parts}
     found = {name: (parts[name, False] + parts[name, True], parts[name, True]) for name in names}
     usable_, able = (sum(pair[at] - pair[at] % size for pair in found.values()) for at in (0, 1))
     return Domains(Map(found), usable_, able)
 
 
 def _part(node: Node | None) -> tuple[str, bool] | None:
-    """Return the domain of a usable node, and whether the node is ready or runs. None: it is not usable."""
+    """Return the domain of a usable node, and whether it is a member, is ready or runs. None: it is not usable."""
     if node is None or not node.usable:
         return None
-    return node.domain, node.offer_state in _ABLE
+    return node.domain, node.member or node.offer_state in _ABLE
 
 
 def explain(job: Job) -> str:
