@@ -173,6 +173,12 @@ def test_after_a_timeout_the_worker_that_has_not_entered_the_collective_is_the_c
     )
 
 
+def test_workers_that_time_out_in_other_process_groups_are_victims_too():
+    other = {"answers": True, "collectives": (Collective(group="", number=90, name="broadcast", pending=True),)}
+    text = timed_out(WAITS, other, {"answers": True}).text
+    assert text == "rank 2 on c hangs: NCCL's timeout in allreduce 7; 2 others had entered this or another collective"
+
+
 @pytest.mark.parametrize("workers", [(WAITS, WAITS), (WAITS, {}, {})], ids=["all wait", "most print nothing"])
 def test_after_a_timeout_no_worker_is_blamed_without_evidence(workers):
     assert timed_out(*workers).note.endswith("it is not known which worker is the reason")

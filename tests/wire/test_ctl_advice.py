@@ -26,7 +26,7 @@ async def follow(rdzvctl, name, when):
     todo = json.loads((await rdzvctl("why", name, "-o", "json")).out)["todo"]
     commands = [shlex.split(text) for text in re.findall(r": rdzvctl (.*)", todo)]
     for command in commands:
-        ended = await rdzvctl(*command, *(["--yes"] if command[0] in ("restart", "scale", "close") else []))
+        ended = await rdzvctl(*command, *(["--yes"] if command[0] in ("restart", "scale", "close", "remove") else []))
         assert ended.code == 0, ended
     return [command[0] for command in commands]
 
@@ -150,3 +150,22 @@ def test_a_node_with_a_wrong_token_is_named_and_joins_with_the_right_one(tmp_pat
 
     with daemon(tmp_path, LEASE, f"--token-file={tokens}") as served:
         play(served, story)
+
+
+def test_a_job_stops_waiting_for_a_busy_worker(served):
+    async def story(rdzvctl, make):
+        node, spare = make("busy (1)", "saver"), make("busy (1)", "spare")
+        node.state.work.CopyFrom(pb.Work())
+        await started(node)
+        await started(make("beside", "saver", "1"))
+        await as_spare(spare)
+        await node.until(lambda it: it.work.asks)
+        node.state.work.CopyFrom(pb.Work(answers=True, busy="rank 0 is in the phase 'save'"))
+        await node.report()
+        assert await follow(rdzvctl, "busy (1)", "To stop them now") == ["restart"]
+        assert await follow(rdzvctl, "busy (1)", "To give up this state") == ["remove"]
+        await node.until(lambda it: it.HasField("removed"))
+        await node.hold(pb.STOPPED, 0)
+        assert (await spare.assigned(2)).group_size == 1
+
+    play(served, story)

@@ -5,6 +5,7 @@ The rules for jobs are in RULES. The first one that applies answers, so causes s
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -160,7 +161,8 @@ def _busy(facts: Facts) -> Diagnosis | None:
     if not job.busy:
         return None
     if job.state != "running":
-        todo = f"Wait. To give up this state and use a checkpoint: rdzvctl remove {argument(_busy_node(facts))}"
+        command = f"rdzvctl remove --job={shlex.quote(job.id)} {argument(_busy_node(facts))}"
+        todo = f"Wait. To give up this state and use a checkpoint: {command}"
         return Diagnosis(topic=Topic.BUSY, text=f"{job.id} is {job.explain}.", todo=todo)
     todo = f"Wait: the workers train on. To stop them now, and lose this work: rdzvctl restart {argument(job.id)}"
     return Diagnosis(topic=Topic.BUSY, text=f"{job.id} runs: {job.explain.partition(': ')[2]}.", todo=todo)
@@ -195,7 +197,7 @@ def _no_segment(facts: Facts) -> Diagnosis | None:
     job = facts.job
     if job.waits_for != "nodes" or "fill no segment" not in job.explain:
         return None
-    todo = f"Start more nodes in one of these domains: rdzvctl nodes {argument(job.id)} -o wide"
+    todo = f"Start more nodes in one of these domains: rdzvctl nodes -o wide {argument(job.id)}"
     return Diagnosis(topic=Topic.TOO_FEW, text=f"{job.id} waits: {job.explain}.", todo=todo)
 
 

@@ -55,7 +55,9 @@ def _by_lines(workers: list[WorkerEvidence]) -> Culprit:
     # Without a line of its own, a worker may only have had no time to print one.
     if sum(not it.answers for it in absent) > waiting:
         absent = tuple(it for it in absent if it.answers)
-    return Culprit(absent, f"{waiting} other{'s' if waiting > 1 else ''} had entered it")
+    timed_out = {(call.name, call.number) for it in workers for call in it.collectives if call.name}
+    what = "it" if len(timed_out) == 1 else "this or another collective"  # each process group has its own numbers
+    return Culprit(absent, f"{waiting} other{'s' if waiting > 1 else ''} had entered {what}")
 
 
 def _by_stacks(workers: list[WorkerEvidence]) -> Culprit:
