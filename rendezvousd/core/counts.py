@@ -93,13 +93,16 @@ def drop_node(job: Job, uid: NodeUid) -> Job:
 def recompute(job: Job, now: float, silence_s: float = 0.0) -> Job:
     """Return the job with the offer states of all nodes derived again. Looks at every node. `silence_s`: after this
     time a silent node is lost, if that is longer than a lease."""
-    scan_at = None
+    scan_at, domains, size = None, job.domains, job.spec.segment_size
+    if size and not domains.nodes:  # as in a job that was just read
+        domains = shape.count(job.nodes.values(), size)
     nodes = job.nodes.mutate()
     for uid, old in job.nodes.items():
         node = nodes[uid] = _derive(job, old, now, restart=True, silence_s=silence_s)
         scan_at = sooner(scan_at, node)
+        if size:
+            domains = shape.moved(domains, size, old, node)
     derived = nodes.finish()
-    domains = shape.count(derived.values(), size) if (size := job.spec.segment_size) else job.domains
     return replace(job, nodes=derived, counts=_count(derived.values()), domains=domains, scan_at=scan_at)
 
 

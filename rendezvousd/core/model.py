@@ -478,7 +478,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
 class Domains(Struct, frozen=True):
     """Counts of the nodes in each domain, if the job has segments. core.shape maintains them."""
 
-    nodes: Map[str, tuple[int, int]] = Map()  # the usable ones, and those of them that are ready or run
+    nodes: Map[str, tuple[int, int]] = Map()  # the usable ones, and those of them that are members or ready
     usable: int = 0  # the sums of these, without the rests that fill no segment
     able: int = 0
 

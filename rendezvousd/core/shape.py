@@ -39,19 +39,24 @@ def usable_without(job: Job, out: Collection[NodeUid]) -> int:
 
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
     """Return the counts after a node has changed. `size`: of a segment."""
+    if before is None:  # as below, in fewer steps
+        if after is None or not after.usable:
+            return domains
+        return _added(domains, size, after.domain, 1, after.member or after.offer_state in _ABLE)
     if (
-        before is not None
-        and after is not None
-        and before.member
+        after is not None
         and after.member
+        and (before.member or (before.offer_state in _ABLE and before.usable))
         and before.overdue is after.overdue
         and before.cooling_until_at is after.cooling_until_at
         and (before.health is after.health or before.domain == after.domain)
     ):
-        return domains  # most reports of a restart end here
+        return domains  # a member counts as it did, whatever it reports
     old, new = _part(before), _part(after)
     if old == new:
         return domains
+    if old is not None and new is not None and old[0] == new[0]:
+        return _added(domains, size, new[0], 0, new[1] - old[1])
     if old is not None:
         domains = _added(domains, size, old[0], -1, -old[1])
     return domains if new is None else _added(domains, size, new[0], 1, new[1])
@@ -59,18 +64,18 @@ def moved(domains: Domains, size: int, before: Node | None, after: Node | None) 
 
 def _added(domains: Domains, size: int, name: str, more_usable: int, more_able: int) -> Domains:
     usable_, able = domains.nodes.get(name, (0, 0))
-    now = usable_ + more_usable, able + more_able
+    usable_now, able_now = usable_ + more_usable, able + more_able
     return Domains(
-        domains.nodes.set(name, now) if now[0] else domains.nodes.delete(name),
-        domains.usable + (now[0] // size - usable_ // size) * size,
-        domains.able + (now[1] // size - able // size) * size,
+        domains.nodes.set(name, (usable_now, able_now)) if usable_now else domains.nodes.delete(name),
+        domains.usable + (usable_now // size - usable_ // size) * size,
+        domains.able + (able_now // size - able // size) * size,
     )
 
 
 def count(nodes: Iterable[Node], size: int) -> Domains:
     """Return the counts, computed from all nodes."""
-    parts = Counter([(it.domain, it.member or it.offer_state in _ABLE) for it in nodes if it.usable])
-    names = {name for name, _ in parts}
+    parts = Counter(map(_part, nodes))
+    names = {part[0] for part in parts if part is not None}
     found = {name: (parts[name, False] + parts[name, True], parts[name, True]) for name in names}
     usable_, able = (sum(pair[at] - pair[at] % size for pair in found.values()) for at in (0, 1))
     return Domains(Map(found), usable_, able)
