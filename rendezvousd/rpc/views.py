@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 from immutables import Map
 
+from rendezvousd.core import shape
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
@@ -170,6 +171,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         age_ms=int(max(now - job.began_at, sum(spent.values())) * 1000),
         node_count=len(job.nodes),
         busy=busy_worker(job),
+        left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
     )
     if round_ is not None:

@@ -2433,6 +2433,7 @@ class JobView(google.protobuf.message.Message):
     CORDONED_HOSTS_FIELD_NUMBER: builtins.int
     BUSY_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
+    LEFT_OVER_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -2462,6 +2463,8 @@ class JobView(google.protobuf.message.Message):
     """the worker that a change of size or the next round waits for, for people; empty: none"""
     went_back: builtins.str
     """the last time that a round began at an earlier step, for people; empty: none did"""
+    left_over: builtins.int
+    """fit nodes that complete no multiple and no segment, even if the round had room for all"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -2524,9 +2527,10 @@ class JobView(google.protobuf.message.Message):
         cordoned_hosts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         busy: builtins.str = ...,
         went_back: builtins.str = ...,
+        left_over: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -169,3 +169,20 @@ def test_a_job_stops_waiting_for_a_busy_worker(served):
         assert (await spare.assigned(2)).group_size == 1
 
     play(served, story)
+
+
+def test_suggested_sizes_have_the_shape_of_the_job(served):
+    async def story(rdzvctl, make):
+        a, b, *spares = (make("pairs", f"pairs-{name}", "2", node_multiple=2) for name in "abcde")
+        await started(a, b)
+        await as_spare(spares[0])
+        assert await follow(rdzvctl, "pairs-c", "needs more nodes") == []
+        await rdzvctl("scale", "pairs", "4", "--yes")
+        assert await follow(rdzvctl, "pairs", "The next round needs 4 nodes") == ["scale"]
+        await rdzvctl("scale", "pairs", "2", "--yes")
+        for spare in spares[1:]:
+            await as_spare(spare)
+        assert await follow(rdzvctl, "pairs-c", "scale pairs 2:4") == ["scale"]
+        assert await next_round(a, b) == 4
+
+    play(served, story)

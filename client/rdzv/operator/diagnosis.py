@@ -49,9 +49,14 @@ class Facts:
         return sum(node.state not in ("leaving", "cooling down", "unfit") for node in self.nodes)
 
     @property
+    def seatable(self) -> int:
+        """The same, in the shape of the job."""
+        return self.usable - self.job.left_over
+
+    @property
     def is_below_minimum(self) -> bool:
         """Whether the running round could not start again, because an operator has raised the minimum."""
-        return 0 < self.usable < self.job.min_nodes and 0 < self.job.round_nodes < self.job.min_nodes
+        return 0 < self.seatable < self.job.min_nodes and 0 < self.job.round_nodes < self.job.min_nodes
 
     def present(self, name: str) -> bool:
         return any(node.name == name for node in self.nodes)
@@ -348,7 +353,7 @@ def _lower_minimum(facts: Facts) -> str:
     job = facts.job
     return (
         f"Start the missing nodes. Until then a restart would stop the training. "
-        f"Or lower the minimum: rdzvctl scale {argument(job.id)} {facts.usable}:{job.max_nodes}"
+        f"Or lower the minimum: rdzvctl scale {argument(job.id)} {facts.seatable}:{job.max_nodes}"
     )
 
 
@@ -370,8 +375,10 @@ def _spare(facts: Facts, text: str) -> Diagnosis:
         todo = _lower_minimum(facts)
     elif any(node.state == "succeeded" for node in facts.nodes):
         todo = "Nothing: some nodes have finished, and the spare ends with the job."
+    elif job.left_over and facts.seatable <= job.round_nodes:
+        todo = "It takes the place of a node that is lost. A larger round of this job's shape needs more nodes."
     elif job.round_nodes >= (job.target_nodes or job.max_nodes):
-        nodes = f"{job.min_nodes}:{max(job.max_nodes, job.node_count)}"
+        nodes = f"{job.min_nodes}:{max(job.max_nodes, facts.seatable)}"
         todo = (
             f"It takes the place of a node that is lost. To make room for it: rdzvctl scale {argument(job.id)} {nodes}"
         )

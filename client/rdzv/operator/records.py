@@ -140,6 +140,7 @@ class Job(Struct, kw_only=True):
     straggler: Straggler | None = None  # null in a list of jobs, and if all are about equally fast
     busy: str = ""  # the worker that a change of size or the next round waits for
     went_back: str = ""  # the last time that a round began at an earlier step than the job had reached
+    left_over: int = 0  # fit nodes that complete no multiple and no segment
 
 
 class Event(Struct, kw_only=True):
@@ -238,6 +239,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
         busy=view.busy,
         went_back=view.went_back,
+        left_over=view.left_over,
     )
 
 
