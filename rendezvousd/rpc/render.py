@@ -138,6 +138,7 @@ class Renderer:
         job = job_entry.job
         message = self._of_daemon(job_entry, self.engine.explain(job_entry))
         message.job_uid = job.uid
+        message.write_trouble = self.engine.write_trouble(job.run_id)
         message.active_round_uid = active_round_uid(job)
         message.hang_check = hang_check(job)
         add_check(message, job)

@@ -1520,6 +1520,7 @@ class DesiredState(google.protobuf.message.Message):
     PEER_CHECK_FIELD_NUMBER: builtins.int
     SUCCESSORS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
+    WRITE_TROUBLE_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
     """identifies one period in which this daemon leads; revisions of two terms cannot be compared"""
@@ -1553,6 +1554,8 @@ class DesiredState(google.protobuf.message.Message):
     """If it differs from the node's own `worker_group.hang.check`, workers of the active round may hang. The node then
     finds out what its workers do, and replies with `worker_group.hang` within about a second. 0: no check.
     """
+    write_trouble: builtins.str
+    """one line for people: why a change of the job waits to be stored; empty: none does"""
     ack_seq: builtins.int
     """the newest `seq` that was read from this stream"""
     @property
@@ -1615,10 +1618,11 @@ class DesiredState(google.protobuf.message.Message):
         peer_check: global___PeerCheck | None = ...,
         successors: collections.abc.Iterable[builtins.str] | None = ...,
         work: global___JobWork | None = ...,
+        write_trouble: builtins.str = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState

@@ -447,3 +447,10 @@ def test_a_node_that_waits_for_its_own_workers_prints_when_they_are_killed(statu
     node.now += 10
     waits = [order.text for order in node.desired_state(status, watermark=1) if isinstance(order, LogLine)]
     assert waits == [f"waiting for the workers to stop, SIGKILL in {node.agent.config.stop_grace_s - 10:.0f} s"]
+
+
+def test_a_node_warns_once_that_the_daemon_cannot_store_a_change() -> None:
+    node = AgentSim().running()
+    for trouble, count in (("full for 1 s", 1), ("full for 2 s", 0), ("", 0), ("full again", 1)):
+        lines = [it.text for it in node.seat(1, write_trouble=trouble) if isinstance(it, LogLine)]
+        assert lines == [f"the job waits until the daemon can store a change: {trouble}"] * count

@@ -71,6 +71,7 @@ LINES: dict[str, list[str]] = {
     "only_local": [WARNINGS + messages.only_local("localhost:29400")],
     "host_leaves": [messages.host_leaves(HEAD)],
     "away_while_training": [WARNINGS + messages.away_while_training(AWAY, limit) for limit in (None, 600)],
+    "cannot_store": [WARNINGS + messages.cannot_store("etcd is out of space")],
     "away_with_lease": [WARNINGS + messages.away_with_lease(AWAY, 15)],
     "lease_ends": [WARNINGS + messages.lease_ends(SEAT, 15, AWAY)],
     "lease_ended": [WARNINGS + messages.lease_ended()],

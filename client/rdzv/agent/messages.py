@@ -183,6 +183,10 @@ def away_while_training(error: str, timeout_s: float | None) -> str:
     return f"no daemon, training continues{bound}: {error}"
 
 
+def cannot_store(trouble: str) -> str:
+    return f"the job waits until the daemon can store a change: {trouble}"
+
+
 def away_with_lease(error: str, lease_s: float) -> str:
     return f"no daemon, the workers stop when their lease of {lease_s:g} s ends: {error}"
 

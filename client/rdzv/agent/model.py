@@ -191,6 +191,7 @@ class DesiredState:
     daemon_id: str = ""
     cause: Cause | None = None
     explain: str = ""
+    write_trouble: str = ""  # why the daemon cannot store a change of the job
     run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
     hosted_by: str = ""  # the node of that launcher
     successors: tuple[str, ...] = ()  # if the daemon moves: see candidacy.py

@@ -200,9 +200,16 @@ def _daemon_news(agent: Agent, desired_state: DesiredState) -> list[str]:
     return lines
 
 
+def _write_trouble(old: DesiredState | None, new: DesiredState) -> list[Order]:
+    """Warn once that the daemon cannot store a change. A node whose workers run prints no other explanation."""
+    is_news = new.write_trouble and (old is None or not old.write_trouble)
+    return [LogLine(Topic.WARN, messages.cannot_store(new.write_trouble))] if is_news else []
+
+
 def _desired_state_received(agent: Agent, desired_state: DesiredState, now: float) -> Step:
     logged: list[Order] = [LogLine(Topic.NEWS, text) for text in _daemon_news(agent, desired_state)]
     old, offer, agent = agent.desired_state, agent.offer, replace(agent, away=None)
+    logged += _write_trouble(old, desired_state)
     if offer is not None and offer.unconfirmed:
         if old is not None and old.daemon_id == desired_state.daemon_id:
             agent = replace(agent, offer=replace(offer, unconfirmed=False))

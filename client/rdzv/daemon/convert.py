@@ -233,6 +233,7 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         sent_at=sent_at,
         cause=_cause(message.break_cause, now) if message.HasField("break_cause") else None,
         explain=message.explain,
+        write_trouble=message.write_trouble,
         run_id=message.run_id,
         hosted_by=message.hosted_by,
         successors=tuple(message.successors),
