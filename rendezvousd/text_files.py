@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
+import os
+from collections.abc import Iterator
 
 
 def read_text(path: str) -> str:
@@ -16,6 +19,17 @@ def read_ascii(path: str) -> str:
     """Like `read_text`, for a file that has other characters than ASCII only in comments. Raises OSError."""
     with open(path, "rb") as file:
         return _decode(file.read(), "replace")
+
+
+@contextlib.contextmanager
+def plain_pem(path: str) -> Iterator[str]:
+    """Yield the path of a file with the same text that OpenSSL can read. An empty path stays. Raises OSError."""
+    if not path or not hasattr(os, "memfd_create"):  # some builds of Python lack it
+        yield path
+        return
+    with open(os.memfd_create("pem"), "wb", buffering=0) as copy:
+        copy.write(read_ascii(path).encode())
+        yield f"/proc/self/fd/{copy.fileno()}"
 
 
 def _decode(data: bytes, errors: str) -> str:

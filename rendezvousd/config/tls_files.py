@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import ssl
 
-from rendezvousd.text_files import read_ascii
+from rendezvousd.text_files import plain_pem, read_ascii
 
 WRONG_NAME, WRONG_ADDRESS = 62, 64  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
 
@@ -39,8 +39,9 @@ def is_valid_for(host: str, cert: str, key: str) -> bool:
     """Return whether clients accept this name or address for a server with this certificate. Raises OSError if it has
     another fault."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    server.load_cert_chain(cert, key or None, password="")
-    client.load_verify_locations(cert)
+    with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
+        server.load_cert_chain(cert_file, key_file or None, password="")
+        client.load_verify_locations(cert_file)
     client.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     # Python has no public function that reads the names, so the two shake hands in memory.
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -58,7 +59,8 @@ def is_valid_for(host: str, cert: str, key: str) -> bool:
 
 def _has_certificate(path: str) -> bool:
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+        with plain_pem(path) as file:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(file)
     except ssl.SSLError:
         return False
     return True
@@ -74,7 +76,8 @@ def _key_problem(cert: tuple[str, str], key: tuple[str, str]) -> str:
         return ""
 
     try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert[1], path, ask)
+        with plain_pem(cert[1]) as cert_file, plain_pem(path) as key_file:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_cert_chain(cert_file, key_file, ask)
     except ssl.SSLError as error:
         if encrypted:
             return f"{option}={path}: the key is encrypted; expected one without a passphrase"

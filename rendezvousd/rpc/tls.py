@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 import grpc
 
 from rendezvousd.config.tls_files import ca_warning, find_problem
-from rendezvousd.text_files import read_ascii
+from rendezvousd.text_files import plain_pem, read_ascii
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +34,8 @@ def page_context(cert: str, key: str) -> ssl.SSLContext:
 
     def load() -> ssl.SSLContext:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        context.load_cert_chain(cert, key)
+        with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
+            context.load_cert_chain(cert_file, key_file)
         return context
 
     first = used = load()

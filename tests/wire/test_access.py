@@ -7,12 +7,15 @@ import re
 import subprocess
 import urllib.request
 
+import pytest
+
 from rdzv.cli.options import parse
 from rdzv.net import credentials
 from rdzv.net.own_certificate import CERT
 from rendezvousd.config.tls_files import ca_warning
 from tests.daemon import ROOT, daemon
 from tests.ports import free_port
+from tests.slow import slow
 from tests.wire.calls import status
 from tests.wire.ctl import LEASE, Rdzvctl, play, started
 
@@ -76,7 +79,8 @@ def test_a_token_sees_and_drains_its_own_jobs_only(tmp_path, monkeypatch):
         play(served, story)
 
 
-def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch):
+@pytest.mark.parametrize("encoding", [slow("utf-8-sig"), "utf-16"])
+def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, monkeypatch, encoding):
     monkeypatch.chdir(tmp_path)
     recipe = "".join(re.findall(r"```sh\n(openssl .*?)```", (ROOT / "docs/security.md").read_text(), re.DOTALL))
     forge = """
@@ -85,7 +89,7 @@ def test_a_node_cannot_sign_an_operator_with_the_recipe_of_the_manual(tmp_path, 
     subprocess.run(["sh", "-ec", recipe.replace("DNS:head", "IP:127.0.0.1") + forge], check=True, capture_output=True)
     (tmp_path / "tokens").write_text("alice:operator:*:cn=alice\nnodes:reader:*:cn=node\n")
     for file in list(tmp_path.iterdir()):  # as Notepad saves them
-        file.write_text(file.read_text(), encoding="utf-8-sig", newline="\r\n")
+        file.write_text(file.read_text(), encoding=encoding, newline="\r\n")
     assert ca_warning("node.crt") == ""
     assert any("is a CA" in note for note in parse(["--rdzv-conf=tls_cert=ca.crt", __file__], {}).notes)
     with daemon(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import zlib
 
 import msgspec
@@ -22,6 +23,7 @@ from rendezvousd.leader.folder_arbiter import FolderArbiter
 from rendezvousd.leader.tenure import RECORDS, Tenure
 from tests.etcd import etcd, until
 from tests.in_thread import in_thread
+from tests.ports import free_port
 from tests.wire.etcd_records import job
 
 
@@ -198,3 +200,17 @@ def test_a_hint_may_gain_fields_and_a_newer_version_is_named(place, monkeypatch,
 
     monkeypatch.setattr(Hint, "__str__", lambda _: text)
     aio.run(story())
+
+
+def test_each_address_of_a_name_of_etcd_is_tried(cluster, monkeypatch):
+    hosts = [*(f"127.0.0.{number}" for number in range(2, 9)), "127.0.0.1"]  # etcd listens at the last
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, port, **__: [(0, 0, 0, "", (it, port)) for it in hosts])
+    monkeypatch.setattr("rdzv.net.etcd_reader.random.shuffle", lambda _: None)
+    assert Resolver(parse_place(f"etcd://etcd.test:{cluster.members[0].client_port}"), "run").hint(60) == Hint()
+
+
+def test_a_password_that_is_no_text_is_named(tmp_path):
+    (tmp_path / "password").write_bytes(b"f\xfcr")
+    place = parse_place(f"etcd://127.0.0.1:{free_port()}?user=root&password_file={tmp_path}/password")
+    with pytest.raises(OSError, match="password: expected text in UTF-8"):
+        Resolver(place, "run").hint(60)

@@ -209,6 +209,9 @@ def test_a_client_of_a_hung_folder_gets_an_error_and_starts_one_thread(folders, 
     for _ in range(3):
         with pytest.raises(OSError, match="does not respond"):
             resolver.hint(0.05)
+    monkeypatch.setattr("rdzv.net.resolver.LOOK_S", 0.05)
+    with pytest.raises(OSError, match="does not respond"):
+        resolver.run_ids()
     back.set()
     assert len(calls) <= 1
 

@@ -12,6 +12,7 @@ from rdzv.net import credentials
 from rdzv.net.arbiters import Etcd
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.listener import Listener, listener
+from rendezvousd.text_files import plain_pem
 
 CONNECT_S, REPLY_S = 1.0, 3.0
 
@@ -41,8 +42,9 @@ def _replies_with_tls(etcd: Etcd, plain: socket.socket, member: Endpoint) -> boo
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # later connections check it
     if etcd.cert:
-        with contextlib.suppress(OSError):  # later connections report it
-            context.load_cert_chain(etcd.cert, etcd.key, password="")
+        # later connections report a file that cannot be used
+        with contextlib.suppress(OSError), plain_pem(etcd.cert) as cert, plain_pem(etcd.key) as key:
+            context.load_cert_chain(cert, key, password="")
     try:
         with context.wrap_socket(plain, server_hostname=member.host) as connection:
             return _has_version(connection, member)

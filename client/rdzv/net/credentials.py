@@ -16,7 +16,7 @@ from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from rdzv.net.own_certificate import CERT as CERT
-from rendezvousd.text_files import read_ascii
+from rendezvousd.text_files import plain_pem, read_ascii
 from rendezvousd.token_lines import fields_of, has_header, names_certificates
 
 if TYPE_CHECKING:
@@ -139,7 +139,8 @@ def ssl_context(environ: Mapping[str, str] = os.environ) -> ssl.SSLContext:
 
     ca, cert, key = (environ.get(name, "") for name in (CA, CERT, KEY))
     try:
-        context = ssl.create_default_context(cafile=ca or None)
+        with plain_pem(ca) as file:
+            context = ssl.create_default_context(cafile=file or None)
     except ssl.SSLError:
         raise CredentialsError(f"{CA}={ca}: expected a certificate in PEM format") from None
     except OSError as error:
@@ -147,7 +148,8 @@ def ssl_context(environ: Mapping[str, str] = os.environ) -> ssl.SSLContext:
     if not cert:
         return context
     try:
-        context.load_cert_chain(cert, key or None)
+        with plain_pem(cert) as cert_file, plain_pem(key) as key_file:
+            context.load_cert_chain(cert_file, key_file or None)
     except ssl.SSLError:
         raise CredentialsError(f"{KEY}={key} is not the key of the certificate in {CERT}={cert}") from None
     except OSError as error:

@@ -47,7 +47,7 @@ class EtcdReader:
     def _range(self, channel: Any, request: pb.RangeRequest) -> pb.RangeResponse:
         call = channel.unary_unary("/etcdserverpb.KV/Range", _serialize, pb.RangeResponse.FromString)
         if self._etcd.user and not self._token:
-            password = read_text(self._etcd.password_file).strip()
+            password = _password(self._etcd.password_file)
             ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", _serialize, pb.AuthenticateResponse.FromString)
             self._token = ask(pb.AuthenticateRequest(name=self._etcd.user, password=password), timeout=3 * CALL_S).token
         try:
@@ -67,6 +67,13 @@ class EtcdReader:
         files = (read_ascii(path).encode() if path else None for path in (etcd.ca, etcd.key, etcd.cert))
         options = (*OPTIONS, ("grpc.ssl_target_name_override", str(member)))  # the certificate has the name
         return grpc.secure_channel(grpc_target(address), grpc.ssl_channel_credentials(*files), options=options)
+
+
+def _password(path: str) -> str:
+    try:
+        return read_text(path).strip()
+    except UnicodeDecodeError:
+        raise OSError(f"password_file of etcd, {path}: expected text in UTF-8") from None
 
 
 def _addresses(member: Endpoint) -> list[Endpoint]:

@@ -51,6 +51,8 @@ class Resolver:
 
     def run_ids(self) -> list[str]:
         """Return the ids of all jobs in the arbiter that have a leader."""
+        if isinstance(self.arbiter, Folder):
+            self.hint(LOOK_S)  # a listing may take long, but a folder that hangs is reported sooner
         return self._bounded(self._run_ids, 10 * LOOK_S)
 
     def metadata(self, environ: Mapping[str, str] = os.environ) -> tuple[tuple[str, str], ...]:
