@@ -55,6 +55,16 @@ def _set_signal_state() -> None:
 _set_signal_state()
 
 
+@pytest.fixture(autouse=True)
+def _same_environment():
+    """Undo what the tested code has set, because the processes of later tests would inherit it."""
+    before = dict(os.environ)
+    yield
+    for name in os.environ.keys() - before.keys():
+        del os.environ[name]
+    os.environ.update(before.items() - os.environ.items())
+
+
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
 
