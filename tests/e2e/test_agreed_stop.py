@@ -103,6 +103,7 @@ def test_the_sigterm_that_follows_a_notice_lets_the_workers_save(jobs: JobHarnes
 
 
 @pytest.mark.slow
+@pytest.mark.torch(True)
 @pytest.mark.parametrize("method", ["exec", "zygote"])
 def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(jobs: JobHarness, method: str) -> None:
     a = jobs.run("a", "--drain-grace=60", f"--start-method={method}", *SAVER, "--loader")
