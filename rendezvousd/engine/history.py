@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from msgspec import Struct
+
 from rendezvousd.core.events import Event
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
 from rendezvousd.core.model import CauseKind, Job, JobUid
@@ -32,8 +34,7 @@ Doing: TypeAlias = tuple[Activity, CauseKind | None]  # an activity, and what br
 Spent: TypeAlias = dict[Doing, float]  # seconds
 
 
-@dataclass(frozen=True, slots=True)
-class Recorded:
+class Recorded(Struct, frozen=True, gc=False):
     """An event with its place in the history of its job."""
 
     run_id: str

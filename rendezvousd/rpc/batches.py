@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-BATCH_S = 0.03  # a large job folds its reports no more often
+BATCH_S = 0.05  # a large job folds its reports no more often
 
 
 class Batches:

@@ -18,7 +18,7 @@ def test_survivors_are_excluded_only_if_there_is_little_garbage() -> None:
     thresholds = gc.get_threshold()
 
     async def story() -> None:
-        keeper = asyncio.create_task(garbage.keep_collector_away(range(4)))
+        keeper = asyncio.create_task(garbage.keep_collector_away(streams := [None] * 4))
         await asyncio.sleep(0)
         in_progress, frozen = Call(), gc.get_freeze_count()
         call = weakref.ref(in_progress)
@@ -30,6 +30,10 @@ def test_survivors_are_excluded_only_if_there_is_little_garbage() -> None:
         kept = [[] for _ in range(2 * garbage.THRESHOLDS[0])]
         assert gc.get_freeze_count() > frozen + len(kept) // 3
         assert gc.get_threshold()[0] == garbage.THRESHOLDS[0] + 4 * garbage.A_STREAM
+        streams += [None] * 1000
+        call = weakref.ref(Call())
+        gc.collect(0)
+        assert call() is not None, "no collection looks at the objects of many new streams"
         keeper.cancel()
 
     try:
