@@ -30,7 +30,7 @@ def _run(what, workers):
 
 
 def step(repeat):
-    """Measure all that `world.step()` adds, with its two collectives."""
+    """Measure all that `world.step()` adds, with its exchange."""
     peer = f"a {STEP_MS} ms step"
     case = Case("world.step() with a state of 500 MB and per-rank values, 2 workers", "ms", 1000 * BOUND_S, peer=peer)
     first = Case("the mean of the first 200 steps, of which eight compare elements", "ms", 1000 * BOUND_S)
@@ -51,6 +51,7 @@ def transfer(repeat):
     for _ in range(repeat):
         ranks = {it["rank"]: it for it in _run("transfer", 3)}
         took.add("one tensor", ranks[2]["flat"])
+        took.add("one tensor, without page faults", ranks[2]["used"])
         took.add("rdzv.State", ranks[2]["seconds"])
         for rank, role in enumerate(("sender", "other survivor", "receiver")):
             memory.add(role, ranks[rank]["extra_mb"])

@@ -96,6 +96,23 @@ def peak_mb(*, reset=False):
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
 
 
+def recycle_memory():
+    """Write to pages and free them. In a virtual machine, a page that the host has not mapped costs several times as
+    much at its first use, and it is chance which side of a comparison gets such pages."""
+    if dist.get_rank() == 2:
+        torch.ones(STATE_BYTES, dtype=torch.uint8)
+    dist.barrier()
+
+
+def send_flat(flat):
+    """Return the seconds that one message from rank 0 to rank 2 takes."""
+    recycle_memory()
+    began = time.perf_counter()
+    if dist.get_rank() != 1:
+        dist.send(flat, 2) if dist.get_rank() == 0 else dist.recv(flat, 0)
+    return time.perf_counter() - began
+
+
 def measure_transfer():
     """Rank 2 dies, and its successor gets a model with the state of AdamW. Then it gets one flat tensor."""
     model = make_model(3)
@@ -103,7 +120,7 @@ def measure_transfer():
     state, share, measured = rdzv.State(model=model, optimizer=optimizer), sharing.share, {}
 
     def timed_share(*arguments):
-        dist.barrier()
+        recycle_memory()
         before, began = peak_mb(reset=True), time.perf_counter()
         shared = share(*arguments)
         measured.update(seconds=time.perf_counter() - began, more_mb=peak_mb() - before)
@@ -126,12 +143,9 @@ def measure_transfer():
             # A new worker has the parameters already, but not the memory of the optimizer.
             flat = torch.empty(3 * size, dtype=torch.uint8)
             flat[: {0: 3 * size, 1: 0, 2: size}[world.rank]] = 1
-            dist.barrier()
-            began = time.perf_counter()
-            if world.rank != 1:
-                dist.send(flat, 2) if world.rank == 0 else dist.recv(flat, 0)
+            fresh, used = send_flat(flat), send_flat(flat)
             extra_mb = measured["more_mb"] - (world.rank == 2) * 2 * size / 1e6
-            write(rank=world.rank, seconds=measured["seconds"], flat=time.perf_counter() - began, extra_mb=extra_mb)
+            write(rank=world.rank, seconds=measured["seconds"], flat=fresh, used=used, extra_mb=extra_mb)
 
 
 CASES = {"constant buffers": with_buffers, "EMA object": with_object, "AveragedModel": with_module}

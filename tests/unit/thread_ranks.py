@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import pytest
@@ -120,17 +119,14 @@ class Threads:
     def all_gather_single(self, out: torch.Tensor, mine: torch.Tensor) -> None:
         out.copy_(torch.cat(self._all(mine)))
 
-    def isend(self, tensor: torch.Tensor, peer: int) -> None:
+    def isend(self, tensor: torch.Tensor, peer: int) -> Threads:
         self._mail[self.get_rank(), peer].put(tensor.clone())
+        return self
 
-    def irecv(self, tensor: torch.Tensor, peer: int) -> None:
+    def irecv(self, tensor: torch.Tensor, peer: int) -> Threads:
         tensor.copy_(self._mail[peer, self.get_rank()].get(timeout=LIMIT_S))
         self.received[self.get_rank()] += tensor.nbytes
-
-    P2POp = staticmethod(partial)
-
-    def batch_isend_irecv(self, calls: list[Callable[[], None]]) -> list[Threads]:
-        return [call() or self for call in calls]
+        return self
 
     def is_completed(self) -> bool:
         return True

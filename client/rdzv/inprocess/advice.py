@@ -28,6 +28,18 @@ LATE_DRAWS = (
     "numbers than without the failure. Draw them inside world.step() before optimizer.step(), or inside "
     "torch.random.fork_rng(). A DataLoader draws one for each epoch, unless it has generator=torch.Generator()"
 )
+LOADER_DRAWS = (
+    "the processes of state.{name} draw random numbers. After a failure they draw other ones. Use rdzv.StepSampler "
+    "with seeded_dataset(), or num_workers=0, or let the data set's state_dict() save the state of the generators"
+)
+DIVERGED_MODEL = (
+    "{what} have become different between the ranks. After a failure, a rank would get those of another one. Keep them "
+    "equal, as DDP and SyncBatchNorm do, or let each rank save them in its own checkpoint"
+)
+OUTSIDE = (
+    "{what} outside of world.step(), so a new worker does not get the random state and the per-rank values of the one "
+    "that it replaces. Put each step into `with world.step(state)`"
+)
 AFTER_OPTIMIZER = (
     "a collective follows state.{name}.step() inside world.step(). If the round breaks there, the rest of the block is "
     "left out. Move the collective behind the block"

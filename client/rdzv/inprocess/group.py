@@ -43,7 +43,7 @@ _HIDDEN = (
 # torch reads this when it makes a group. Otherwise, its watchdog sees the end of a peer before the launcher does, and
 # ends this process, at once or in the next round.
 _HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-_NONE, _TORCHS_DEFAULT = "0", "3"
+_NONE = "0"
 # NCCL's manual allows an abort at any time only for communicators that do not block.
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 POLL_S = 0.005
@@ -81,7 +81,7 @@ class Groups:
         self._sockets: set[gloo_sockets.Socket] = set()  # that appeared with the present group
         self._aborts: dict[Any, threading.Thread] = {}  # by group
         self._starting_aborts = threading.Lock()  # two threads do, and one that has not started cannot be joined
-        self._handling = os.environ.get(_HANDLING, _TORCHS_DEFAULT)
+        self._variables: dict[str, str | None] = {}  # the script's values of those that `form` has set
         self._store: Any = None
         self._round: object = None
         self._is_aborting = False
@@ -100,8 +100,9 @@ class Groups:
         self._store, self._round = store, round_
         before = gloo_sockets.open_sockets()
         self._aborts, self._sockets = {}, set()
-        os.environ[_HANDLING] = _NONE if survives else self._handling
         if survives:
+            self._variables = self._variables or {name: os.environ.get(name) for name in (_HANDLING, _NONBLOCKING)}
+            os.environ[_HANDLING] = _NONE
             os.environ.setdefault(_NONBLOCKING, "1")
         if not dist.is_initialized():
             # It names the group. torch does not reset it if a group breaks while it is made, and then this process and
@@ -240,6 +241,12 @@ class Groups:
         if dist.is_initialized():
             dist.destroy_process_group()
         self._aborts = {}  # it would keep them
+        while self._variables:
+            name, value = self._variables.popitem()
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
 
     def _abort(self) -> None:
         """Destroy all groups with NCCL. destroy_process_group() would wait for collectives that never end, and for a

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -10,10 +10,11 @@ import torch
 from rdzv.inprocess import advice, contents, default_generators, layout, own, torch_private
 from rdzv.inprocess.copies import Copy
 from rdzv.inprocess.default_generators import States
-from rdzv.inprocess.undo import is_audit
+from rdzv.inprocess.undo import is_audit, sample
 
 HEAVY_BYTES = 1 << 20  # of one rank in one step
 HEAVY_STEPS = 3  # in a row. A new permutation for each epoch does no harm
+COMPARED = 16  # elements of each parameter
 
 Digests = Callable[[], dict[str, bytes]]
 
@@ -21,6 +22,19 @@ Digests = Callable[[], dict[str, bytes]]
 def differing(digests: Sequence[Mapping[str, bytes]]) -> list[str]:
     """Return the names whose digests differ between ranks."""
     return [name for name, first in digests[0].items() if any(it.get(name, first) != first for it in digests)]
+
+
+def model_digests(values: Mapping[str, Any], changing: Container[int]) -> dict[str, bytes]:
+    """Return digests of some elements of each module. Of the buffers, only those count whose id is in `changing`."""
+    found = {}
+    for name, model in values.items():
+        if isinstance(model, torch.nn.Module):
+            parameters = filter(contents.is_plain_tensor, model.parameters())
+            firsts = [contents.bytes_of(it.detach().reshape(-1)[:COMPARED]) for it in parameters]
+            found[f"the parameters of state.{name}"] = contents.digest(b"".join(firsts))
+            if buffers := [contents.bytes_of(sample(it)) for it in model.buffers() if id(it) in changing]:
+                found[f"the buffers of state.{name}"] = contents.digest(b"".join(buffers))
+    return found
 
 
 class Lint:
@@ -98,6 +112,11 @@ class Lint:
         """Compare the shared values of all ranks at the same step."""
         for name in differing(digests):
             self._give(advice.DIVERGED, name=name)
+
+    def compare_models(self, digests: Sequence[Mapping[str, bytes]]) -> None:
+        """Compare the `model_digests` of all ranks at the same step."""
+        for what in differing(digests):
+            self._give(advice.DIVERGED_MODEL, what=what)
 
 
 def _first_gradients(values: Mapping[str, Any]) -> dict[str, tuple[int, int] | None]:

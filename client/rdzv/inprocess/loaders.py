@@ -14,6 +14,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from rdzv.inprocess import contents
+from rdzv.samples.draws import LoaderDraws
 
 
 def is_loader(value: object) -> bool:
@@ -28,6 +29,7 @@ class Position:
     def __init__(self, loader: Any, before_fetch: Callable[[], None], resumed: Callable[[], None]) -> None:
         self.loader = loader
         self.puts = 0
+        self.draws = LoaderDraws()
         self._before_fetch = before_fetch
         self._resumed = resumed
         # state_dict() of torchdata's loader begins an iteration if there is none, before the script has set its epoch.
@@ -59,7 +61,8 @@ class Position:
         if self._resumes:
             self._resumes = False
             if self._is_lazy:
-                with torch.random.fork_rng(devices=[]):  # the interrupted iteration has drawn its seed already
+                # The interrupted iteration has drawn its seed already.
+                with torch.random.fork_rng(devices=[]), self.draws.watch(self.loader):
                     self.loader.state_dict()
             self._resumed()
 
@@ -111,7 +114,8 @@ class _Batches:
     def _begin(self) -> None:
         self._position.begin()
         self._puts = self._position.puts
-        self._batches: Any = self._iterate(self._position.loader)
+        with self._position.draws.watch(self._position.loader):
+            self._batches: Any = self._iterate(self._position.loader)
 
     def __iter__(self) -> _Batches:
         return self

@@ -44,6 +44,8 @@ class State:
         if has_private_shards(value) and not tracker.remade.is_loading:
             raise TypeError(f"state.{name} belongs to one process group: give it to state.load() in each iteration")
         is_new = value is not vars(self).get(name)
+        if name == "step" and tracker.own.names and value == self.step + 1:
+            tracker.note_step("state.step grows")
         super().__setattr__(name, value)
         if declared is not None:
             tracker.own.declared[name] = declared.resize

@@ -19,7 +19,7 @@ from rdzv.inprocess.commit import Commit, Outcome, Point
 from rdzv.inprocess.copies import Copy, Exchange, Table
 from rdzv.inprocess.default_generators import States
 from rdzv.inprocess.group import settle
-from rdzv.inprocess.lint import Lint
+from rdzv.inprocess.lint import Lint, model_digests
 from rdzv.inprocess.remade import Remade
 from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
 
@@ -60,6 +60,7 @@ class Tracker:
         self._awaited: tuple[int, States] | None = None  # the default generators for the first step after a recovery
         self._at_begin: tuple[Copy, States] = {}, {}
         self._committed: Copy = {}
+        self._changing: set[int] = set()  # ids of buffers that change in the forward pass, and that no copy has
         self.forget_resume_point()
 
     def forget_resume_point(self) -> None:
@@ -121,6 +122,9 @@ class Tracker:
         self.commit.begin_step(name for name, value in values.items() if contents.is_optimizer(value))
         self.remade.begin_step()
         self.lint.begin_step(values)
+        for name, position in self.own.positions.items():
+            if position.draws.were_seen:
+                self.give(advice.LOADER_DRAWS, name=name)
 
     def announce_step(self) -> None:
         """Give the other workers this rank's values at the resume point."""
@@ -136,9 +140,13 @@ class Tracker:
     def _send_begin(self, step: int, *, compares: bool) -> None:
         assert self._resume is not None
         audits = is_audit(self._steps) and self._steps > 1
-        copy = self._resume | ({DIGESTS: pickle.dumps(self.digests())} if audits else {})
+        copy = dict(self._resume)
+        if audits:
+            copy[DIGESTS] = pickle.dumps((self.digests(), model_digests(self._lasting(), self._changing)))
         if (table := self._send(Point.BEGIN, step, copy)) is not None and audits and compares:
-            self.lint.compare([pickle.loads(it[DIGESTS]) for it in table.copies()])
+            found = [pickle.loads(it[DIGESTS]) for it in table.copies() if DIGESTS in it]
+            self.lint.compare([of_values for of_values, _ in found])
+            self.lint.compare_models([of_models for _, of_models in found])
 
     def _send(self, point: Point, step: int, copy: Copy) -> Table | None:
         assert self.exchange is not None
@@ -158,7 +166,13 @@ class Tracker:
         else:
             settle(self.check)
             self.lint.before_another_change()
+            self.note_step("an optimizer of the state makes a step")
         self.commit.begin_change()
+
+    def note_step(self, what: str) -> None:
+        """Warn if this sign of a step shows outside of one."""
+        if self.undo is None and self.exchange is not None and not self._steps and not self.remade.is_loading:
+            self.give(advice.OUTSIDE, what=what)
 
     def before_scaler_update(self) -> None:
         """A GradScaler calls no optimizer if the gradients are not finite. Its update takes their place then."""
@@ -181,7 +195,9 @@ class Tracker:
         assert self.undo is not None
         self.large.learn()
         if is_audit(self._steps):
-            self._find_own_buffers(self.undo.changed_buffers())
+            self._find_own_buffers(changed := self.undo.changed_buffers())
+            copied = {id(getattr(module, name)) for module, name in self.own.buffers.values()}
+            self._changing = set(map(id, changed + self.large.changing_early())) - copied
 
     def _prepare_commit(self) -> bool:
         """Return when the step may count: its results are complete, and all workers can replace this one after it.

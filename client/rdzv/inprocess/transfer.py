@@ -167,9 +167,16 @@ class Route:
         if self.receiver is None:
             return dist.broadcast(content, src=self.source, async_op=True)
         call, peer = (dist.isend, self.receiver) if self.is_source else (dist.irecv, self.source)
+        if not content.is_cuda:
+            return call(content, peer)
         # In a batch, NCCL uses the communicator of the group and makes no new one.
         [work] = dist.batch_isend_irecv([dist.P2POp(call, content, peer)])
-        return work if content.is_cuda else Waiting([work])
+        return work
+
+    def wait_for_all(self, works: Sequence[Any]) -> None:
+        """Wait for results of `send`."""
+        for work in works if self.receiver is None or self.device.type == "cuda" else [Waiting(works)]:
+            self.wait(work)
 
     def wait(self, work: Any) -> None:
         """Return when everything has arrived. gloo can block for ever while it sends to a worker that has died, also if
@@ -225,13 +232,13 @@ def send_structure(structure: Any, route: Route) -> Any:
     """Return the structure that the source has."""
     content = bytearray(pickle.dumps(structure) if route.is_source else b"")
     size = torch.tensor([len(content)], device="cpu").to(route.device).view(torch.uint8)
-    route.wait(route.send(size))
+    route.wait_for_all([route.send(size)])
     settle(route.check)
     if not route.is_source:
         content = bytearray(int(size.cpu().view(torch.int64)))
     on_cpu = torch.frombuffer(content, dtype=torch.uint8)
     message = on_cpu.to(route.device)
-    route.wait(route.send(message))
+    route.wait_for_all([route.send(message)])
     if route.is_source:
         return structure
     on_cpu.copy_(message)
@@ -256,12 +263,21 @@ def send_tensors(structure: Any, own: Tensors, route: Route, *, keeps: bool) -> 
             received.update(zip((hole.path for hole in holes), tensors, strict=True))
         pending.append(_Message(tensors, sum(hole.size for hole in holes), route))
         size += pending[-1].size
-        while size > PENDING_BYTES:
-            size -= pending[0].size
-            pending.popleft().finish()
-    for message in pending:
-        message.finish()
+        if size > PENDING_BYTES:  # each wait has a fixed cost, and the other half keeps the connection busy
+            older = []
+            while size > PENDING_BYTES // 2:
+                older.append(pending.popleft())
+                size -= older[-1].size
+            _finish(older, route)
+            older.clear()
+    _finish(pending, route)
     return received
+
+
+def _finish(messages: Sequence[_Message], route: Route) -> None:
+    route.wait_for_all([it.work for it in messages])
+    for message in messages:
+        message.unpack()
 
 
 def _messages(holes: Iterable[_Hole], direct_bytes: int) -> Iterator[list[_Hole]]:
@@ -324,7 +340,6 @@ class _Message:
     def __init__(self, tensors: list[torch.Tensor], size: int, route: Route) -> None:
         """`tensors`: to send or to receive. Empty: this worker needs none of them."""
         self.size = size
-        self._route = route
         self._places = [] if route.is_source else tensors
         device = route.device
         if len(tensors) == 1 and tensors[0].is_contiguous() and device.type == tensors[0].device.type:
@@ -333,11 +348,10 @@ class _Message:
             self._sent = torch.cat([as_bytes(tensor).to(device) for tensor in tensors])
         else:
             self._sent = torch.empty(size, dtype=torch.uint8, device=device)
-        self._work = route.send(self._sent)
+        self.work = route.send(self._sent)
 
-    def finish(self) -> None:
-        """Wait until the tensors have arrived."""
-        self._route.wait(self._work)
+    def unpack(self) -> None:
+        """Fill the tensors, after the message has arrived."""
         contents = self._sent.split([tensor.nbytes for tensor in self._places]) if self._places else ()
         for tensor, content in zip(self._places, contents, strict=True):
             # The copy begins at an address that is good for all types.

@@ -49,10 +49,10 @@ class _Followed:
         self.is_compared = not self.changes_early and (audits or self.stamp is None)
         changes_late, self.is_old = self.stamp not in (None, stamp), False
         if self.is_compared and self.stamp == stamp:
-            earlier = self.sample if self.copy is None else _sample(self.copy)
-            changes_late = earlier is not None and not contents.same_bits(earlier, _sample(tensor))
+            earlier = self.sample if self.copy is None else sample(self.copy)
+            changes_late = earlier is not None and not contents.same_bits(earlier, sample(tensor))
         if self.is_compared and (is_parameter or changes_late) and tensor.nbytes >= contents.LARGE_BYTES:
-            self.copy, self.sample = None, _sample(tensor)
+            self.copy, self.sample = None, sample(tensor)
         elif self.is_compared and not changes_late and self.copy is not None and self.stamp == stamp:
             self.is_old = True
         elif self.is_compared or self.changes_early:
@@ -74,7 +74,7 @@ class _Followed:
         if not self.is_compared:
             return False
         if self.copy is None:
-            return self.sample is None or not contents.same_bits(self.sample, _sample(self.tensor))
+            return self.sample is None or not contents.same_bits(self.sample, sample(self.tensor))
         return not contents.same_bits(self.copy, self.tensor)
 
     def put_back(self) -> bool:
@@ -88,7 +88,8 @@ class _Followed:
         return not self.changes_early
 
 
-def _sample(tensor: torch.Tensor) -> torch.Tensor:
+def sample(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a copy of evenly spaced elements."""
     return tensor.detach().reshape(-1)[:: max(1, tensor.numel() // SAMPLE) | 1].clone()
 
 
@@ -167,6 +168,10 @@ class LargeTensors:
         for it in self._suspects():
             if not it.changes_early and it.has_changed():
                 it.changes_early = True
+
+    def changing_early(self) -> list[torch.Tensor]:
+        """Return the tensors that are known to change before the optimizers."""
+        return [it.tensor for it in self._suspects() if it.changes_early]
 
     def can_put_back(self) -> bool:
         return all(it.copy is not None or not it.has_changed() for it in self._suspects())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import operator
 import os
 from collections.abc import Iterable, Iterator, Sized
@@ -12,8 +13,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.samples.draws import LoaderDraws
 from rdzv.samples.order import MicroBatch, Order
 from rdzv.samples.seeded import SeededDataset
+
+log = logging.getLogger("rdzv")
+
+_DRAWS = (
+    "rdzv: the loader processes of %s draw random numbers, so a sample is transformed differently after a restart. "
+    "Give the DataLoader sampler.seeded_dataset(), and draw none in collate_fn"
+)
 
 
 class SampledStep:
@@ -74,6 +83,8 @@ class StepSampler:
         )
         self._micro_batch = None if micro_batch is None else _whole("micro_batch", micro_batch, 1)
         self._indices: Iterable[list[int]] | None = None  # while `steps` makes the loader's iterator
+        self._draws = LoaderDraws()
+        self._has_warned = False
 
     @property
     def total_steps(self) -> int | None:
@@ -107,7 +118,8 @@ class StepSampler:
         plan.gives_positions = isinstance(loader.dataset, SeededDataset)
         self._indices = plan
         try:
-            with torch.random.fork_rng(devices=[]):  # the loader draws a seed, which an undisturbed run would not
+            # The loader draws a seed, which an undisturbed run would not.
+            with torch.random.fork_rng(devices=[]), self._draws.watch(loader):
                 batches = iter(loader)
         finally:
             self._indices = None
@@ -126,6 +138,9 @@ class StepSampler:
             yield step
             for _ in step.micro_batches():  # those that the script has left out
                 pass
+            if not self._has_warned and self._draws.were_seen and os.environ.get("RANK", "0") == "0":
+                self._has_warned = True
+                log.warning(_DRAWS, type(self._dataset).__name__)
 
 
 class _Plan:

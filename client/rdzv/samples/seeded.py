@@ -26,7 +26,7 @@ class SeededDataset:
         return self.__getitems__([position])[0]
 
     def __getitems__(self, positions: Sequence[int]) -> list[Any]:
-        with _kept_random_state():  # without loader processes, the model draws from the same generators
+        with kept_random_state():  # without loader processes, the model draws from the same generators
             return [self._load(position) for position in positions]
 
     def _load(self, position: int) -> Any:
@@ -39,7 +39,7 @@ class SeededDataset:
 
 
 @contextmanager
-def _kept_random_state() -> Iterator[None]:
+def kept_random_state() -> Iterator[None]:
     numpy = sys.modules.get("numpy")
     of_python, of_torch = random.getstate(), torch.get_rng_state()
     of_numpy = None if numpy is None else numpy.random.get_state()
