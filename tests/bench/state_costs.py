@@ -34,13 +34,15 @@ def step(repeat):
     peer = f"a {STEP_MS} ms step"
     case = Case("world.step() with a state of 500 MB and per-rank values, 2 workers", "ms", 1000 * BOUND_S, peer=peer)
     first = Case("the mean of the first 200 steps, of which eight compare elements", "ms", 1000 * BOUND_S)
+    later = Case("the mean of the next 300, of which one does", "ms", 1000 * BOUND_S)
     case.add(peer, STEP_MS)
     for _ in range(repeat):
         for what in ("constant buffers", "EMA object", "AveragedModel"):
             [found] = _run(what, 2)
             case.add(what, found["step"])
-            first.add(what, found["mean"])
-    return [case, first]
+            first.add(what, found["first"])
+            later.add(what, found["later"])
+    return [case, first, later]
 
 
 def transfer(repeat):

@@ -18,7 +18,7 @@ from rdzv.inprocess import sharing
 
 STATE_BYTES = 500_000_000
 LAYERS = 200  # with two parameters each
-STEPS = 200
+STEPS, FIRST = 500, 200
 
 
 def write(**values):
@@ -87,7 +87,11 @@ def measure_steps(case):
                     own = time.perf_counter() - own
                 spent.append(1000 * (time.perf_counter() - began - own))
             if world.rank == 0:
-                write(step=statistics.median(spent), mean=statistics.mean(spent))
+                write(
+                    step=statistics.median(spent),
+                    first=statistics.mean(spent[:FIRST]),
+                    later=statistics.mean(spent[FIRST:]),
+                )
 
 
 def peak_mb(*, reset=False):

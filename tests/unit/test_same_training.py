@@ -281,6 +281,21 @@ def test_a_broken_step_leaves_no_gradient_no_group_and_no_mode():
     assert (state.model.training, state.model.weight.requires_grad) == (True, True)
 
 
+@pytest.mark.parametrize("how", ["replace", "insert", "assign"])
+def test_a_module_that_is_new_in_a_later_step_is_put_back(how):
+    state, norm = State(model=nn.ModuleList([nn.Identity()])), nn.BatchNorm1d(1)
+    for _ in range(4):
+        with step(state):
+            pass
+    {
+        "replace": lambda: state.model.add_module("0", norm),
+        "insert": lambda: state.model.insert(0, norm),
+        "assign": lambda: setattr(state, "model", norm),
+    }[how]()
+    break_in(state, lambda: (norm(torch.rand(2, 1)), norm.eval()))
+    assert (int(norm.num_batches_tracked), norm.training) == (0, True)
+
+
 def test_a_new_worker_gets_the_modes_and_groups_of_the_last_step(monkeypatch):
     old, new = learner(head=nn.Linear(2, 2)), learner(head=nn.Linear(2, 2))
     with step(old):

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import struct
 import sys
 from typing import TypeAlias
 
 import torch
-
-from rdzv.inprocess.contents import bytes_of
 
 # By library. Checkpoints have these bytes, so their layout must not change.
 States: TypeAlias = dict[str, bytes]
@@ -20,9 +19,9 @@ _NUMPY = struct.Struct("<2496sI?d")
 
 def read() -> States:
     _, words, gauss = random.getstate()
-    states = {"torch": bytes_of(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
+    states = {"torch": _bytes(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
     if torch.cuda.is_initialized():
-        states["cuda"] = bytes_of(torch.cuda.get_rng_state())
+        states["cuda"] = _bytes(torch.cuda.get_rng_state())
     if (numpy := sys.modules.get("numpy.random")) is not None:
         state = numpy.get_state(legacy=False)
         if state["bit_generator"] == "MT19937":  # a script that has set another one can give it to the state
@@ -49,6 +48,10 @@ def put(states: States) -> None:
 def differ(one: States, other: States) -> bool:
     """Return whether numbers were drawn between two readings. A library may have been imported meanwhile."""
     return any(other.get(name, state) != state for name, state in one.items())
+
+
+def _bytes(state: torch.Tensor) -> bytes:
+    return ctypes.string_at(state.data_ptr(), state.nbytes)
 
 
 def _as_tensor(state: bytes) -> torch.Tensor:

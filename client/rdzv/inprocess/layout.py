@@ -3,14 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
+from operator import attrgetter
 from typing import Any, TypeAlias
 
 import torch
 
 from rdzv.inprocess import torch_private
-from rdzv.inprocess.contents import is_optimizer
+from rdzv.inprocess.contents import is_optimizer, is_plain_tensor
 
 Name: TypeAlias = tuple[str, str]  # of a value, and of a parameter in it
+
+_TRAINING, _REQUIRES_GRAD = attrgetter("training"), attrgetter("requires_grad")
+
+
+@cache
+def _registrations() -> list[int]:
+    """Return a counter of the modules and parameters that any module gets from now on."""
+    count = [0]
+
+    def note(*_: object) -> None:
+        count[0] += 1
+
+    torch.nn.modules.module.register_module_module_registration_hook(note)
+    torch.nn.modules.module.register_module_parameter_registration_hook(note)
+    return count
+
+
+def _roots(values: Mapping[str, Any]) -> list[Any]:
+    return [
+        it for it in values.values() if isinstance(it, torch.nn.Module) or (isinstance(it, torch.Tensor) and it.is_leaf)
+    ]
 
 
 class Parts:
@@ -18,19 +41,34 @@ class Parts:
     an evaluation, and the round can break meanwhile."""
 
     def __init__(self, values: Mapping[str, Any]) -> None:
-        self.modules: list[torch.nn.Module] = []
-        self.parameters: list[torch.Tensor] = []
-        for value in values.values():
-            if isinstance(value, torch.nn.Module):
-                self.modules += torch_private.modules(value)
-            elif isinstance(value, torch.Tensor) and value.is_leaf:
-                self.parameters.append(value)
+        self._roots = _roots(values)
+        models = [it for it in self._roots if isinstance(it, torch.nn.Module)]
+        self.modules = [module for model in models for module in torch_private.modules(model)]
+        self.parameters = [it for it in self._roots if isinstance(it, torch.Tensor)]
         self.parameters += torch_private.parameters(self.modules)
+        self._registries = torch_private.registries(self.modules)
+        self._signs = self._present_signs()
+        self._others: tuple[list[int], list[torch.Tensor]] | None = None
         self.record_modes()
 
+    def _present_signs(self) -> tuple[int, list[int]]:
+        return _registrations()[0], list(map(len, self._registries))
+
+    def are_those_of(self, values: Mapping[str, Any]) -> bool:
+        """Return whether no module or parameter was added, removed or replaced. This is faster than finding them."""
+        return list(map(id, _roots(values))) == list(map(id, self._roots)) and self._signs == self._present_signs()
+
+    def others(self, optimized: list[int]) -> list[torch.Tensor]:
+        """Return the plain parameters, except those with these ids."""
+        if self._others is None or self._others[0] != optimized:
+            known = set(optimized)
+            found = [it for it in self.parameters if id(it) not in known and type(it) is torch.nn.Parameter]
+            self._others = optimized, list(filter(is_plain_tensor, found))
+        return self._others[1]
+
     def record_modes(self) -> None:
-        self._training = [module.training for module in self.modules]
-        self._learning = [parameter.requires_grad for parameter in self.parameters]
+        self._training = list(map(_TRAINING, self.modules))
+        self._learning = list(map(_REQUIRES_GRAD, self.parameters))
 
     @property
     def learning(self) -> int:

@@ -30,7 +30,7 @@ def stamp(tensor: torch.Tensor) -> tuple[int, int]:
         return tensor.data_ptr(), 0
 
 
-# These five run in each step, where the public functions take up to ten times as long.
+# These six run in each step, where the public functions take up to ten times as long.
 
 
 def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
@@ -44,9 +44,8 @@ def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
 
 def flat_copy(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the elements of plain tensors of one type and device in one new tensor."""
-    with torch.no_grad():
-        flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
-        return flat.clone() if len(tensors) == 1 else flat
+    flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
+    return flat.clone() if len(tensors) == 1 else flat
 
 
 def modules(model: torch.nn.Module) -> list[torch.nn.Module]:
@@ -64,6 +63,11 @@ def modules(model: torch.nn.Module) -> list[torch.nn.Module]:
 def parameters(modules: Sequence[torch.nn.Module]) -> list[torch.Tensor]:
     """Return the modules' own parameters."""
     return [it for module in modules for it in module._parameters.values() if it is not None]
+
+
+def registries(modules: Sequence[torch.nn.Module]) -> list[Any]:
+    """Return the dictionaries in which the modules keep their modules and parameters."""
+    return [it for module in modules for it in (module._modules, module._parameters)]
 
 
 def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, str, Any]]:

@@ -115,7 +115,11 @@ class Tracker:
         assert self._resume is not None
         self._resume |= own.random_items(own.part(self._resume, own.RESUME), states)
         self._awaited, self.own.resume_states, self._committed = None, {}, {}
-        self._parts = layout.Parts(values)
+        # An audit also finds changes that have bypassed torch's hooks, like the end of a lazy module's first pass.
+        if self._parts is None or is_audit(self._steps + 1) or not self._parts.are_those_of(values):
+            self._parts = layout.Parts(values)
+        else:
+            self._parts.record_modes()
         apart = self.own.names
         undone = {name: it for name, it in values.items() if name not in apart or contents.is_model_or_optimizer(it)}
         self.undo = Undo(undone, self._parts, self.large)

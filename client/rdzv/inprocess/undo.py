@@ -187,6 +187,13 @@ class LargeTensors:
             owner.release()
 
 
+def _flat(tensors: list[torch.Tensor]) -> tuple[list[torch.Tensor], list[torch.Size], torch.Tensor]:
+    shapes = [it.shape for it in tensors]
+    with torch.no_grad():
+        are_flat = set(map(len, shapes)) == {1}
+        return tensors, shapes, torch.cat(tensors) if are_flat else torch_private.flat_copy(tensors)
+
+
 class _Copies:
     """Copies of all tensors that are not `large`. One operation copies all of a type, because each has a fixed cost."""
 
@@ -201,7 +208,7 @@ class _Copies:
                 self.large.append(it)
             else:
                 kinds[it.dtype, it.is_cpu or it.device].append(it)
-        self._flat = [(small, [it.shape for it in small], torch_private.flat_copy(small)) for small in kinds.values()]
+        self._flat = [_flat(small) for small in kinds.values()]
 
     def __iter__(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
         """Yield each tensor with its copy."""
@@ -271,15 +278,15 @@ class Undo:
             for group in value.param_groups
             for parameter in group["params"]
         ]
-        optimized = set(map(id, self._optimized))
+        optimized = list(map(id, self._optimized))
         large.begin_step()
-        self._snapshot = Snapshot({name: it for name, it in values.items() if id(it) not in optimized}, large.follow)
+        rest = {name: it for name, it in values.items() if not isinstance(it, torch.Tensor) or id(it) not in optimized}
+        self._snapshot = Snapshot(rest, large.follow)
         self._buffers = torch_private.buffers(parts.modules)
         lazy = torch.nn.parameter.UninitializedBuffer
         self._copies = _Copies([it for _, _, it in self._buffers if it is not None and type(it) is not lazy])
         large.follow("the buffers", self._copies.large)
-        others = [it for it in parts.parameters if id(it) not in optimized and type(it) is torch.nn.Parameter]
-        large.follow("the parameters", list(filter(contents.is_plain_tensor, others)), are_parameters=True)
+        large.follow("the parameters", parts.others(optimized), are_parameters=True)
 
     def changed_buffers(self) -> list[torch.Tensor]:
         """Return the small buffers that have changed in this step so far."""
