@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -52,11 +53,17 @@ def test_a_trainer_reports_its_progress_and_stops_at_the_agreed_step(package, tm
     second.words[Word.GATE] = second.words[Word.STOP_AT] = 4
     third.words[Word.GATE] = third.words[Word.STOP_AT] = 4 if package == "transformers" else 1
     command = [sys.executable, "-c", TRAIN, package, PACKAGES[package][0], PATH, whole, stopped, particular]
+    if package == "pytorch_lightning":
+        command.append(resumed := tmp_path_factory.mktemp("resumed"))
+        WorkerPage(str(resumed / "page"))
+        (resumed / "last.ckpt").symlink_to(stopped / "stopped.ckpt")
     subprocess.run(command, cwd=ROOT, env={**os.environ, "HF_HUB_OFFLINE": "1"}, check=True, timeout=250)
     check_progress(package, first, (whole / "printed").read_text())
     check_torn_files(whole)
     check_stop(second, stopped, 4)
     check_stop(third, particular, 4 if package == "transformers" else 1)
+    if package == "pytorch_lightning":
+        assert re.findall(r"trains (\d+)", (resumed / "printed").read_text()) == ["16", "20"]
 
 
 def check_progress(package, page, printed):

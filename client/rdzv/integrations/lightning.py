@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
+from rdzv.integrations import lightning_loader
 from rdzv.integrations.global_batch import Batch, describe, kept
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.reporting import progress
@@ -67,6 +68,9 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
             trainer.accumulate_grad_batches = now.accumulated
             if trainer.is_global_zero and (line := describe(before, now)):
                 log.warning("%s", line)
+        lightning_loader.skip_trained(trainer)
+        if self._checkpoint and trainer.is_global_zero and (line := lightning_loader.problem(trainer.train_dataloader)):
+            log.warning("%s", line)
         self._batch, self._is_resumed, self._step = now, False, trainer.global_step
         with suppress(Exception):  # it is unknown if the number of batches in a step changes, or without an end
             self._total = {"total": int(trainer.estimated_stepping_batches)}

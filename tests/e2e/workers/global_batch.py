@@ -50,23 +50,24 @@ def with_lightning():
     from rdzv.integrations.lightning import RendezvousCallback
 
     class Model(LightningModule):
-        def training_step(self, batch, index):  # Lightning does not resume a plain loader, so the index chooses
-            first = (index * self.trainer.world_size + self.global_rank) * 4
-            return loss_of(inputs[first : first + 4])
+        def training_step(self, batch, _):
+            return loss_of(batch)
 
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), lr=0.1)
 
     model = Model()
     model.layer = layer
+    loader = torch.utils.data.DataLoader(inputs, batch_size=4, num_workers=1, persistent_workers=True)
     Trainer(
+        strategy="ddp",  # which shuffles, also with one worker
         devices=int(os.environ["WORLD_SIZE"]),
         max_steps=int(stop[0]) if stop else -1,
         max_epochs=3,
         precision="64-true",
         callbacks=[RendezvousCallback(), ModelCheckpoint(folder, every_n_train_steps=1)],
         logger=False,
-    ).fit(model, torch.utils.data.DataLoader(inputs, batch_size=4), ckpt_path=rdzv.latest_checkpoint(folder))
+    ).fit(model, loader, ckpt_path=rdzv.latest_checkpoint(folder))
 
 
 with_transformers() if trainer_name == "transformers" else with_lightning()
