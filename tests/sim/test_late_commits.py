@@ -12,7 +12,10 @@ from tests.sim.world.cluster import carry_out
 from tests.sim.world.plan import Fault, Wide
 from tests.sim.world.wide import plan
 
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
+    pytest.mark.usefixtures("killed_coroutines"),
+]
 
 
 def test_a_late_commit_rolls_a_store_back_only_without_the_order_of_writes():

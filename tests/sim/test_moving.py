@@ -15,6 +15,11 @@ from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide
 from tests.slow import HUNT
 
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
+    pytest.mark.usefixtures("killed_coroutines"),
+]
+
 SEEDS = int(os.environ.get("MOVING_SEEDS", "150" if HUNT else "3"))
 ARBITERS = pytest.mark.parametrize("arbiter", ["etcd", "folder"])
 

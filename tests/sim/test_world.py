@@ -33,7 +33,10 @@ from tests.sim.world.wide import SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED
 
 # A killed process leaves unfinished tasks.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
+    pytest.mark.usefixtures("killed_coroutines"),
+]
 
 SEEDS = int(os.environ.get("SEEDS", "50"))
 CHUNK = 25

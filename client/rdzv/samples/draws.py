@@ -3,7 +3,6 @@ generators begin again."""
 
 from __future__ import annotations
 
-import pickle
 import random
 import sys
 from collections.abc import Callable, Iterator
@@ -65,7 +64,7 @@ class _Collate:
 def _states() -> dict[str, object]:
     states: dict[str, object] = {"random": random.getstate(), "torch": torch.get_rng_state().tolist()}
     if (numpy := sys.modules.get("numpy.random")) is not None:
-        states["numpy.random"] = pickle.dumps(numpy.get_state(legacy=False))
+        states["numpy.random"] = _comparable(numpy.get_state(legacy=False))
     return states
 
 

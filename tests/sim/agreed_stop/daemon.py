@@ -106,6 +106,9 @@ class Daemon:
     def explain(self, job_entry: Daemon) -> str:
         return explain(job_entry.job, self._world.now)
 
+    def write_trouble(self, run_id: str) -> str:
+        return ""
+
     def has_applied(self, run_id: str, uid: NodeUid, revision: int) -> bool:
         return False
 
