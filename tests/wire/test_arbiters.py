@@ -183,8 +183,10 @@ def test_the_notes_and_the_outcome_of_a_leader_have_a_version(place, version, ca
     assert "the outcome of the last job has version 2" in caplog.text
 
 
+# The beat is later than any of the leader, which removes older hints.
 @pytest.mark.parametrize(
-    ("text", "seen"), [("1,3,ab,host%3A7,more", "host:7"), ("v2,x", "has format 2, and this version reads 1: upgrade")]
+    ("text", "seen"),
+    [("99999,3,ab,host%3A7,more", "host:7"), ("v2,x", "has format 2, and this version reads 1: upgrade")],
 )
 def test_a_hint_may_gain_fields_and_a_newer_version_is_named(place, monkeypatch, text, seen):
     def look():
