@@ -35,7 +35,8 @@ class Place:
         self._config = load(["--only-job=run", *options], {})
 
     @contextlib.asynccontextmanager
-    async def term(self):
+    async def term(self, *, retires=False):
+        """`retires`: the block removes the leader's key, so the term may notice its end before the block does."""
         config = self._config
         if config.backend == "etcd":
             arbiter = EtcdArbiter(config.etcd, "here:1", lambda *_: None)
@@ -45,6 +46,9 @@ class Place:
             async with arbiter.term() as storage:
                 storage.found = {it.job.run_id: it for it in await storage.backend.load(7.0)}
                 yield storage
+        except NotLeader:
+            if not retires:
+                raise
         finally:
             await arbiter.close()
 
@@ -143,7 +147,7 @@ def test_one_candidate_leads_and_the_next_follows_without_a_wait(place):
 
 def test_clients_find_the_leader_and_only_the_outcome_outlives_the_job(place):
     async def story():
-        async with place.term() as storage:
+        async with place.term(retires=True) as storage:
             await storage.backend.write(job(nodes=2), expected=0)
             await storage.stores("stores").write("x", {"a": b"1"})
             await storage.publish(Hint("[::1]:7", "ab", 3))
@@ -169,7 +173,7 @@ def test_clients_find_the_leader_and_only_the_outcome_outlives_the_job(place):
 def test_the_notes_and_the_outcome_of_a_leader_have_a_version(place, version, caplog):
     async def story():
         config = load(["--only-job=run", "--hosted-by=b", "--backend=folder", "--folder=/unused"], {})
-        async with place.term() as storage:
+        async with place.term(retires=True) as storage:
             await storage.retire(zlib.compress(msgspec.msgpack.encode({"version": 2})), 300.0)
         async with place.term() as storage:
             notes = storage.stores("tenure")
