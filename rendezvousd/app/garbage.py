@@ -15,7 +15,7 @@ LITTLE = 0.1  # of the new objects; gRPC leaves a few in a cycle for each stream
 FULL_S = 600.0  # interval of full collections, which find cycles among the excluded objects
 
 
-async def keep_collector_away(streams: Sized = ()) -> None:
+async def keep_collector_away(streams: Sized) -> None:
     """Keep garbage collection away from the code that nodes wait for, until cancelled."""
 
     known = 0  # streams at the last collection

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -13,11 +12,10 @@ from rdzv.cli.options import Options
 from rdzv.cli.rdzv_conf import DEFAULT_JOIN_S, TORCH_STORE
 from rdzv.cli.rendezvous import NO_RUN_ID, without_notes
 from rdzv.hosting.host_rule import CannotHost, HostRule, is_host
-from rdzv.hosting.hosting import SERVER_CERT, HostPlan
+from rdzv.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
 from rdzv.hosting.meeting import meet
 from rdzv.hosting.moving import Meeting
 from rdzv.hosting.own_daemon import NotServing
-from rdzv.net import credentials
 from rdzv.net.arbiters import Etcd, Folder
 from rdzv.net.run_blocking import SLOW_AGAIN_S, run_blocking, run_slow
 from rendezvousd import aio
@@ -106,7 +104,7 @@ def host_plan(options: Options) -> HostPlan | None:
 
 def host_hint(options: Options) -> str:
     """Return how to get a daemon at the endpoint, for the line of a node that finds none; empty: it has its own."""
-    if options.arbiter is not None and credentials.uses_tls() and not os.environ.get(SERVER_CERT):
+    if options.arbiter is not None and lacks_certificate():
         return f"with TLS, only a node that has {SERVER_CERT} hosts it"
     if not options.endpoints:
         return ""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -17,10 +17,16 @@ from rdzv.net import credentials
 from rdzv.net.endpoints import is_loopback
 
 SERVER_CERT = "RENDEZVOUSD_TLS_CERT"  # the daemon's --tls-cert
+SERVER_KEY = "RENDEZVOUSD_TLS_KEY"
 REFUSED_S = 1.0  # connections must be refused for this time, so that a daemon that is just being started wins
 START_S = 5.0  # until it is clear whether this node hosts the daemon; a start takes 1 to 2 s
 STALE_NAME_S = 40  # Kubernetes' name servers keep an answer for 30 s, and then a node has to connect
 AGAIN_S = 0.5  # between two looks at a daemon that answers at the endpoint
+
+
+def lacks_certificate(environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether this node needs TLS, and a daemon that it hosts would have none."""
+    return credentials.uses_tls(environ) and not environ.get(SERVER_CERT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -58,7 +64,7 @@ class DaemonHost:
 
     async def run(self) -> None:
         """Host the daemon if this node has to, until cancelled. Raises CannotHost."""
-        if credentials.uses_tls() and not os.environ.get(SERVER_CERT):
+        if lacks_certificate():
             return  # its own daemon would have no TLS
         self._running = asyncio.current_task()
         self._quiet_until = asyncio.get_running_loop().time() + START_S

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, MutableMapping
 
 from rdzv.cli.rdzv_conf import RdzvConf
 from rdzv.hosting.host_rule import CannotHost
-from rdzv.hosting.hosting import SERVER_CERT
+from rdzv.hosting.hosting import SERVER_CERT, SERVER_KEY, lacks_certificate
 from rdzv.hosting.moving import Meeting
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem, local_address
@@ -21,7 +21,6 @@ from rendezvousd import folder_tree
 
 ETCD_TTL_S = 2  # etcd's minimum
 LOOPBACK = "127.0.0.1"
-SERVER_KEY = "RENDEZVOUSD_TLS_KEY"
 
 
 def meet(
@@ -53,7 +52,7 @@ def meet(
         for key, path in arbiter.access.items():
             if key != "user" and not os.access(path, os.R_OK):
                 raise CannotHost(f"{key} of etcd, {path}: no such file, or it cannot be read")
-    address, has_certificate = _address(arbiter, local_addr, is_alone=max_nodes == 1), bool(environ.get(SERVER_CERT))
+    address = _address(arbiter, local_addr, is_alone=max_nodes == 1)
     return Meeting(
         arbiter=arbiter,
         run_id=run_id,
@@ -61,9 +60,8 @@ def meet(
         max_nodes=max_nodes,
         ttl_s=ttl_s,
         address=address,
-        certified_name=_certified_name(address, environ) if may_host and has_certificate else "",
-        # without a certificate, its own daemon would have no TLS
-        may_host=may_host and (has_certificate or not credentials.uses_tls(environ)),
+        certified_name=_certified_name(address, environ) if may_host and environ.get(SERVER_CERT) else "",
+        may_host=may_host and not lacks_certificate(environ),
         ports=conf.master_port_range,
     )
 

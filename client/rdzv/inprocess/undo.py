@@ -111,29 +111,26 @@ class _Owner:
             it.release()
         self._tensors: list[torch.Tensor] = []
         self._stamps: tuple[list[int], list[int]] = [], []
-        self._is_calm = False  # none is copied or compared in this step
+        # None is copied or compared in this step, and `followed` lacks its tensors and stamps.
+        self._is_calm = False
         self._has_copies = False
-        self._is_ahead = False  # of `followed`, which has the tensors and stamps of an earlier step
 
     def begin(self, tensors: list[torch.Tensor], *, audits: bool, are_parameters: bool) -> None:
         stamps = torch_private.stamps(tensors)
-        if self._is_calm and not audits and (not self._has_copies or stamps == self._stamps):
-            self._is_ahead = True
-        else:
+        if not self._is_calm or audits or (self._has_copies and stamps != self._stamps):
             for it, tensor in zip(self.each(), tensors, strict=True):
                 it.begin(tensor, audits=audits, is_parameter=are_parameters)
             self._is_calm = not any(it.changes_early or it.is_compared for it in self.followed)
             self._has_copies = any(it.copy is not None for it in self.followed)
             for it in self.followed if self._is_calm else ():
                 it.tensor = None  # the script may replace it
-            self._is_ahead = self._is_calm
         self._tensors, self._stamps = tensors, stamps
 
     def each(self) -> list[_Followed]:
-        if self._is_ahead:
+        if self._is_calm:
             for it, tensor, address, version in zip(self.followed, self._tensors, *self._stamps, strict=True):
                 it.tensor, it.stamp = tensor, (address, version)
-        self._is_calm = self._is_ahead = False
+        self._is_calm = False
         return self.followed
 
     def suspects(self) -> list[_Followed]:
