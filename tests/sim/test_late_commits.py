@@ -4,18 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
 from rendezvousd.backends.etcd_order import OrderedWrites
+from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.test_mutations import mutated
 from tests.sim.world.cluster import carry_out
 from tests.sim.world.plan import Fault, Wide
 from tests.sim.world.wide import plan
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
-    pytest.mark.usefixtures("killed_coroutines"),
-]
+pytestmark = KILLS_PROCESSES
 
 
 def test_a_late_commit_rolls_a_store_back_only_without_the_order_of_writes():

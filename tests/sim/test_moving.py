@@ -10,15 +10,13 @@ import pytest
 
 from rdzv.agent import left_out
 from rendezvousd.core.rules import hand_over
+from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.test_mutations import mutated
 from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide
 from tests.slow import HUNT
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
-    pytest.mark.usefixtures("killed_coroutines"),
-]
+pytestmark = KILLS_PROCESSES
 
 SEEDS = int(os.environ.get("MOVING_SEEDS", "150" if HUNT else "3"))
 ARBITERS = pytest.mark.parametrize("arbiter", ["etcd", "folder"])

@@ -27,16 +27,13 @@ from pathlib import Path
 
 import pytest
 
+from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
 from tests.sim.world.wide import SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED
 
-# A killed process leaves unfinished tasks.
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning"),
-    pytest.mark.usefixtures("killed_coroutines"),
-]
+pytestmark = KILLS_PROCESSES
 
 SEEDS = int(os.environ.get("SEEDS", "50"))
 CHUNK = 25
