@@ -142,9 +142,11 @@ class EtcdMember:
         self._send(signal.SIGCONT)
 
     def end(self) -> None:
+        """End it for good. Its log stays, but not its data, for which etcd reserves 128 MB."""
         if self.process is not None and self.process.poll() is None:
             self.thaw()
             self.kill()
+        shutil.rmtree(self.directory / self.name, ignore_errors=True)
 
     def _send(self, number: signal.Signals) -> None:
         assert self.process is not None

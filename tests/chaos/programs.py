@@ -23,6 +23,7 @@ from tests.daemon import ROOT
 
 DAEMON_PORT = 29400
 ETCD_PORT, ETCD_PEER_PORT = 2379, 2380
+ETCD_DATA = "etcd-data"  # in the directory of a run
 READY_S = 60.0
 TRAINING = Path(__file__).with_name("training.py")
 SURVIVING = Path(__file__).with_name("surviving_training.py")  # with rdzv.rounds()
@@ -100,9 +101,8 @@ class Program:
 def etcd_on(host: Host, directory: Path) -> Program:
     client = f"http://{host.address}:{ETCD_PORT}"
     peer = f"http://{host.address}:{ETCD_PEER_PORT}"
-    data = directory / "etcd-data"
     return Program("etcd", host, directory, [
-        str(etcd.binary()), "--name=m", f"--data-dir={data}",
+        str(etcd.binary()), "--name=m", f"--data-dir={directory / ETCD_DATA}",
         f"--listen-client-urls={client}", f"--advertise-client-urls={client}",
         f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}", f"--initial-cluster=m={peer}",
         *etcd.TICKS, *etcd.COMPACTION,

@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import math
 import os
+import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -23,6 +24,7 @@ from tests.chaos import faults, net
 from tests.chaos.job import MIN_NODES, NODES, ChaosJob
 from tests.chaos.programs import (
     DAEMON_PORT,
+    ETCD_DATA,
     ETCD_PORT,
     SURVIVING,
     TRAINING,
@@ -212,6 +214,7 @@ class ChaosRun:
         for program in [*self.launchers, *self.daemons, *([] if self.etcd is None else [self.etcd])]:
             if program.alive:
                 program.kill()
+        shutil.rmtree(self.directory / ETCD_DATA, ignore_errors=True)  # etcd reserves 128 MB
         for job in ended:
             job.note_left()
 

@@ -185,6 +185,7 @@ def test_a_learner_is_reported_and_replaced_by_a_voting_member(tmp_path: Path, p
             aio.run(story(learner, voter))
         finally:
             learner.end()
+    assert {path.name for path in tmp_path.iterdir()} == {"m0.log", "learner.log"}, "the data would fill the disk"
 
 
 def test_close_ends_current_and_later_calls(tmp_path: Path) -> None:
