@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import TypeVar
+
+from msgspec.structs import replace
 
 from rdzv.agent.facts import DesiredStateReceived, Fact, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
 from rdzv.agent.model import Assignment, DesiredState, JobWatermark, Status, Waiting, WaitReason

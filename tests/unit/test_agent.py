@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec.structs import replace
 
 from rdzv.agent.exit_codes import RUN_AGAIN
 from rdzv.agent.facts import (

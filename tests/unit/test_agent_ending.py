@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
 from rdzv.agent.facts import DaemonAway, DaemonRefused, DesiredStateReceived, LeaveRequested, TimePassed

@@ -7,11 +7,11 @@ breaks, ends, forgets and repeats at random.
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
 
 import hypothesis.strategies as st
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from msgspec.structs import replace
 
 from rdzv.agent.facts import (
     DaemonAway,

@@ -11,7 +11,8 @@ A SIGTERM usually follows the notice that a host is taken away. So the first one
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rdzv.agent import messages
 from rdzv.agent.facts import DrainRequested, LeaveRequested, StopPromised

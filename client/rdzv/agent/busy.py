@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rdzv.agent.progress_watch import Reading
 
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Look:
+class Look(Struct, frozen=True, kw_only=True):
     """What a worker's page and its process show."""
 
     reading: Reading
@@ -23,8 +23,7 @@ class Look:
     is_halted: bool  # by a signal
 
 
-@dataclass(slots=True, kw_only=True)
-class BusyWatch:
+class BusyWatch(Struct, kw_only=True):
     """Follows the workers through one wait. All durations are in seconds."""
 
     must_leave: bool  # their round is over already

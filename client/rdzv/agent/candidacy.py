@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 import math
-from dataclasses import dataclass
+
+from msgspec import Struct
 
 AT_ONCE = 3
 START_S = 2.0  # until a daemon that was started leads in a vacant arbiter, and its address can be read
@@ -22,8 +23,7 @@ class Role(enum.Enum):
     RUNNING = "running"  # it campaigns or leads
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Sight:
+class Sight(Struct, frozen=True, kw_only=True):
     """What a node knows of the leader. Instants are seconds of the node's clock."""
 
     host: str = ""  # the node of the last daemon that has answered; empty: none has
@@ -35,8 +35,7 @@ class Sight:
     is_vacant: bool = False  # it shows no leader, live or dead
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Candidate:
+class Candidate(Struct, frozen=True, kw_only=True):
     """The constant settings of a node."""
 
     name: str

@@ -5,43 +5,39 @@ Instants (`..._at`, `now`) are seconds of this machine's monotonic clock. Durati
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from rdzv.agent.hardware import Reading
 from rdzv.agent.model import DesiredState, LoopPhase, Watch, WorkerEvidence
 from rdzv.processes.facts import ForkedLife
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DesiredStateReceived:
+class DesiredStateReceived(Struct, frozen=True, kw_only=True):
     desired_state: DesiredState
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DaemonAway:
+class DaemonAway(Struct, frozen=True, kw_only=True):
     """An attempt to reach a daemon failed, or the stream to it broke. `text` has the endpoint and the error."""
 
     text: str
     later_round: int = 0  # the arbiter shows that this round was sealed without this node; 0: it shows none
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DaemonRefused:
+class DaemonRefused(Struct, frozen=True, kw_only=True):
     """A daemon refused this node. Trying again does not help."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CannotHost:
+class CannotHost(Struct, frozen=True, kw_only=True):
     """This node should host the daemon and cannot."""
 
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreOpened:
+class StoreOpened(Struct, frozen=True, kw_only=True):
     """`address`: the only one on which the store listens; empty: on all addresses of this host."""
 
     offer_id: str
@@ -49,14 +45,12 @@ class StoreOpened:
     address: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreFailed:
+class StoreFailed(Struct, frozen=True, kw_only=True):
     offer_id: str
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreLost:
+class StoreLost(Struct, frozen=True, kw_only=True):
     """An open store is gone. An empty `offer_id` means all stores. `unusable`: this host could not serve any store, so
     the next one would fail too."""
 
@@ -65,30 +59,25 @@ class StoreLost:
     unusable: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MasterReached:
+class MasterReached(Struct, frozen=True, kw_only=True):
     round_uid: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MasterUnreachable:
+class MasterUnreachable(Struct, frozen=True, kw_only=True):
     round_uid: str
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PeerTried:
+class PeerTried(Struct, frozen=True, kw_only=True):
     offer_id: str
     reached: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkersStarted:
+class WorkersStarted(Struct, frozen=True, kw_only=True):
     round_uid: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SpawnFailed:
+class SpawnFailed(Struct, frozen=True, kw_only=True):
     """A worker could not be started. Other workers may be running."""
 
     round_uid: str
@@ -96,8 +85,7 @@ class SpawnFailed:
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerEnded:
+class WorkerEnded(Struct, frozen=True, kw_only=True):
     round_uid: str
     local_rank: int
     exit_code: int
@@ -114,8 +102,7 @@ class WorkerEnded:
     life: ForkedLife | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkersGone:
+class WorkersGone(Struct, frozen=True, kw_only=True):
     """No process of the round is left, descendants included."""
 
     round_uid: str
@@ -123,8 +110,7 @@ class WorkersGone:
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkersSeen:
+class WorkersSeen(Struct, frozen=True, kw_only=True):
     """Which workers are busy. See rdzv.agent.busy."""
 
     round_uid: str
@@ -133,8 +119,7 @@ class WorkersSeen:
     saves: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkersBegan:
+class WorkersBegan(Struct, frozen=True, kw_only=True):
     """The first step of this worker follows `after_step`."""
 
     round_uid: str
@@ -142,8 +127,7 @@ class WorkersBegan:
     after_step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CollectiveFailed:
+class CollectiveFailed(Struct, frozen=True, kw_only=True):
     """A worker that can survive its round has an error like a victim, and the round has not broken."""
 
     round_uid: str
@@ -151,23 +135,20 @@ class CollectiveFailed:
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkersStopped:
+class WorkersStopped(Struct, frozen=True, kw_only=True):
     """All workers of the round were stopped without an order. torch's agent does this when one of them fails."""
 
     round_uid: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HangSuspected:
+class HangSuspected(Struct, frozen=True, kw_only=True):
     """A worker has made no progress for longer than its limit, or (`suspected` is False) all make progress again."""
 
     round_uid: str
     suspected: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EvidenceCollected:
+class EvidenceCollected(Struct, frozen=True, kw_only=True):
     """The reply to a hang check."""
 
     round_uid: str
@@ -176,8 +157,7 @@ class EvidenceCollected:
     step: int | None = None  # as in WorkerEnded
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LoopChanged:
+class LoopChanged(Struct, frozen=True, kw_only=True):
     """A worker that can survive its round has another phase. `text`: why it has left its loop."""
 
     round_uid: str
@@ -187,22 +167,19 @@ class LoopChanged:
     holds_state: bool = True  # for OUT: it can give the others the whole state
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkClosed:
+class LinkClosed(Struct, frozen=True, kw_only=True):
     """The socket to such a worker is closed."""
 
     local_rank: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Signalled:
+class Signalled(Struct, frozen=True, kw_only=True):
     """This launcher has received a signal that it handles."""
 
     signal: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaveRequested:
+class LeaveRequested(Struct, frozen=True, kw_only=True):
     """This launcher is asked to leave the job, by a signal or for another reason (signal 0)."""
 
     signal: int
@@ -210,8 +187,7 @@ class LeaveRequested:
     drained: bool = False  # after a DrainRequested, without an agreement
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrainRequested:
+class DrainRequested(Struct, frozen=True, kw_only=True):
     """This node must leave after its workers have saved their state, or after `grace_s`."""
 
     reason: str
@@ -219,8 +195,7 @@ class DrainRequested:
     by_daemon: bool = False  # an operator has asked the daemon
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StopPromised:
+class StopPromised(Struct, frozen=True, kw_only=True):
     """What the workers answer to PrepareStop, as in StopPromise."""
 
     round_uid: str
@@ -228,8 +203,7 @@ class StopPromised:
     refusal: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaseEnds:
+class LeaseEnds(Struct, frozen=True, kw_only=True):
     """No daemon has renewed the worker lease in time."""
 
     round_uid: str
@@ -237,38 +211,33 @@ class LeaseEnds:
     left_s: float  # until the workers are killed; 0: now
 
 
-@dataclass(frozen=True, slots=True)
-class ZygoteLearns:
+class ZygoteLearns(Struct, frozen=True):
     """The zygote has begun or finished learning the script's imports."""
 
     is_learning: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HardwareRead:
+class HardwareRead(Struct, frozen=True, kw_only=True):
     """The reply to the ReadHardware with this number."""
 
     number: int
     reading: Reading
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CommandChecked:
+class CommandChecked(Struct, frozen=True, kw_only=True):
     """The reply to the RunHealthCommand with this number. `failure`: for people; empty: the command has passed."""
 
     number: int
     failure: str
 
 
-@dataclass(frozen=True, slots=True)
-class Unreaped:
+class Unreaped(Struct, frozen=True):
     """This many killed processes have not ended. It comes before WorkersGone, and with 0 when they have."""
 
     count: int
 
 
-@dataclass(frozen=True, slots=True)
-class TimePassed:
+class TimePassed(Struct, frozen=True):
     pass
 
 

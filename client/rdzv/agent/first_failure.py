@@ -6,7 +6,7 @@ stop would end it before it has printed its exception, and one of the victims wo
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.model import Failure
 from rdzv.agent.orders import Order

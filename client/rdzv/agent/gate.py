@@ -7,7 +7,7 @@ see that most nodes fail the same check. The one exception is a killed worker th
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent import hardware
 from rdzv.agent.facts import CommandChecked, HardwareRead, Unreaped

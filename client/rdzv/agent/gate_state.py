@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from msgspec import Struct, field
 
 from rdzv.agent.hardware import Baseline, Finding
 
 EXIT = "exit"  # the check that all killed workers are reaped
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Gate:
+class Gate(Struct, frozen=True, kw_only=True):
     """The last result of the checks, and the check that runs."""
 
     baseline: Baseline = field(default_factory=Baseline)
@@ -32,8 +31,7 @@ class Gate:
     unreaped: int = 0  # processes that were killed, and have not ended
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Health:
+class Health(Struct, frozen=True, kw_only=True):
     """The part of a node's report, as in the protocol."""
 
     findings: tuple[Finding, ...] = ()

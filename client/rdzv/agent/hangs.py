@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.agent.model import WORKER_HUNG, Hang, WorkerGroup

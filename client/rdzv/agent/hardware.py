@@ -7,7 +7,8 @@ Links and ports are compared with earlier readings, because healthy hosts have s
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 # The built-in checks, and the site's own, as the protocol spells them.
 GPU, NVLINK, INFINIBAND, MEMORY, COMMAND = "gpu", "nvlink", "infiniband", "memory", "command"
@@ -35,8 +36,7 @@ APPLICATION_XIDS = frozenset((13, 31, 43, 68))
 SILENT_XIDS = frozenset((45, 63, 92, 121, 154))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GpuReading:
+class GpuReading(Struct, frozen=True, kw_only=True):
     """One GPU of the job. None: NVML cannot report this value here."""
 
     name: str  # for people: "GPU 3 (GPU-6f1c2a9e)"
@@ -52,8 +52,7 @@ class GpuReading:
     domain: str = ""  # its NVLink clique
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reading:
+class Reading(Struct, frozen=True, kw_only=True):
     """The hardware of a node at one moment."""
 
     gpus: Mapping[int, GpuReading] = field(default_factory=dict)  # by their position in the job, as local ranks are
@@ -62,16 +61,14 @@ class Reading:
     unknown: str = ""  # why something could not be read, if users should know
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class Finding(Struct, frozen=True, kw_only=True):
     """Why a node is unfit."""
 
     check: str
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Baseline:
+class Baseline(Struct, frozen=True, kw_only=True):
     """What earlier readings have shown."""
 
     links: frozenset[tuple[int, int]] = frozenset()  # GPUs and their NVLinks that were ever up

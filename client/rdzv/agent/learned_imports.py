@@ -6,7 +6,9 @@ How far a worker has got is its step, if the script reports steps, and otherwise
 from __future__ import annotations
 
 import signal
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rdzv.agent.facts import WorkerEnded
 from rdzv.agent.model import PRELOAD, Cause
@@ -20,8 +22,7 @@ NOISE_S = 1.0
 _CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reach:
+class Reach(Struct, frozen=True, kw_only=True):
     """How far the workers of one zygote have got."""
 
     generation: int
@@ -36,8 +37,7 @@ class Reach:
         return self.ran_s < min(AS_FAR * earlier.ran_s - NOISE_S, FAR_S)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LearnedImports:
+class LearnedImports(Struct, frozen=True, kw_only=True):
     earlier: Reach | None = None  # the furthest of all zygotes before the present one
     present: Reach | None = None
     has_fallen_back: bool = False

@@ -10,7 +10,9 @@ Instants are seconds of CLOCK_BOOTTIME, which also counts while the machine slee
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, replace
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 # The normal stop kills this long before the watchdog does. The watchdog would also end the helpers, and the next round
 # would start later.
@@ -21,8 +23,7 @@ NOTICE = 1 / 4
 UNANSWERED_MAX = 64
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerLease:
+class WorkerLease(Struct, frozen=True, kw_only=True):
     """The lease of the workers of one round."""
 
     round_uid: str

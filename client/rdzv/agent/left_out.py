@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.orders import LogLine, Order, Topic
 from rdzv.agent.state import Agent

@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
 from typing import TypeAlias
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from rdzv.agent.gate_state import Health
 
@@ -53,8 +55,7 @@ class Outcome(enum.Enum):
     DRAINED = "drained"  # all its nodes were
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobWatermark:
+class JobWatermark(Struct, frozen=True, kw_only=True):
     """The greatest values of the job that this node has received."""
 
     job_uid: str = ""
@@ -66,8 +67,7 @@ class JobWatermark:
     charged_round_uid: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
+class Assignment(Struct, frozen=True, kw_only=True):
     """The seat of this node in a round, and what its workers need."""
 
     round: int
@@ -94,8 +94,7 @@ class Assignment:
         return not self.master_offer_id.endswith(UNSERVED)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class Failure(Struct, frozen=True, kw_only=True):
     """How one worker process failed. `signal` is 0 if no signal ended it."""
 
     rank: int
@@ -111,8 +110,7 @@ class Failure:
     preceding: str = ""  # the lines of its stderr before the traceback
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Cause:
+class Cause(Struct, frozen=True, kw_only=True):
     """Why a round broke or a job failed, according to the daemon."""
 
     kind: str  # as named in the protocol; empty: this node itself found the cause
@@ -123,8 +121,7 @@ class Cause:
     final: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Startup:
+class Startup(Struct, frozen=True, kw_only=True):
     """Where the last start of this node's workers has spent its time. Only for people."""
 
     round: int  # 0: it has had none
@@ -133,22 +130,19 @@ class Startup:
     not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Waiting:
+class Waiting(Struct, frozen=True, kw_only=True):
     reason: WaitReason
     left_s: float = 0.0  # until the daemon decides in any case; 0: no limit
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ended:
+class Ended(Struct, frozen=True, kw_only=True):
     outcome: Outcome
     exit_code: int
     cause: Cause | None = None
     may_exit: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Removed:
+class Removed(Struct, frozen=True, kw_only=True):
     by: str
     reason: str
     exit_code: int
@@ -157,16 +151,14 @@ class Removed:
 Status: TypeAlias = Assignment | Waiting | Ended | Removed
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgreedStop:
+class AgreedStop(Struct, frozen=True, kw_only=True):
     """The workers of the active round must stop between two steps."""
 
     call: int  # the call of should_stop() at which all stop; 0: not agreed yet
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobWork:
+class JobWork(Struct, frozen=True, kw_only=True):
     """What the daemon knows of the work of all nodes."""
 
     asks: bool = False  # whether the workers can leave the active round
@@ -175,8 +167,7 @@ class JobWork:
     went_back: str = ""  # to print
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DesiredState:
+class DesiredState(Struct, frozen=True, kw_only=True):
     """The daemon's whole desired state of one node. `active_round_uid` names the only round whose workers may run."""
 
     term: str
@@ -237,8 +228,7 @@ class Watch(enum.Enum):
     LEAVE = "they must leave their round"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Work:
+class Work(Struct, frozen=True, kw_only=True):
     """What the workers would lose if they were stopped now, and what they have lost. As in the protocol."""
 
     answers: bool = False
@@ -249,16 +239,14 @@ class Work:
     went_back: tuple[int, int] | None = None  # from which step, and to which
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StopPromise:
+class StopPromise(Struct, frozen=True, kw_only=True):
     """No worker of this node gets past this call of should_stop() without the daemon's word."""
 
     call: int = 0  # counted from 1; 0: no promise
     refusal: str = ""  # why the workers cannot stop by themselves
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Collective:
+class Collective(Struct, frozen=True, kw_only=True):
     """The last collective that a worker has called in a process group."""
 
     group: str
@@ -267,8 +255,7 @@ class Collective:
     pending: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerEvidence:
+class WorkerEvidence(Struct, frozen=True, kw_only=True):
     """What one worker does. Everything but its ranks may be unknown."""
 
     rank: int
@@ -286,8 +273,7 @@ class WorkerEvidence:
     steps: int = 0  # grows with its steps
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Hang:
+class Hang(Struct, frozen=True, kw_only=True):
     """What this node knows of workers that may hang."""
 
     suspected: bool = False  # a worker has made no progress for longer than its limit
@@ -296,8 +282,7 @@ class Hang:
     no_progress: bool = False  # if the round breaks, more restarts would not help
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerGroup:
+class WorkerGroup(Struct, frozen=True, kw_only=True):
     """The workers of this node in one round. A node has one worker group at a time, and keeps the last one."""
 
     assignment: Assignment
@@ -350,8 +335,7 @@ class WorkerGroup:
         return replace(self, phase=phases.get(self.phase, self.phase))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Offer:
+class Offer(Struct, frozen=True, kw_only=True):
     """A fresh bootstrap store, and the round that this node knows to be over. Without a port it is being opened."""
 
     offer_id: str
@@ -363,8 +347,7 @@ class Offer:
     unconfirmed: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Progress:
+class Progress(Struct, frozen=True, kw_only=True):
     """What the workers of this node have reported of their training, for people."""
 
     workers: int  # that have reported anything
@@ -377,8 +360,7 @@ class Progress:
     facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeReport:
+class NodeReport(Struct, frozen=True, kw_only=True):
     """The whole actual state of a node, without the constant parts. It is sent to the daemon."""
 
     resumed: bool = False

@@ -5,13 +5,13 @@ Each launcher counts for its own workers, because only they report their steps t
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from msgspec import Struct
+from msgspec.structs import replace
 
 from rdzv.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, WorkerGroup
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Steps:
+class Steps(Struct, frozen=True, kw_only=True):
     """What the workers of this node have reached in the rounds so far."""
 
     greatest: int | None = None  # the greatest step; None: they have never reported one

@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass
 from typing import TypeAlias
+
+from msgspec import Struct
 
 from rdzv.agent.model import Assignment, Cause, NodeReport, Offer
 
 
-@dataclass(frozen=True, slots=True)
-class OpenStore:
+class OpenStore(Struct, frozen=True):
     offer_id: str
 
 
-@dataclass(frozen=True, slots=True)
-class DropStore:
+class DropStore(Struct, frozen=True):
     offer_id: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReachMaster:
+class ReachMaster(Struct, frozen=True, kw_only=True):
     """Check whether the round's bootstrap store can be reached. `own_port`: this node's own store had it; 0: none."""
 
     round_uid: str
@@ -29,32 +27,28 @@ class ReachMaster:
     own_port: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class ReachPeer:
+class ReachPeer(Struct, frozen=True):
     """Connect to the store that another node offers, after `after_s`. The answer is PeerTried."""
 
     offer: Offer
     after_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True)
-class Spawn:
+class Spawn(Struct, frozen=True):
     """Start the workers of a round. `survivors`: the local ranks whose processes go on in it."""
 
     assignment: Assignment
     survivors: frozenset[int] = frozenset()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CollectEvidence:
+class CollectEvidence(Struct, frozen=True, kw_only=True):
     """Find out what each worker does, for the hang check with this number."""
 
     round_uid: str
     check: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Stop:
+class Stop(Struct, frozen=True, kw_only=True):
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
     after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
     `survivors`: the local ranks that are left alone. `after_s`: see rdzv.agent.agreed_stop.ECHO_S."""
@@ -67,96 +61,82 @@ class Stop:
     after_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SignalWorkers:
+class SignalWorkers(Struct, frozen=True, kw_only=True):
     """Send a signal to each worker. `after_s`: as in Stop."""
 
     signal: int
     after_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class SpareWorkers:
+class SpareWorkers(Struct, frozen=True):
     """Let workers go on that have received a SIGTERM from outside. See rdzv.page.sigterm."""
 
 
-@dataclass(frozen=True, slots=True)
-class LeaveRound:
+class LeaveRound(Struct, frozen=True):
     """Ask these workers to leave their round and to wait for the next one. Start no further worker."""
 
     local_ranks: frozenset[int]
 
 
-@dataclass(frozen=True, slots=True)
-class PeerFinished:
+class PeerFinished(Struct, frozen=True):
     """Notify these workers that another one of their round has ended without a failure."""
 
     local_ranks: frozenset[int]
 
 
-@dataclass(frozen=True, slots=True)
-class GiveUp:
+class GiveUp(Struct, frozen=True):
     """Close the sockets to these workers, which have not left their round in time. `kill`: also kill them."""
 
     local_ranks: frozenset[int]
     kill: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Dismiss:
+class Dismiss(Struct, frozen=True):
     """Notify all workers that no round follows for them."""
 
 
-@dataclass(frozen=True, slots=True)
-class KillNow:
+class KillNow(Struct, frozen=True):
     """Kill at once in the current stop."""
 
 
-@dataclass(frozen=True, slots=True)
-class PrepareStop:
+class PrepareStop(Struct, frozen=True):
     """Ask the workers at which call of should_stop() they can stop. The answer is StopPromised."""
 
     round_uid: str
 
 
-@dataclass(frozen=True, slots=True)
-class StopAt:
+class StopAt(Struct, frozen=True):
     """Let the workers stop at this call of should_stop()."""
 
     round_uid: str
     call: int
 
 
-@dataclass(frozen=True, slots=True)
-class OpenGate:
+class OpenGate(Struct, frozen=True):
     """Let the workers go on after a PrepareStop."""
 
     round_uid: str
 
 
-@dataclass(frozen=True, slots=True)
-class ReadHardware:
+class ReadHardware(Struct, frozen=True):
     """Read the state of the GPUs and ports. The answer is HardwareRead."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True)
-class RunHealthCommand:
+class RunHealthCommand(Struct, frozen=True):
     """Run the site's own check. The answer is CommandChecked."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class EndChecks:
+class EndChecks(Struct, frozen=True, kw_only=True):
     """Kill the site's check if it runs. `listens`: record Xids for the next reading; otherwise release the GPUs."""
 
     listens: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SendReport:
+class SendReport(Struct, frozen=True, kw_only=True):
     """Send this report to the daemon, at once or with the next heartbeat."""
 
     report: NodeReport
@@ -170,8 +150,7 @@ class Topic(enum.Enum):
     WARN = "warn"
 
 
-@dataclass(frozen=True, slots=True)
-class LogLine:
+class LogLine(Struct, frozen=True):
     """A line for the console. `cause` is only for Topic.CAUSE. The line may be held back for `after_s`, because another
     line may replace it."""
 
@@ -181,8 +160,7 @@ class LogLine:
     after_s: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Exit:
+class Exit(Struct, frozen=True, kw_only=True):
     """End the launcher. The last report has `flush_s` at most to reach the daemon."""
 
     code: int

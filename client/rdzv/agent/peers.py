@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.facts import PeerTried
 from rdzv.agent.orders import Order, ReachPeer

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+
+from msgspec import Struct, field
 
 from rdzv.page.layout import WAITS, Stage
 
@@ -18,8 +19,7 @@ STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Limits:
+class Limits(Struct, frozen=True, kw_only=True):
     """How long a worker may make no progress, in seconds. None: no limit."""
 
     steps_s: float | None = None
@@ -32,8 +32,7 @@ class Limits:
         return self.learns or any(it is not None for it in (self.steps_s, self.start_s, self.sleep_s))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Reading:
+class Reading(Struct, frozen=True, kw_only=True):
     """What a worker's page shows."""
 
     changed: int  # another value than last time: it has made progress; 0: it has never reported any
@@ -50,8 +49,7 @@ class Reading:
         return bool(self.changed) and not self.done and self.stage is Stage.STEPS
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Idle:
+class Idle(Struct, frozen=True, kw_only=True):
     """How long a worker has made no progress, and how long it may. Both in seconds; a limit of 0 is none."""
 
     idle_s: float
@@ -63,8 +61,7 @@ class Idle:
         return self.idle_s >= self.limit_s > 0
 
 
-@dataclass(slots=True)
-class ProgressWatch:
+class ProgressWatch(Struct):
     """Counts the time without progress of each worker, round after round."""
 
     limits: Limits

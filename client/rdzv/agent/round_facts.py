@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent import agreed_stop, messages, survivors, work
 from rdzv.agent.facts import (

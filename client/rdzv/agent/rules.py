@@ -6,8 +6,9 @@ Each rule is a function (agent, now) → (agent, orders).
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
 from typing import TypeAlias
+
+from msgspec.structs import replace
 
 from rdzv.agent import agreed_stop, first_failure, gate, messages, peers, survivors, work
 from rdzv.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+
+from msgspec import Struct, field
+from msgspec.structs import replace
 
 from rdzv.agent.facts import DrainRequested, LeaveRequested
 from rdzv.agent.gate_state import Gate, Health, unreaped
@@ -27,8 +29,7 @@ from rdzv.agent.no_progress import Steps
 from rdzv.agent.orders import Stop
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Config:
+class Config(Struct, frozen=True, kw_only=True):
     """The constant settings of a node."""
 
     node_uid: str
@@ -60,8 +61,7 @@ class Config:
     on_step_loss: str = "warn"  # "fail": the job ends
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Away:
+class Away(Struct, frozen=True, kw_only=True):
     """No daemon answers."""
 
     since: float
@@ -69,15 +69,13 @@ class Away:
     reported: bool = False  # the console has a line about it
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StoreTrouble:
+class StoreTrouble(Struct, frozen=True, kw_only=True):
     since: float
     retry_at: float
     text: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HeldStop:
+class HeldStop(Struct, frozen=True, kw_only=True):
     """A stop that waits for workers to leave their round."""
 
     order: Stop
@@ -87,8 +85,7 @@ class HeldStop:
     is_final: bool = False  # it waits for no busy worker
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Agent:
+class Agent(Struct, frozen=True, kw_only=True):
     """The whole state of a node. It is immutable: each fact returns a new one."""
 
     config: Config

@@ -19,7 +19,8 @@ It has `terminated` when none of its processes is left. Only then may the node o
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rdzv.agent import agreed_stop, gate, left_out, messages, peers, round_facts, survivors
 from rdzv.agent.facts import (

@@ -13,7 +13,8 @@ A stop is held back while a worker is IN, for `Config.leave_round_s` at most. Th
 from __future__ import annotations
 
 import signal
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rdzv.agent import messages, work
 from rdzv.agent.agreed_stop import echo_left_s

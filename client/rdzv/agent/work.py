@@ -5,7 +5,7 @@ The launcher looks at the workers for as long as `watch` asks for it, and report
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec.structs import replace
 
 from rdzv.agent.facts import WorkersBegan, WorkersSeen
 from rdzv.agent.model import (

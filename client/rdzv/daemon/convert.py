@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from operator import attrgetter
 from typing import Any
 
 from google.protobuf.message import Message
+from msgspec import Struct
 
 import rdzv
 from rdzv.agent.gate_state import Health
@@ -67,9 +68,9 @@ _OUTCOMES = {
 }
 
 
-def _shared(value: type[Any], message: type[Message], *, without: str = "") -> Callable[[Any], dict[str, Any]]:
+def _shared(value: type[Struct], message: type[Message], *, without: str = "") -> Callable[[Any], dict[str, Any]]:
     """Return a function that reads the fields that both types have, from an object of either type."""
-    names = [f.name for f in fields(value) if f.name in message.DESCRIPTOR.fields_by_name and f.name != without]
+    names = [name for name in value.__struct_fields__ if name in message.DESCRIPTOR.fields_by_name and name != without]
     read = attrgetter(*names)
     return lambda source: dict(zip(names, read(source), strict=True))
 

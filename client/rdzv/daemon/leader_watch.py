@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from rdzv.agent import messages
 from rdzv.agent.candidacy import Sight

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from dataclasses import fields
 
 from rdzv.agent import step as agents
 from rdzv.cli.options import Options
@@ -25,9 +24,9 @@ def agent_config(
     never_replaced: bool,
 ) -> agents.Config:
     """Return the constant settings of a node. A field with the name and the type of an option gets its value."""
-    typed = {(it.name, it.type) for it in fields(Options)}
+    typed = Options.__annotations__.items() & agents.Config.__annotations__.items()
     return agents.Config(
-        **{it.name: getattr(options, it.name) for it in fields(agents.Config) if (it.name, it.type) in typed},
+        **{name: getattr(options, name) for name, _ in typed},
         node_uid=node_uid,
         serves_stores=serves_stores,
         endpoints=format_place(options.arbiter or endpoints, ", "),

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 from rdzv.agent import facts, messages
 from rdzv.agent.model import DesiredState, WorkerEvidence, WorkerGroup, WorkerGroupPhase

@@ -12,10 +12,12 @@ import json
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime, timezone
 from typing import Any
 from urllib.parse import urlsplit
+
+from msgspec.structs import replace
 
 from rdzv.agent import messages
 from rdzv.agent.model import Progress, WorkerGroup

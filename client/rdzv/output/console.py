@@ -7,9 +7,11 @@ import re
 import textwrap
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from signal import SIGINT
 from typing import TYPE_CHECKING, Protocol
+
+from msgspec.structs import replace
 
 from rdzv.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.agent.orders import Exit, LogLine, Topic

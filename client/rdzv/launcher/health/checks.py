@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import signal
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+
+from msgspec.structs import replace
 
 from rdzv.agent import facts, orders
 from rdzv.agent.gate import MEMORY_WAIT_S

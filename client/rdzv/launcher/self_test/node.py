@@ -11,6 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from msgspec import structs
+
 import rdzv
 from rdzv.agent import orders
 from rdzv.agent.model import Waiting, WaitReason
@@ -63,11 +65,11 @@ class SelfTestNode(Launcher):
         if self._was_spare and self._agent.worker_group is None and not end.code:
             faults = "; ".join(it.text for it in self._agent.gate.failed)
             os.write(1, f"self-test {f'failed: {faults}' if faults else 'skipped: this node was a spare'}\n".encode())
-            return replace(end, code=int(bool(faults)))
+            return structs.replace(end, code=int(bool(faults)))
         problem = _problem(end) if end.code else ""
         text, has_passed = report.table(rows, problem, self._versions())
         os.write(1, text.encode(errors="replace"))
-        return replace(end, code=0 if has_passed else 1 if end.is_outcome else end.code or 1)
+        return structs.replace(end, code=0 if has_passed else 1 if end.is_outcome else end.code or 1)
 
     def _after_step(self) -> None:
         super()._after_step()
