@@ -9,16 +9,19 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 
+from tests.forked_daemon import ForkedDaemon
 from tests.ports import free_port
+from tests.slow import HUNT
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
 @dataclass
 class DaemonProcess:
-    process: subprocess.Popen[bytes]
+    process: subprocess.Popen[bytes] | ForkedDaemon
     endpoint: str
     log: Path
 
@@ -33,21 +36,26 @@ class DaemonProcess:
         return self.log.read_text()
 
 
-@contextlib.contextmanager
-def daemon(directory: Path, *options: str, listen: str = "") -> Iterator[DaemonProcess]:
-    """Run `rendezvousd` in this scope. It serves when the scope begins. By default it listens on a port that stays free
-    when it ends, because another daemon may follow it there."""
-    listen = listen or f"127.0.0.1:{free_port()}"
-    reader, writer = os.pipe()
-    log = directory / f"daemon-{os.urandom(3).hex()}.log"
-    command = [sys.executable, "-m", "rendezvousd", "--listen", listen, "--ready-fd", str(writer), *options]
-    if not listen.startswith(("127.", "localhost")) and "--secure" not in options:
-        command.append("--insecure")
+def _start(arguments: list[str], log: Path, ready: Connection) -> subprocess.Popen[bytes]:
+    command = [sys.executable, "-m", "rendezvousd", *arguments, "--ready-fd", str(ready.fileno())]
     with log.open("wb") as out:
-        process = subprocess.Popen(command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, pass_fds=(writer,))
-    os.close(writer)
+        return subprocess.Popen(command, stdout=out, stderr=out, stdin=subprocess.DEVNULL, pass_fds=(ready.fileno(),))
+
+
+@contextlib.contextmanager
+def daemon(directory: Path, *options: str, listen: str = "", forked: bool = not HUNT) -> Iterator[DaemonProcess]:
+    """Run `rendezvousd` in this scope. It serves when the scope begins. By default it listens on a port that stays free
+    when it ends, because another daemon may follow it there. `forked`: False if Python's start or exit matters."""
+    listen = listen or f"127.0.0.1:{free_port()}"
+    log = directory / f"daemon-{os.urandom(3).hex()}.log"
+    arguments = ["--listen", listen, *options]
+    if not listen.startswith(("127.", "localhost")) and "--secure" not in options:
+        arguments.append("--insecure")
+    reader, writer = Pipe(duplex=False)
+    with writer:
+        process = (ForkedDaemon if forked else _start)(arguments, log, writer)
     try:
-        with os.fdopen(reader) as ready:
+        with reader, open(reader.fileno(), closefd=False) as ready:
             endpoint = ready.readline().strip()
         assert endpoint, f"the daemon did not start: {log.read_text()}"
         yield DaemonProcess(process, endpoint, log)

@@ -109,7 +109,7 @@ def main(version):
             for token in (["alice", "--roles=operator,reader"], ["team b", "--jobs=run #b-*"]):
                 create = ["token", "create", *token, f"--file={folder / 'tokens'}"]
                 subprocess.run([sys.executable, "-m", "rdzv.ctl", *create], check=True, stdout=subprocess.DEVNULL)
-        with daemon(Path(name), *options) as served:
+        with daemon(Path(name), *options, forked=False) as served:
             for file, content in aio.run(record_state(served, cluster, version)).items():
                 (folder / file).write_text(json.dumps(content, indent=1) + "\n")
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))

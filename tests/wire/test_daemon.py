@@ -95,14 +95,14 @@ def test_it_informs_its_nodes_when_it_stops_and_exits_with_0(tmp_path: Path, num
             assert error.code() == grpc.StatusCode.UNAVAILABLE
             assert "shutting down" in (error.details() or "")
 
-    with daemon(tmp_path) as served:
+    with daemon(tmp_path, forked=False) as served:
         asyncio.run(story(served.endpoint, lambda: served.send(number)))
         assert served.process.wait(30) == 0
     assert "Traceback" not in served.text()
 
 
 def test_it_prints_one_line_when_it_serves(tmp_path: Path) -> None:
-    with daemon(tmp_path) as served:
+    with daemon(tmp_path, forked=False) as served:
         assert served.text().strip().endswith(f"serves on {served.endpoint} (memory)")
         assert len(served.text().splitlines()) == 1
 

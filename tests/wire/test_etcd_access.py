@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import ssl
 import subprocess
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -178,6 +179,12 @@ def speak_tls(member: EtcdMember, certificate: Path, clients: Authority | None =
     member.start()
 
 
+def shows_certificate(member: EtcdMember) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(ssl.get_server_certificate(("127.0.0.1", member.client_port), timeout=PATIENCE_S))
+    return False
+
+
 def tls_access(member: EtcdMember, ca: Path, certificate: Path | None = None) -> Access:
     cert, key = ("", "") if certificate is None else (f"{certificate}.pem", f"{certificate}.key")
     return access(EtcdOptions(endpoints=(member.endpoint,), ca=str(ca), cert=cert, key=key))
@@ -309,6 +316,7 @@ def test_a_daemon_without_access_to_etcd_logs_the_reason_and_serves_when_it_has_
     with etcd(tmp_path) as cluster:
         (member,) = cluster.members
         speak_tls(member, ca.sign("good"))
+        aio.run(until(lambda: shows_certificate(member)))  # or the first reason would be another one
         options = (f"--etcd-endpoints={member.endpoint}", f"--etcd-ca={trusted}", "--log-format=json")
         with daemon(tmp_path, "--backend=etcd", *options) as served:
             aio.run(story(member, served))

@@ -72,7 +72,9 @@ def test_they_disturb_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ki
     (tmp_path / "tokens").write_text(TOKENS)
     monkeypatch.setenv(credentials.TOKEN, OURS)
     http = free_port()
-    with daemon(tmp_path, PATIENT, f"--token-file={tmp_path / 'tokens'}", f"--http=127.0.0.1:{http}") as served:
+    with daemon(
+        tmp_path, PATIENT, f"--token-file={tmp_path / 'tokens'}", f"--http=127.0.0.1:{http}", forked=False
+    ) as served:
         process = psutil.Process(served.process.pid)
 
         async def story() -> None:
