@@ -34,16 +34,16 @@ ENDS = ("0", "0.05", "1", "2", "16", "256", "65536", "524288", "4294967", "21474
 
 def ends(name: str) -> list[str]:
     """Return the least and the greatest of these numbers that the option accepts."""
-    taken = []
-    for text in sorted(ENDS, key=float):
-        try:
-            load([f"--{name}={text}"], {})
-        except ConfigError as error:
-            if str(error).startswith(f"--{name}={text}: expected"):
-                continue
-        taken.append(text)
-    assert taken
-    return [taken[0], taken[-1]]
+    rising = sorted(ENDS, key=float)
+    return [next(text for text in texts if is_in_range(name, text)) for texts in (rising, reversed(rising))]
+
+
+def is_in_range(name: str, text: str) -> bool:
+    try:
+        load([f"--{name}={text}"], {})
+    except ConfigError as error:
+        return not str(error).startswith(f"--{name}={text}: expected")
+    return True
 
 
 CASES = [(option.name, text) for option in NUMBERS for text in ends(option.name)]

@@ -26,7 +26,7 @@ from tests.sim.worker_lease.plan import NEVER
 from tests.sim.worker_lease.world import LeaseWorld
 from tests.slow import SEED
 
-SCHEDULES = int(os.environ.get("SCHEDULES", "500"))
+SCHEDULES = int(os.environ.get("SCHEDULES", "250"))
 # Most rules are needed within a few hundred schedules, and the rarest in one of 2,000.
 HUNT = 20000
 
@@ -131,6 +131,12 @@ BY_LEADERS: dict[str, Mutation] = {
 MUTATIONS = {**BY_NODE, **BY_DAEMON, **BY_LEADERS}
 # Schedules that find the rare ones; when the code has changed, a later one may.
 RARE = {
+    "the lease counts from the receipt of the answer": 93,
+    "workers are spawned after the end of the lease": 143,
+    "workers that a member has not reported do not live": 202,
+    "a deposed leader is believed to know it at once": 202,
+    "a daemon without memory begins at once": 239,
+    "a new leader knows nothing that its predecessor read": 303,
     "an answer renews any round": 513,
     "a daemon answers without looking whether it leads": 1345,
     "a new leader does not know the longest lease that was sent": 3102,

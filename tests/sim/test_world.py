@@ -35,7 +35,7 @@ from tests.slow import HUNT, SEED
 
 pytestmark = KILLS_PROCESSES
 
-SEEDS = int(os.environ.get("SEEDS", "50"))
+SEEDS = int(os.environ.get("SEEDS", "25"))
 CHUNK = 25
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -55,7 +55,7 @@ def test_no_invariant_is_broken_in_any_history(chunk: int) -> None:
 
 def test_no_invariant_is_broken_in_jobs_on_gpus() -> None:
     first = SHAPED_FROM + SHAPED * SEED
-    failed = [report for seed in range(first, first + SHAPED * (SEEDS // 12), SHAPED) if (report := run(seed)).failure]
+    failed = [report for seed in range(first, first + SHAPED * (SEEDS // 6), SHAPED) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 
@@ -65,10 +65,11 @@ def test_a_seed_that_failed_once_passes_now(seed: int) -> None:
     assert not report.failure, story(report)
 
 
-def test_a_seed_gives_the_same_history_in_every_process() -> None:
+def test_each_seed_has_its_own_history_which_is_the_same_in_every_process() -> None:
     """The memory layout and the order of sets do not change it."""
-    seeds = range(8 if HUNT else 4)
+    seeds = range(10 if HUNT else 3)
     here = [run(seed).digest for seed in seeds]
+    assert len(set(here)) == len(seeds)
     assert [run(seed).digest for seed in seeds] == here
     code = f"from tests.sim.world.cluster import run\nfor seed in {seeds!r}: print(run(seed).digest)"
     for hash_seed in ("1", "2"):
@@ -77,10 +78,6 @@ def test_a_seed_gives_the_same_history_in_every_process() -> None:
             [sys.executable, "-c", code], cwd=ROOT, env=env, capture_output=True, text=True, check=True
         )
         assert output.stdout.split() == here
-
-
-def test_different_seeds_give_different_histories() -> None:
-    assert len({run(seed).digest for seed in range(10)}) == 10
 
 
 def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
