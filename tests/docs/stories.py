@@ -80,6 +80,7 @@ def a_worker_fails(jobs: JobHarness) -> str:
 
 @story
 def a_worker_hangs(jobs: JobHarness) -> str:
+    jobs.real_torch = True
     jobs.daemon()
     options = ["--hang-timeout=5", "--start-method=zygote"]
     node = jobs.launch("node-a", nproc=4, restarts=1, options=options, worker=["examples/hang.py"])

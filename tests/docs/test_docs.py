@@ -80,6 +80,7 @@ def test_the_commands_of_a_page_run(page: str) -> None:
     assert done.returncode == 0
 
 
+@pytest.mark.torch(False)
 @pytest.mark.parametrize("block", EXCERPTS, ids=str)
 def test_a_console_excerpt_is_printed(jobs: JobHarness, block: Block) -> None:
     assert block.printed_by in stories.STORIES, f"{block}: name its story, one of {sorted(stories.STORIES)}"
@@ -114,6 +115,7 @@ def test_the_reference_is_that_of_the_programs(name: str) -> None:
     assert (ROOT / name).read_text() == reference.PAGES[name](), "run `make docs`"
 
 
+@pytest.mark.slow  # .ci/run builds the site
 def test_the_site_builds_without_a_broken_link(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "sphinx", "-qW", "--builder=dummy", "--conf-dir=docs/site", ".", tmp_path]
     subprocess.run(command, cwd=ROOT, check=True)

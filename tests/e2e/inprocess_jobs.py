@@ -14,7 +14,11 @@ from tests.e2e.harness import WORKERS, JobHarness
 from tests.e2e.torch_version import TORCH
 
 SURVIVOR = (str(WORKERS / "survivor.py"),)
-SHARDED = ("--preload=torch._dynamo,torch.distributed.fsdp", "-m", "tests.e2e.workers.sharded")
+SHARDED = (
+    "--preload=torch._dynamo,torch.distributed.fsdp,torch.distributed.checkpoint.state_dict",
+    "-m",
+    "tests.e2e.workers.sharded",
+)
 IN_PROCESS = ("--recovery=inprocess",)
 ZYGOTE = ("--start-method=zygote", "--preload=torch._dynamo")  # DDP and optimizers import it
 needs_fsdp2 = pytest.mark.skipif(TORCH < (2, 9), reason="older versions of FSDP2 do not train on CPUs")

@@ -40,6 +40,7 @@ def slow(jobs: JobHarness, path: Path) -> dict[str, str]:
     return {"PYTHONPATH": str(site), "SLOW": str(path)}
 
 
+@pytest.mark.torch(False)
 def test_workers_start_late_when_the_log_directory_responds_late(jobs: JobHarness) -> None:
     logs = jobs.directory / "logs"
     launcher = start(jobs, f"--log-dir={logs}", "--tee=3", SPEAKER, "both", env=slow(jobs, logs))
@@ -53,6 +54,7 @@ def test_workers_start_late_when_the_log_directory_responds_late(jobs: JobHarnes
     assert log.read_bytes() == out_of(launcher.log).read_bytes() != b""
 
 
+@pytest.mark.torch(False)
 def test_a_launcher_that_waits_for_a_directory_can_be_stopped(jobs: JobHarness) -> None:
     logs = jobs.directory / "logs"
     launcher = start(jobs, f"--log-dir={logs}", SPEAKER, "both", env=slow(jobs, logs))
@@ -61,6 +63,7 @@ def test_a_launcher_that_waits_for_a_directory_can_be_stopped(jobs: JobHarness) 
     assert launcher.ends() == 128 + signal.SIGTERM
 
 
+@pytest.mark.torch(False)
 def test_no_round_waits_long_for_the_temporary_directory(jobs: JobHarness) -> None:
     temporary = jobs.directory / "tmp"
     temporary.mkdir()
@@ -75,6 +78,7 @@ def test_no_round_waits_long_for_the_temporary_directory(jobs: JobHarness) -> No
     assert launcher.summary()[0] == "job failed: rank 1 on host exited with code 1"
 
 
+@pytest.mark.torch(False)
 def test_a_read_only_host_costs_only_the_error_files(jobs: JobHarness) -> None:
     if subprocess.run([*READ_ONLY, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this system permits no mount namespace")
@@ -85,6 +89,7 @@ def test_a_read_only_host_costs_only_the_error_files(jobs: JobHarness) -> None:
     assert len([line for line in launcher.lines() if "cannot create error files" in line]) == 1
 
 
+@pytest.mark.torch(False)
 def test_log_files_that_cannot_be_created_are_reported(jobs: JobHarness) -> None:
     if subprocess.run([*READ_ONLY, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this system permits no mount namespace")
@@ -94,6 +99,7 @@ def test_log_files_that_cannot_be_created_are_reported(jobs: JobHarness) -> None
 
 
 @pytest.mark.parametrize(("streams", "before"), [("--redirects=3", "echo started >&2;"), ("--tee=3", "")])
+@pytest.mark.torch(False)
 def test_a_full_log_directory_is_named_if_it_hides_the_error(jobs: JobHarness, streams: str, before: str) -> None:
     logs = jobs.directory / "logs"
     logs.mkdir()

@@ -90,6 +90,7 @@ def test_hang_a_slow_but_healthy_job_finishes(jobs, more):
     )
 
 
+@pytest.mark.torch(False)
 def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", options=["--hang-timeout=1"])
@@ -99,6 +100,7 @@ def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
     assert node.ends() == 0
 
 
+@pytest.mark.torch(False)
 def test_an_operator_sees_the_stacks_of_a_healthy_job(jobs: JobHarness) -> None:
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     node = jobs.launch("a", nproc=2, worker=["-m", "tests.e2e.workers.reporter"])

@@ -62,6 +62,7 @@ def test_no_worker_needs_a_working_directory(jobs: JobHarness) -> None:
     assert "no such file in the working directory, which was removed" in launcher.text()
 
 
+@pytest.mark.torch(False)
 def test_a_program_that_cannot_run_is_named(jobs: JobHarness) -> None:
     launcher = jobs.run("host", "--no-python", "no-such-program", "argument")
     assert launcher.ends() == RUN_AGAIN
@@ -111,6 +112,7 @@ def test_the_end_of_a_stopped_keeper_is_noticed() -> None:
     asyncio.run(story())
 
 
+@pytest.mark.torch(False)
 def test_an_address_of_another_host_is_not_sent_to_peers(jobs: JobHarness) -> None:
     """It may come from a copied environment file."""
     launcher = jobs.run("host", "--no-python", "sh", "-c", "echo at $MASTER_ADDR.", env={"PET_LOCAL_ADDR": "192.0.2.7"})

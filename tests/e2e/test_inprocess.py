@@ -205,7 +205,7 @@ def test_an_exception_of_the_script_ends_its_worker_and_then_the_job(jobs: JobHa
     node.prints("job failed: rank 1 .*")
 
 
-@pytest.mark.parametrize("threads", ["named", slow("unnamed"), "hidden"])
+@pytest.mark.parametrize("threads", ["named", slow("unnamed"), slow("hidden")])
 def test_a_blocked_collective_ends_and_no_other_socket_does(threads: str) -> None:
     script = [sys.executable, "-m", "tests.e2e.workers.blocked", threads]
     out = subprocess.run(script, check=True, capture_output=True, text=True).stdout
@@ -397,6 +397,7 @@ def test_a_slow_rank_is_replaced_with_its_own_values(jobs: JobHarness) -> None:
     assert "no longer waits" not in node.text()
 
 
+@pytest.mark.torch(False)
 def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", nproc=2, restarts=1, options=IN_PROCESS)

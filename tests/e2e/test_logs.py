@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.harness import JobHarness
 from tests.e2e.speaking import SPEAKER, out_of, start
 
@@ -46,6 +48,7 @@ def test_log_files_are_those_of_torchrun(jobs: JobHarness) -> None:
     launcher.prints(r"^round 1 is over: rank 1 .* exited with code 3$")
 
 
+@pytest.mark.torch(False)
 def test_a_stream_that_only_goes_to_a_file_is_quoted_too(jobs: JobHarness) -> None:
     # Without --log-dir they are in the directory for temporary files, and stay.
     launcher = start(

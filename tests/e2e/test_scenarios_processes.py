@@ -9,6 +9,7 @@ import sys
 from contextlib import suppress
 
 import psutil
+import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness
@@ -30,6 +31,7 @@ run.main()
 """
 
 
+@pytest.mark.torch(False)
 def test_no_overlap_a_worker_that_ignores_sigterm_is_killed_before_the_next_round_begins(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch(name, "2", restarts=1, options=["--shutdown-timeout=1"]) for name in ("a", "b")]
@@ -44,6 +46,7 @@ def test_no_overlap_a_worker_that_ignores_sigterm_is_killed_before_the_next_roun
     assert [node.ends() for node in nodes] == [0, 0]
 
 
+@pytest.mark.torch(False)
 def test_a_second_signal_skips_the_grace_of_slow_workers(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", options=["--shutdown-timeout=3600"])
@@ -56,6 +59,7 @@ def test_a_second_signal_skips_the_grace_of_slow_workers(jobs: JobHarness) -> No
     assert node.ends() == 128 + signal.SIGTERM
 
 
+@pytest.mark.torch(False)
 def test_a_launcher_with_a_bug_ends_with_a_clear_text_and_its_workers(jobs: JobHarness) -> None:
     node = jobs.start("node", sys.executable, "-c", WITH_BUG, "--standalone", *STAND_IN)
     jobs.world(1)
@@ -65,6 +69,7 @@ def test_a_launcher_with_a_bug_ends_with_a_clear_text_and_its_workers(jobs: JobH
     assert jobs.alive() == []
 
 
+@pytest.mark.torch(False)
 def test_a_host_that_dies_with_all_its_processes_is_lost_and_uses_no_restart(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "1:2") for name in ("a", "b")}
@@ -94,6 +99,7 @@ def test_root_cause_can_be_a_dead_bootstrap_store(jobs: JobHarness) -> None:
     assert [node.ends() for node in nodes.values()] == [0, 0]
 
 
+@pytest.mark.torch(False)
 def test_a_job_survives_the_death_of_the_spawner(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=1) for name in ("a", "b")}
@@ -124,6 +130,7 @@ def test_a_launcher_without_a_free_descriptor_continues_when_it_has_some(jobs: J
     assert [node.ends() for node in nodes.values()] == [0, 0]
 
 
+@pytest.mark.torch(False)
 def test_a_standalone_launcher_restarts_its_own_daemon(jobs: JobHarness) -> None:
     node = jobs.run("alone", "--nproc-per-node=2", "tests/e2e/workers/stand_in.py")
     first = jobs.world(2)

@@ -62,7 +62,7 @@ def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: 
     jobs.daemon()
     options = ["--local-addr=127.0.0.2"]
     if launcher == "rdzvrun":
-        node = jobs.launch("a", "1:2", nproc=2, worker=TOGETHER, options=options)
+        node = jobs.launch("a", "1:2", nproc=2, worker=TOGETHER, options=[*options, "--start-method=zygote"])
     else:
         node = torchrun(jobs, "a", "1:2", nproc=2, worker=TOGETHER, options=options)
     jobs.world(2)
@@ -94,6 +94,7 @@ def test_a_job_trains_on_while_its_token_is_replaced(jobs: JobHarness) -> None:
     assert [node.summary() for node in nodes] == [["job succeeded"]] * 2
 
 
+@pytest.mark.torch(False)
 def test_a_hosted_daemon_requires_the_token_of_its_job(jobs: JobHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its holder may also see and control the job, whatever characters its id has."""
     endpoint = f"localhost:{free_port()}"

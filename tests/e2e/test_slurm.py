@@ -45,6 +45,7 @@ def test_a_model_is_trained(jobs: JobHarness) -> None:
     assert re.search(r"accuracy .* 0\.9", batch.text())
 
 
+@pytest.mark.torch(False)
 def test_a_job_goes_back_into_the_queue_shortly_before_its_end(jobs: JobHarness) -> None:
     shutil.copy(WORKERS / "saver.py", jobs.directory / "train.py")
     job = BatchJob(jobs, ROOT / "deploy/slurm/requeue.sbatch", ONE_WORKER)
@@ -66,6 +67,7 @@ def test_a_job_goes_back_into_the_queue_shortly_before_its_end(jobs: JobHarness)
 
 
 @pytest.mark.parametrize(("code", "again"), [(3, False), (91, True)])
+@pytest.mark.torch(False)
 def test_the_exit_code_decides_whether_a_failed_job_runs_again(jobs: JobHarness, code: int, again: bool) -> None:
     (jobs.directory / "train.py").write_text(f"raise SystemExit({code})")
     changes = {**ONE_WORKER, "--max-restarts=3": "--max-restarts=0"}

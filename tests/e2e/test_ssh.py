@@ -6,6 +6,8 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.daemon import ROOT
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess, until
 from tests.ports import free_port
@@ -25,6 +27,7 @@ def start(jobs: JobHarness) -> LauncherProcess:
     return script
 
 
+@pytest.mark.torch(False)
 def test_the_script_ends_with_the_job(jobs: JobHarness) -> None:
     script = start(jobs)
     assert (
@@ -36,6 +39,7 @@ def test_the_script_ends_with_the_job(jobs: JobHarness) -> None:
     assert script.ends() == 0
 
 
+@pytest.mark.torch(False)
 def test_the_launchers_leave_when_the_script_is_killed(jobs: JobHarness) -> None:
     script = start(jobs)
     script.kill()

@@ -9,6 +9,8 @@ import signal
 import subprocess
 import termios
 
+import pytest
+
 from tests.e2e.harness import CONF, RDZVRUN, STAND_IN, JobHarness, LauncherProcess
 from tests.screen import Screen
 
@@ -33,6 +35,7 @@ def on_terminal(jobs: JobHarness, name: str, *options: str) -> tuple[LauncherPro
     return launcher, Screen(ours)
 
 
+@pytest.mark.torch(False)
 def test_a_wait_is_one_line_with_a_clock_and_training_has_none(jobs: JobHarness) -> None:
     jobs.daemon()
     conf = ",".join(f"{key}={value}" for key, value in CONF.items())

@@ -27,7 +27,9 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 def test_a_worker_whose_timer_expires_is_killed_and_restarted(jobs: JobHarness) -> None:
     script = jobs.directory / "timed.py"
     script.write_text(TIMED)
-    node = jobs.run("a", "--max-restarts=1", str(script), env={"TORCHELASTIC_ENABLE_FILE_TIMER": "1"})
+    node = jobs.run(
+        "a", "--max-restarts=1", "--start-method=zygote", str(script), env={"TORCHELASTIC_ENABLE_FILE_TIMER": "1"}
+    )
     assert node.ends() == 0
     assert node.printed(r"a timer of worker process \d+ has expired \(stuck\): SIGKILL")
     assert node.printed("was killed by SIGKILL|SIGKILL$")
@@ -45,6 +47,7 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 """
 
 
+@pytest.mark.torch(False)
 def test_a_worker_in_uninterruptible_sleep_is_named_and_restarted(jobs: JobHarness) -> None:
     script = jobs.directory / "sleeper.py"
     script.write_text(SLEEPER)

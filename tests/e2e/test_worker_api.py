@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.e2e.harness import JobHarness, ask
 
 REPORTER = ("-m", "tests.e2e.workers.reporter")
 
 
+@pytest.mark.torch(False)
 def test_the_daemon_shows_the_progress_of_the_workers(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch(name, "2", worker=REPORTER) for name in ("a", "b")]

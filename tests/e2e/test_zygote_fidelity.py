@@ -54,6 +54,8 @@ _ADDRESS = re.compile("0x[0-9a-f]+")
 SHOWS_FRAMES = ("faults", "dumps")
 # The scripts with torch that `make test` runs. Each takes seconds by exec, and the others only as long as Python.
 WITH_TORCH = ("wants_a_part_of_torch", "sets_threads_first", "seeds")
+# Further cases of a kind. The exit of each forked worker takes torch apart, which costs almost a second.
+VARIANTS = ("absolute", "link", "linked directory", "spaces", "no such package", "exits_with_none", "raises_a_group")
 
 PLACES: dict[str, tuple[str, ...]] = {
     "relative": ("tree/probe.py", "--lr", "0.1", "", "libraries"),
@@ -220,7 +222,7 @@ def _cases(names: Iterable[str]) -> Iterator[Any]:
     for name in names:
         quick = name in WITH_TORCH or ("torch" not in SCRIPTS.get(name, "") and "libraries" not in PLACES.get(name, ()))
         for way in WAYS:
-            often = way == "zygote" or (way == STEPS and name in PLACES)
+            often = (way == "zygote" and name not in VARIANTS) or (way == STEPS and name in PLACES)
             yield (name, way) if quick and often else slow(name, way)
 
 
