@@ -54,7 +54,6 @@ from rdzv.agent.orders import (
     Dismiss,
     DropStore,
     Exit,
-    GiveUp,
     LeaveRound,
     OpenGate,
     OpenStore,
@@ -138,15 +137,14 @@ class AgentHistory(RuleBasedStateMachine):
             case LeaveRound():
                 assert order.local_ranks <= inside
                 self.leaving_round.setdefault(self.spawned[-1], self.now)
-            case GiveUp():
-                assert order.local_ranks == inside
-                due_at = self.leaving_round[self.spawned[-1]] + self.agent.config.leave_round_s
-                assert self.now >= due_at or self.agent.skips_grace, "killed too early"
-                self.loops = {rank: it for rank, it in self.loops.items() if rank not in inside}
             case Dismiss():
                 self.loops = {}
             case Stop():
-                assert (order.survivors, inside) == (waiting, set()), "exactly those that wait are kept"
+                assert (order.survivors, order.given_up) == (waiting, inside), "exactly those that wait are kept"
+                if inside:
+                    due_at = self.leaving_round[self.spawned[-1]] + self.agent.config.leave_round_s
+                    assert self.now >= due_at or self.agent.skips_grace, "killed too early"
+                    self.loops = {rank: it for rank, it in self.loops.items() if rank not in inside}
                 self.leaving_round.pop(order.round_uid, None)
                 self.loops = dict.fromkeys(waiting, LoopPhase.OUT)
             case Exit():

@@ -17,7 +17,7 @@ from rdzv.agent.facts import (
     WorkersSeen,
 )
 from rdzv.agent.model import COLLECTIVE, WENT_BACK, WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
-from rdzv.agent.orders import Exit, GiveUp, LeaveRound, LogLine, Stop
+from rdzv.agent.orders import Exit, LeaveRound, LogLine, Stop
 from rdzv.agent.progress_watch import Reading
 from rdzv.agent.step import report, wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
@@ -68,12 +68,12 @@ def test_the_last_holder_of_the_state_is_not_killed_while_it_is_busy():
     ],
 )
 def test_it_is_killed_when_it_hangs_or_is_not_needed(ends):
-    assert 0 in only(ends(overdue(slots=2)), GiveUp).local_ranks
+    assert 0 in only(ends(overdue(slots=2)), Stop).given_up
 
 
 def test_a_worker_without_the_whole_state_replaces_no_holder_and_a_join_kills_none():
-    assert none(moves(overdue(slots=2), 1, "out", holds_state=False), GiveUp)
-    assert none(breaks(overdue("GROWTH"), "GROWTH", state_is_held=True), GiveUp)
+    assert none(moves(overdue(slots=2), 1, "out", holds_state=False), Stop)
+    assert none(breaks(overdue("GROWTH"), "GROWTH", state_is_held=True), Stop)
 
 
 def test_a_node_answers_only_while_the_daemon_asks():

@@ -95,9 +95,9 @@ def test_only_workers_that_take_part_are_waited_for_and_then_killed():
     sim.desired_state(GATHERING, watermark=1)
     assert sim.receive(LinkClosed(local_rank=3)) == []
     sim.now = wakes_at(sim.agent)
-    given_up, line, stop = sim.receive(TimePassed())
+    line, stop = sim.receive(TimePassed())
     assert line.text == "local rank 1 is replaced: still in the round after 10 s (--inprocess-timeout)"
-    assert (given_up, stop.survivors, stop.grace_s) == (GiveUp(frozenset({1}), kill=True), set(), 20)
+    assert (stop.given_up, stop.survivors, stop.grace_s) == ({1}, set(), 20)
 
 
 def test_workers_are_dismissed_if_an_operator_wants_new_ones():
@@ -114,5 +114,6 @@ def test_a_node_leaves_with_a_process_that_is_never_replaced_and_does_not_kill_i
     sim = node("in", never_replaced=True)
     sim.desired_state(GATHERING, watermark=1)
     sim.now = wakes_at(sim.agent)
-    assert not only(sim.receive(TimePassed()), GiveUp).kill
+    orders = sim.receive(TimePassed())
+    assert (only(orders, GiveUp).local_ranks, only(orders, Stop).given_up) == ({0}, set())
     assert only(sim.gone(), Exit).text == "left the job: its process has not left the round within 10 s"

@@ -51,13 +51,15 @@ class CollectEvidence(Struct, frozen=True, kw_only=True):
 class Stop(Struct, frozen=True, kw_only=True):
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
     after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
-    `survivors`: the local ranks that are left alone. `after_s`: see rdzv.agent.agreed_stop.ECHO_S."""
+    `survivors`: the local ranks that are left alone. `given_up`: those that are killed without a grace, because they
+    have not left their round in time. `after_s`: see rdzv.agent.agreed_stop.ECHO_S."""
 
     round_uid: str
     signal: int
     grace_s: float
     next_round: bool = False
     survivors: frozenset[int] = frozenset()
+    given_up: frozenset[int] = frozenset()
     after_s: float = 0.0
 
 
@@ -85,10 +87,9 @@ class PeerFinished(Struct, frozen=True):
 
 
 class GiveUp(Struct, frozen=True):
-    """Close the sockets to these workers, which have not left their round in time. `kill`: also kill them."""
+    """Close the sockets to these workers, which have not left their round in time."""
 
     local_ranks: frozenset[int]
-    kill: bool
 
 
 class Dismiss(Struct, frozen=True):

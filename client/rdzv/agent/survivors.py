@@ -82,14 +82,14 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
         assert agent.worker_group is not None
         waits: list[Order] = [LogLine(Topic.NEWS, messages.waits_for_state(agent.worker_group.busy[0]))]
         return (agent, []) if held.is_overdue else (replace(agent, held_stop=replace(held, is_overdue=True)), waits)
-    order = replace(held.order, grace_s=max(0.0, held.kill_at - now))
+    given_up = frozenset() if agent.config.never_replaced else stuck
+    order = replace(held.order, grace_s=max(0.0, held.kill_at - now), given_up=given_up)
     agent, orders = _stop_others(replace(agent, held_stop=None), order, now)
     if not stuck:
         return agent, orders
-    agent = _follow(agent, messages.still_in_round(agent.config.leave_round_s))
-    if not agent.config.never_replaced:
-        orders = [LogLine(Topic.NEWS, messages.replaces(sorted(stuck), agent.config.leave_round_s)), *orders]
-    return agent, [GiveUp(stuck, kill=not agent.config.never_replaced), *orders]
+    if agent.config.never_replaced:
+        return _follow(agent, messages.still_in_round(agent.config.leave_round_s)), [GiveUp(stuck), *orders]
+    return agent, [LogLine(Topic.NEWS, messages.replaces(sorted(stuck), agent.config.leave_round_s)), *orders]
 
 
 def hurry(agent: Agent, now: float) -> tuple[Agent, list[Order]]:

@@ -96,7 +96,6 @@ class Launcher(HostingNode):
         self._cpu_wait = CpuWait()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
-        self._given_up: orders.GiveUp | None = None  # the next stop executes it
         self._lease_end: float | None = None  # then all workers are killed
         self._log_dir_printed = ""
         self._workers: Workers | None = None
@@ -367,9 +366,6 @@ class Launcher(HostingNode):
                 self._execute_on_survivors(self._workers, order)
 
     def _execute_on_survivors(self, workers: Workers, order: orders.SurvivorOrder) -> None:
-        if isinstance(order, orders.GiveUp) and order.kill:
-            self._given_up = order  # the stop that follows must first see where these workers are
-            return
         workers.survivors.execute(order)
         if isinstance(order, orders.LeaveRound):
             workers.withdraw()
@@ -453,10 +449,9 @@ class Launcher(HostingNode):
                 await asyncio.sleep(order.after_s)
             if self._hang_guard is not None and not self._is_urgent:
                 await self._hang_guard.after_timeout(self._agent.desired_state, order.survivors)
-            given_up, self._given_up = self._given_up, None
-            if given_up is not None:
-                self._workers.survivors.execute(given_up)
-                for local_rank in sorted(given_up.local_ranks):
+            if order.given_up:  # only now, because the guard must see where these workers are
+                self._workers.survivors.execute(orders.GiveUp(order.given_up))
+                for local_rank in sorted(order.given_up):
                     self._supervisor.signal(signal.SIGKILL, local_rank)
             if left := await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s):
                 self._health.await_reaping(left, order.survivors)
