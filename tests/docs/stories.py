@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
-from tests.e2e.harness import JobHarness, LauncherProcess
+from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess
 from tests.e2e.relay import relay
 from tests.e2e.speaking import SPEAKER
 from tests.ports import free_port
@@ -29,7 +29,7 @@ def story(play: Story) -> Story:
 def _pair(jobs: JobHarness) -> tuple[LauncherProcess, LauncherProcess]:
     """Two nodes with two workers each, which train."""
     jobs.daemon()
-    one, other = (jobs.launch(name, "1:2", nproc=2, restarts=3) for name in ("node-a", "node-b"))
+    one, other = (jobs.launch(name, "1:2", nproc=2, restarts=3, conf=ALL_AT_FIRST) for name in ("node-a", "node-b"))
     jobs.world(4)
     return one, other
 
@@ -111,8 +111,8 @@ def workers_end_with_their_lease(jobs: JobHarness) -> str:
     """The console of the node that is cut off, then that of the other."""
     served, port = jobs.daemon(), free_port()
     with relay(served.port, port) as cable:
-        near = jobs.launch("near", "1:2", options=STOP)
-        far = jobs.launch("far", "1:2", options=STOP, endpoint=f"127.0.0.1:{port}")
+        near = jobs.launch("near", "1:2", conf=ALL_AT_FIRST, options=STOP)
+        far = jobs.launch("far", "1:2", conf=ALL_AT_FIRST, options=STOP, endpoint=f"127.0.0.1:{port}")
         jobs.world(2)
         cable.cut()
         near.prints("waiting: workers may be alive on")

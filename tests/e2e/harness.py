@@ -41,6 +41,7 @@ HASTY = (*STAND_IN, "--hasty")
 WITH_STORE = (*STAND_IN, "--store")
 # Short times, where they do not matter for the test. All nodes of a job must have the same.
 CONF = {"last_call_timeout": "1", "growth_delay": "1"}
+ALL_AT_FIRST = {"last_call_timeout": "30"}  # the first round has the most nodes, also if one starts slowly
 STEPS = 5  # training continues if it makes this many further steps
 
 Event = Mapping[str, Any]

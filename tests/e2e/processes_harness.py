@@ -12,6 +12,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import TypeVar
 
+import psutil
+
 from rdzv.processes.facts import ProcessFact, WorkerCommand
 from rdzv.processes.supervisor import Supervisor
 from rendezvousd import aio
@@ -60,15 +62,18 @@ async def node(*, has_worker_lease: bool = False) -> AsyncIterator[SupervisedNod
 
 def marked(mark: str) -> list[int]:
     """Return the live processes with this mark. (A zombie has no environment.)"""
-    found = []
-    for name in filter(str.isdecimal, os.listdir("/proc")):
-        try:
-            environ = Path("/proc", name, "environ").read_bytes()
-        except OSError:
-            continue
-        if f"RDZV_TEST_MARK={mark}".encode() in environ.split(b"\0"):
-            found.append(int(name))
-    return found
+    pids = psutil.pids()
+    found = [pid for pid in pids if _has_mark(pid, mark)]
+    # On a busy machine this took so long that a process which keeps replacing itself has another pid by now.
+    return found + [pid for pid in sorted(set(psutil.pids()).difference(pids)) if _has_mark(pid, mark)]
+
+
+def _has_mark(pid: int, mark: str) -> bool:
+    try:
+        with open(f"/proc/{pid}/environ", "rb", 0) as environ:
+            return f"RDZV_TEST_MARK={mark}".encode() in environ.read().split(b"\0")
+    except OSError:
+        return False
 
 
 def state(pid: int) -> str:

@@ -14,7 +14,7 @@ import pytest
 
 from rendezvousd.http.server import STATIC
 from tests.daemon import daemon
-from tests.e2e.harness import WORKERS, JobHarness
+from tests.e2e.harness import ALL_AT_FIRST, WORKERS, JobHarness
 from tests.ports import free_port
 
 playwright = pytest.importorskip("playwright.sync_api")
@@ -47,7 +47,7 @@ def test_a_job_is_followed_from_the_list_to_the_loss_of_a_node_and_of_the_daemon
     page.on("pageerror", lambda error: problems.append(str(error)))
     page.goto(f"http://127.0.0.1:{port}/")
     page.get_by_text("No job has joined this daemon yet.").wait_for()
-    one, other = (jobs.launch(name, "1:2", nproc=2, restarts=1) for name in ("node-a", "node-b"))
+    one, other = (jobs.launch(name, "1:2", nproc=2, restarts=1, conf=ALL_AT_FIRST) for name in ("node-a", "node-b"))
     world = jobs.world(4)
     page.get_by_role("link", name="job", exact=True).click()
     page.locator("#explain", has_text="round 1 runs: 2 nodes, 4 ranks").wait_for()

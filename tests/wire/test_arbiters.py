@@ -26,6 +26,8 @@ from tests.in_thread import in_thread
 from tests.ports import free_port
 from tests.wire.etcd_records import job
 
+TTL_S = 60  # so that no term ends by itself on a busy machine
+
 
 class Place:
     """Where the candidates of one test meet."""
@@ -62,10 +64,13 @@ def cluster(tmp_path_factory):
 @pytest.fixture(params=["etcd", "folder"])
 def place(request, tmp_path):
     if request.param == "folder":
-        return Place(f"file://{tmp_path}", ["--backend=folder", f"--folder={tmp_path}", "--trust-folder"])
+        return Place(
+            f"file://{tmp_path}",
+            ["--backend=folder", f"--folder={tmp_path}", "--trust-folder", f"--folder-ttl={TTL_S}"],
+        )
     (endpoint,), prefix = request.getfixturevalue("cluster").endpoints, f"/{tmp_path.name}"
     options = ["--backend=etcd", f"--etcd-endpoints={endpoint}", f"--etcd-prefix={etcd_prefix(prefix, 'run')}"]
-    return Place(f"etcd://{endpoint}{prefix}", options)
+    return Place(f"etcd://{endpoint}{prefix}", [*options, f"--leader-ttl={TTL_S}"])
 
 
 def test_jobs_are_written_found_again_and_removed(place):
