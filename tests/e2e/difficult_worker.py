@@ -14,6 +14,7 @@ from collections.abc import Callable
 PROCESSES = 6
 STAYING = 5
 NAME = "stays"
+SUCCESSION_S = 300.0  # the timeout of a test; after a killed test run, nobody would find this process by its pid
 
 
 def child(prepare: Callable[[], object]) -> None:
@@ -54,10 +55,12 @@ def succeeded() -> None:
     """Replace itself by a child again and again, in its own session."""
     os.setsid()
     deaf()
-    while True:
+    ends_at = time.monotonic() + SUCCESSION_S
+    while time.monotonic() < ends_at:
         time.sleep(0.02)
         if os.fork():
             os._exit(0)
+    os._exit(0)
 
 
 def main() -> None:
