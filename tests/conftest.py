@@ -12,6 +12,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from tests.paths import python_path
 from tests.slow import HUNT, SEED
 
 # Many container images set this variable. Each daemon and launcher of the tests would then compile its source again.
@@ -19,8 +20,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 if not HUNT:
-    _path = [os.environ.get("PYTHONPATH"), str(Path(__file__).with_name("rare_collections"))]
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, _path))
+    os.environ["PYTHONPATH"] = python_path(Path(__file__).with_name("rare_collections"))
 
 # hypothesis also draws constants that it finds in our imported modules. Without this, the values that a test tries
 # would depend on the tests that ran before it in the same process. (HUNT=20000 tries other values.)

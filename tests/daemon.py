@@ -16,8 +16,6 @@ from tests.forked_daemon import ForkedDaemon
 from tests.ports import free_port
 from tests.slow import HUNT
 
-ROOT = Path(__file__).resolve().parent.parent
-
 
 @dataclass
 class DaemonProcess:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tests import versions_page
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 WORKER = "tests.e2e.workers.ended_calls"
 FIRST = "call"

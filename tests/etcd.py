@@ -15,6 +15,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 import urllib.error
 import urllib.request
@@ -59,7 +60,9 @@ def version(path: Path) -> str:
 
 
 def _on_path() -> Path | None:
-    found = shutil.which("etcd")
+    """Skip Python's own programs: in an activated environment, that `etcd` is the one of the wheel."""
+    folders = [it for it in os.get_exec_path() if Path(it) != Path(sys.executable).parent]
+    found = shutil.which("etcd", path=os.pathsep.join(folders))
     return None if found is None else Path(found)
 
 

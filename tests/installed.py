@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 DIRECTORY = ROOT / "build" / "installed"
 SOURCE = ("rendezvousd", "client", "build", "dist")

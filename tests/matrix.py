@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tests import ended_calls, versions_page
-from tests.daemon import ROOT
 from tests.installed import Environment, build, environment
+from tests.paths import ROOT
 
 DIRECTORY = ROOT / "build" / "matrix"
 PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")

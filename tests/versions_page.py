@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 PAGE = ROOT / "docs" / "versions.md"
 

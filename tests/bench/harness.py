@@ -22,9 +22,10 @@ from typing import TypeVar
 
 import psutil
 
+from tests.paths import ROOT
+
 T = TypeVar("T")
 
-REPOSITORY = Path(__file__).resolve().parents[2]
 PROBE = Path(__file__).with_name("probe_worker.py")
 POLL_S = 0.005  # how often a file is read; far below any measured time
 
@@ -77,7 +78,7 @@ class Scenario:
                 stdout=file,
                 stderr=file,
                 env=env,
-                cwd=REPOSITORY,
+                cwd=ROOT,
                 start_new_session=True,
             )
         self.processes.append(process)

@@ -7,8 +7,9 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from tests.bench.harness import REPOSITORY, BenchFailed, scenario, start_daemon, start_server
+from tests.bench.harness import BenchFailed, scenario, start_daemon, start_server
 from tests.bench.report import median
+from tests.paths import ROOT
 from tests.ports import free_port
 
 SWARM_BOUND_S = 600.0
@@ -53,9 +54,7 @@ def measure(kind: str, nodes: int, idle_s: float, options: Sequence[str] = (), h
         numbers = map(str, (port, server.pid, nodes, idle_s, http_port))
         swarm = [sys.executable, "-m", "tests.bench.swarm", kind, *numbers]
         try:
-            done = subprocess.run(
-                swarm, cwd=REPOSITORY, capture_output=True, text=True, timeout=SWARM_BOUND_S, check=False
-            )
+            done = subprocess.run(swarm, cwd=ROOT, capture_output=True, text=True, timeout=SWARM_BOUND_S, check=False)
         except subprocess.TimeoutExpired:
             raise BenchFailed(f"{nodes} nodes, {kind}: not done after {SWARM_BOUND_S:.0f} s") from None
         if done.returncode != 0:

@@ -19,7 +19,7 @@ import psutil
 from tests import etcd
 from tests.chaos.history import HistoryWriter
 from tests.chaos.net import Host
-from tests.daemon import ROOT
+from tests.paths import ROOT, python_path
 
 DAEMON_PORT = 29400
 ETCD_PORT, ETCD_PEER_PORT = 2379, 2380
@@ -145,7 +145,7 @@ class ChaosLauncher(Program):
             "CHAOS_NODE": host.name,
             "GLOO_SOCKET_IFNAME": "eth0",
             "OMP_NUM_THREADS": "1",
-            "PYTHONPATH": os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")])),
+            "PYTHONPATH": python_path(ROOT),
         }
 
     def start(self) -> None:

@@ -12,9 +12,9 @@ import pytest
 from tests.chaos import sandbox
 from tests.chaos.faults import FAULTS
 from tests.chaos.schedule import BY_NAME, SHORT, Backend, kinds_of, short, soak
-from tests.daemon import ROOT
 from tests.e2e.harness import until
 from tests.e2e.processes_harness import marked
+from tests.paths import ROOT
 from tests.slow import slow
 
 WHY_NOT = sandbox.missing()

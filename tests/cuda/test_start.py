@@ -9,6 +9,7 @@ import pytest
 from rdzv.agent.exit_codes import RUN_AGAIN
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.e2e.harness import ask
+from tests.paths import python_path
 
 SYSTEM_NOT_READY = 802  # of cuInit, while the fabric manager is not running
 
@@ -95,7 +96,7 @@ print("sum", torch.tensor([2.0]).cuda().item())
 def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, options):
     (site := jobs.directory / "site-packages").mkdir()
     (site / "raw_init.py").write_text("import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0\n")
-    env = {**gpus("a", 1), "PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}
+    env = {**gpus("a", 1), "PYTHONPATH": python_path(site)}
     jobs.daemon()
     options = ["--start-method=zygote", "--preload-later=", *options]
     node = jobs.launch("a", restarts=1, options=options, worker=[script(jobs, AFTER_LEARNING)], env=env)

@@ -17,7 +17,7 @@ import rdzv
 from rdzv.cli import arguments
 from rdzv.operator import command_line
 from rendezvousd.rpc import tokens
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 PARSERS = {"rdzvrun": arguments.read, "rdzvctl": command_line.parse}
 

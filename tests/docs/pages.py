@@ -6,7 +6,7 @@ import re
 import shlex
 from dataclasses import dataclass
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 _FOLDERS = ("docs", "docs/integrations")
 PAGES = (

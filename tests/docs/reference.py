@@ -9,8 +9,8 @@ import griffe
 import rdzv
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http.metrics import Metrics
-from tests.daemon import ROOT
 from tests.docs import cli_page
+from tests.paths import ROOT
 
 MADE = "<!-- Written by `make docs` from the code. -->"
 # Objects that scripts receive or import, and that `rdzv` itself does not name.

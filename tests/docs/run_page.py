@@ -20,10 +20,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from tests.chaos import sandbox
-from tests.daemon import ROOT
 from tests.docs.pages import Block, blocks
 from tests.e2e import slurm
 from tests.etcd import binary
+from tests.paths import ROOT
 
 HERE = ROOT / "tests/docs"
 HOSTS = ("localhost", "node-a", "head", "head-1", "head-2", "etcd-1", "etcd-2", "etcd-3")

@@ -13,8 +13,8 @@ from rdzv.cli.option_table import ARGUMENTS
 from rdzv.cli.options import parse
 from rendezvousd.config.load import load
 from rendezvousd.config.options import OPTIONS, Config
-from tests.daemon import ROOT
 from tests.docs.pages import PAGES
+from tests.paths import ROOT
 
 LINE = ["--nnodes=1:2", "--rdzv-endpoint=head", "--rdzv-id=job"]
 UNITS = {"s": 1, "KiB": 2**10, "MiB": 2**20, "": 1}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 DESIGN = (ROOT / "docs/design.md").read_text()
 GLOSSARY = (ROOT / "docs/glossary.md").read_text()

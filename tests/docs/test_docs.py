@@ -15,13 +15,13 @@ from rdzv.cli.rdzv_conf import KEYS
 from rdzv.operator.command_line import options as operator_options
 from rendezvousd import legacy
 from tests.chaos import sandbox
-from tests.daemon import ROOT
 from tests.docs import fragments, reference, stories
 from tests.docs.excerpts import first_missing
 from tests.docs.pages import PAGES, TUTORIAL, Block, blocks, unfenced
 from tests.e2e import slurm
 from tests.e2e.harness import JobHarness
 from tests.etcd import binary
+from tests.paths import ROOT
 from tests.slow import slow
 
 WITH_STORIES = [page for page in PAGES if page != TUTORIAL]

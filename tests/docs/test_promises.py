@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 NAMED = re.findall(r"^\| .+ \| `(tests/[\w/]+\.py):(\w+)` \|$", (ROOT / "SECURITY.md").read_text(), re.MULTILINE)
 

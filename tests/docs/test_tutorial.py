@@ -6,9 +6,9 @@ import os
 import sys
 from pathlib import Path
 
-from tests.daemon import ROOT
 from tests.docs.excerpts import first_missing
 from tests.docs.pages import TUTORIAL, blocks
+from tests.paths import ROOT
 from tests.ports import free_ports
 
 

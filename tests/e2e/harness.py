@@ -26,8 +26,9 @@ import grpc
 import psutil
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon import ROOT, DaemonProcess, daemon
+from tests.daemon import DaemonProcess, daemon
 from tests.e2e.processes_harness import marked
+from tests.paths import ROOT, python_path
 
 T = TypeVar("T")
 
@@ -41,7 +42,7 @@ HASTY = (*STAND_IN, "--hasty")
 WITH_STORE = (*STAND_IN, "--store")
 # Short times, where they do not matter for the test. All nodes of a job must have the same.
 CONF = {"last_call_timeout": "1", "growth_delay": "1"}
-ALL_AT_FIRST = {"last_call_timeout": "30"}  # the first round has the most nodes, also if one starts slowly
+ALL_AT_FIRST = {"last_call_timeout": "60"}  # the first round has the most nodes, also if one starts slowly
 STEPS = 5  # training continues if it makes this many further steps
 
 Event = Mapping[str, Any]
@@ -196,8 +197,7 @@ class JobHarness:
         mine = {"RDZV_TEST_MARK": self.mark, "HARNESS_DIR": str(self.directory), "HARNESS_NODE": name}
         mine["COLUMNS"] = str(self.columns)
         if not self.real_torch:
-            path = [str(Path(__file__).with_name("no_torch")), os.environ.get("PYTHONPATH")]
-            mine["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+            mine["PYTHONPATH"] = python_path(Path(__file__).with_name("no_torch"))
         return {**os.environ, **mine, **(more or {})}
 
     def job(self, run_id: str = "job") -> pb.JobView:

@@ -17,10 +17,10 @@ from typing import Any
 import yaml  # type: ignore[import-untyped]
 
 from rdzv.net.endpoints import format_endpoint
-from tests.daemon import ROOT
 from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost
 from tests.etcd import binary
+from tests.paths import ROOT
 
 MANIFESTS = ROOT / "deploy/kubernetes"
 _GET = "import sys, urllib.request as r; print(r.urlopen(sys.argv[1], timeout=10).status)"

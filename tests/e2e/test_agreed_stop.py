@@ -9,17 +9,16 @@ import pytest
 
 from rendezvousd.core.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.e2e.harness import JobHarness, LauncherProcess, ask
+from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess, ask
 
 pytestmark = pytest.mark.torch(False)
 
 SAVER = ("-m", "tests.e2e.workers.saver")
-TOGETHER = {"last_call_timeout": "20"}  # the first round has all nodes, also on a busy machine
 
 
 def training(jobs: JobHarness, *names: str, nnodes: str, options: tuple[str, ...] = ()) -> list[LauncherProcess]:
     jobs.daemon()
-    nodes = [jobs.launch(name, nnodes, nproc=2, worker=SAVER, options=options, conf=TOGETHER) for name in names]
+    nodes = [jobs.launch(name, nnodes, nproc=2, worker=SAVER, options=options, conf=ALL_AT_FIRST) for name in names]
     jobs.world(2 * len(names))
     return nodes
 

@@ -16,10 +16,10 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from tests.chaos import sandbox
-from tests.daemon import ROOT
 from tests.e2e.harness import JobHarness, LauncherProcess, until
 from tests.e2e.named_hosts import NamedHost, named_hosts
 from tests.etcd import binary
+from tests.paths import ROOT
 
 HERE = ROOT / "deploy/docker"
 BIN = Path(sys.executable).parent

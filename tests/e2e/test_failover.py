@@ -17,7 +17,7 @@ from grpc_health.v1 import health_pb2
 from tests import needs
 from tests.e2e import failover_site as sites
 from tests.e2e.failover_site import FailoverSite, about, leads, site
-from tests.e2e.harness import TOGETHER, JobHarness, LauncherProcess, until
+from tests.e2e.harness import ALL_AT_FIRST, TOGETHER, JobHarness, LauncherProcess, until
 from tests.e2e.history import check, rounds
 
 pytestmark = pytest.mark.torch(False)
@@ -67,8 +67,7 @@ def test_the_job_continues_with_no_more_rounds_than_necessary(
 
 
 def launch(at: FailoverSite, name: str, nnodes: str = "2", *, restarts: int = 1) -> LauncherProcess:
-    together = {"last_call_timeout": "60"}  # the first round has both nodes, however late one of them starts
-    return at.jobs.launch(name, nnodes, restarts=restarts, endpoint=at.endpoint, conf=together)
+    return at.jobs.launch(name, nnodes, restarts=restarts, endpoint=at.endpoint, conf=ALL_AT_FIRST)
 
 
 def gathering(at: FailoverSite, fault: Fault) -> tuple[int, list[int]]:

@@ -12,7 +12,7 @@ import pytest
 
 from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
-from tests.e2e.harness import STAND_IN
+from tests.e2e.harness import ALL_AT_FIRST, STAND_IN
 from tests.ports import free_port
 from tests.wire.test_http import get
 
@@ -141,8 +141,8 @@ def test_a_port_that_goes_down_is_the_root_cause(jobs):
     state.parent.mkdir(parents=True)
     state.write_text("4: ACTIVE\n")
     mounted = ["unshare", "--mount", "sh", "-c", f'mount --bind {jobs.directory}/class /sys/class && exec "$@"', "sh"]
-    jobs.launch("a", "1:2", options=["--node-rank=0"], conf={"last_call_timeout": "60"})
-    jobs.launch("b", "1:2", before=mounted, conf={"last_call_timeout": "60"})
+    jobs.launch("a", "1:2", options=["--node-rank=0"], conf=ALL_AT_FIRST)
+    jobs.launch("b", "1:2", before=mounted, conf=ALL_AT_FIRST)
     first = jobs.world(2)
     state.write_text("1: DOWN\n")
     jobs.order("rank-1", "exit 1")

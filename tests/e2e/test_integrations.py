@@ -15,7 +15,7 @@ import torch
 import rdzv
 from rdzv.launcher.pages import WorkerPage
 from rdzv.page.layout import FACTS, FACTS_BYTES, PATH, Word
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 # what must be installed, and how many phases its script has
 PACKAGES = {"pytorch_lightning": ("lightning_user", 5), "transformers": ("transformers_user", 2)}

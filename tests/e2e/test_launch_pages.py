@@ -10,9 +10,9 @@ import subprocess
 
 import pytest
 
-from tests.daemon import ROOT
 from tests.docs.pages import blocks
 from tests.e2e.harness import RDZVRUN, JobHarness
+from tests.paths import ROOT
 
 
 def command(page: str) -> str:

@@ -15,10 +15,10 @@ import pytest
 import yaml  # type: ignore[import-untyped]
 
 from tests.chaos import sandbox
-from tests.daemon import ROOT
 from tests.e2e import slurm
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost, named_hosts
+from tests.paths import ROOT
 
 pytestmark = pytest.mark.system(sandbox.missing())
 

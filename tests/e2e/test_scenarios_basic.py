@@ -18,12 +18,13 @@ import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, until
+from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
 
-PROBE = (str(Path(__file__).parents[2] / "examples/env_probe.py"),)
+PROBE = (str(ROOT / "examples/env_probe.py"),)
 NAMES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE")
 
 

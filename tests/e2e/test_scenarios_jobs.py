@@ -10,7 +10,7 @@ import pytest
 from rdzv.agent.exit_codes import USAGE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests import needs
-from tests.e2e.harness import RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until
+from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until
 from tests.e2e.relay import relay
 from tests.ports import free_port
 from tests.slow import slow
@@ -175,7 +175,7 @@ def test_a_pipe_that_reads_the_output_ends_with_the_launcher(jobs: JobHarness) -
 def test_stall_no_node_is_lost_when_the_daemon_is_stopped_for_longer_than_a_lease(jobs: JobHarness) -> None:
     served = jobs.daemon()
     conf = {"lease": "2", "heartbeat": "0.4"}
-    nodes = [jobs.launch(name, "1:2", conf={**conf, "last_call_timeout": "10"}) for name in ("a", "b")]
+    nodes = [jobs.launch(name, "1:2", conf=conf | ALL_AT_FIRST) for name in ("a", "b")]
     world = jobs.world(2)
     with frozen(served):
         for node in nodes:  # silence for at least 2 s, and no connection for 3 s

@@ -14,10 +14,10 @@ from rdzv.agent.exit_codes import USAGE
 from rdzv.net import credentials
 from tests.certificates import make_certificates
 from tests.chaos import sandbox
-from tests.daemon import ROOT
 from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness
 from tests.e2e.named_hosts import NamedHost, named_hosts
 from tests.e2e.test_torchrun_plugin import torchrun
+from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 from tests.wire.ctl import Rdzvctl

@@ -7,6 +7,7 @@ import pytest
 
 from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host
+from tests.e2e.harness import ALL_AT_FIRST
 from tests.e2e.named_hosts import named_hosts
 
 OPTIONS = ("--self-test", "--start-method=zygote")
@@ -80,7 +81,7 @@ def test_a_pair_without_a_link_is_named(jobs, tmp_path, cut_off, nnodes, text):
                 it.name,
                 nnodes,
                 endpoint="n0",
-                conf={"last_call_timeout": "60"},
+                conf=ALL_AT_FIRST,
                 options=(*OPTIONS, f"--node-rank={at}"),
                 worker=(),
                 before=it.inside,

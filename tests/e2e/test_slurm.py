@@ -8,11 +8,11 @@ import signal
 
 import pytest
 
-from tests.daemon import ROOT
 from tests.e2e.failover_site import leader_killed, site
 from tests.e2e.harness import WORKERS, JobHarness
 from tests.e2e.programs.sbatch import NODES, wants
 from tests.e2e.slurm import BatchJob
+from tests.paths import ROOT
 
 ONE_WORKER = {"--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=trust_folder=1 --local-addr=127.0.0.1"}
 TRAIN = """

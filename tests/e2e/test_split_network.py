@@ -8,6 +8,7 @@ import subprocess
 import pytest
 
 from tests.chaos import sandbox
+from tests.e2e.harness import ALL_AT_FIRST
 from tests.e2e.named_hosts import named_hosts
 
 pytestmark = [pytest.mark.slow, pytest.mark.system(sandbox.missing())]
@@ -31,7 +32,7 @@ def test_two_nodes_that_cannot_reach_each_other_are_named_and_one_sits_out(jobs,
         subprocess.run([*hosts[1].inside, "nft", rule], check=True)
         first, *_ = (
             jobs.launch(
-                host.name, "2:3", endpoint="n0", conf={"last_call_timeout": "60"}, worker=(str(script),),
+                host.name, "2:3", endpoint="n0", conf=ALL_AT_FIRST, worker=(str(script),),
                 options=(f"--node-rank={rank}", "--start-method=zygote", "--preload-later="), before=host.inside,
             )
             for rank, host in enumerate(hosts)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import ROOT
 from tests.e2e.harness import RDZVRUN, WORKERS, JobHarness, LauncherProcess, until
+from tests.paths import ROOT
 from tests.ports import free_port
 
 SSH = Path(__file__).with_name("programs") / "ssh.py"

@@ -16,10 +16,10 @@ import psutil
 import pytest
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon import ROOT
 from tests.docs.pages import blocks
 from tests.e2e.harness import CONF, STAND_IN, TOGETHER, Event, JobHarness, LauncherProcess, TrainingRound, ask
 from tests.e2e.torch_version import TORCH
+from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 

@@ -23,6 +23,7 @@ from rdzv.processes.supervisor import Supervisor
 from rendezvousd import aio
 from tests.e2e.fidelity.cases import SCRIPTS
 from tests.e2e.processes_harness import LIMIT_S
+from tests.paths import ROOT
 from tests.slow import slow
 
 pytestmark = pytest.mark.xdist_group(
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.xdist_group(
 )  # these tests run in one group, because the fixture does most of the work
 
 FOLDER = Path(__file__).parent / "fidelity"
-DOCUMENT = Path(__file__).parents[2] / "docs" / "zygote.md"
+DOCUMENT = ROOT / "docs" / "zygote.md"
 STEPS = "steps"  # a new Python, with --progress=optimizer
 WAYS = ("zygote", "heir", STEPS)
 LATER = "torch._dynamo"  # rdzvrun lets a warm zygote import these

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
-from tests.daemon import ROOT
 from tests.e2e.harness import RDZVRUN, WORKERS, until
 from tests.e2e.named_hosts import named_hosts
+from tests.paths import ROOT
 from tests.platforms.servers import Servers
 
 CHANGES = {

@@ -23,10 +23,10 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
+from tests.paths import ROOT
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
@@ -37,7 +37,6 @@ pytestmark = KILLS_PROCESSES
 
 SEEDS = int(os.environ.get("SEEDS", "25"))
 CHUNK = 25
-ROOT = Path(__file__).resolve().parents[2]
 
 
 def kept() -> list[int]:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from pathlib import Path
 
+from tests.paths import ROOT
 from tests.transcripts import core_stories, engine_stories
 from tests.transcripts.transcript import Transcript
 
-FOLDER = Path(__file__).parents[2] / "docs" / "transcripts"
+FOLDER = ROOT / "docs" / "transcripts"
 
 STORIES: dict[str, Callable[[], Transcript]] = {
     "round-forms.txt": core_stories.a_round_forms,

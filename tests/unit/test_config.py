@@ -18,8 +18,9 @@ from rendezvousd import logging_setup
 from rendezvousd.config.load import OPTIONS, Address, Config, ConfigError, EtcdOptions, load
 from rendezvousd.config.options import WORKER_VARIABLES, Option
 from rendezvousd.core.settings import Limits, Timing
+from tests.paths import ROOT
 
-REFERENCE = Path(__file__).parents[2] / "deploy" / "rendezvousd.toml"
+REFERENCE = ROOT / "deploy" / "rendezvousd.toml"
 
 
 def refusal(argv: list[str], environ: dict[str, str] | None = None) -> str:

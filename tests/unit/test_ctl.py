@@ -20,7 +20,7 @@ from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 SCHEMA = ROOT / "docs/rdzvctl.schema.json"
 

@@ -15,8 +15,8 @@ import yaml  # type: ignore[import-untyped]
 
 from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, USAGE
 from tests import needs
-from tests.daemon import ROOT
 from tests.e2e.pods import MANIFESTS, manifest, pod_spec
+from tests.paths import ROOT
 
 SCHEMAS = ROOT / "tests/schemas"
 FOLDERS = sorted(path.parent for path in MANIFESTS.glob("*/kustomization.yaml"))

@@ -14,8 +14,9 @@ from prometheus_client.parser import text_string_to_metric_families
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.http.metrics import Metrics
 from tests import needs
+from tests.paths import ROOT
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = ROOT / "deploy"
 RULES = DEPLOY / "prometheus" / "rendezvousd.rules.yml"
 DASHBOARD = DEPLOY / "grafana" / "rendezvousd.json"
 METRIC = re.compile(r"\b(?:rendezvousd|process)_\w+")

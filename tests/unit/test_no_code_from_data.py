@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.paths import ROOT
+
 # Modules that make objects of any type from bytes, and functions that run text as code or as a shell command.
 MODULES = {"pickle", "marshal", "shelve", "dill", "cloudpickle", "jsonpickle", "yaml"}
 FUNCTIONS = {"eval", "exec", "system", "popen", "getoutput", "getstatusoutput", "create_subprocess_shell"}

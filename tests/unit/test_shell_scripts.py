@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 SCRIPTS = [
     path

@@ -5,9 +5,9 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
-from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests.paths import ROOT
+
 # Prints whether it ignores or blocks any signal that a Python started by a shell does not.
 LOOKS = """
 import signal

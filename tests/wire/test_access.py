@@ -13,7 +13,8 @@ from rdzv.cli.options import parse
 from rdzv.net import credentials
 from rdzv.net.own_certificate import CERT
 from rendezvousd.config.tls_files import ca_warning
-from tests.daemon import ROOT, daemon
+from tests.daemon import daemon
+from tests.paths import ROOT
 from tests.ports import free_port
 from tests.slow import slow
 from tests.wire.calls import status

@@ -20,9 +20,9 @@ from rendezvousd.etcd_pb import etcd_pb2 as pb
 from rendezvousd.leader.election import TTL_S, Election, Term, boottime
 from tests import needs
 from tests.etcd import EtcdCluster, EtcdProxy, connected, etcd, until
+from tests.paths import ROOT
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
-ROOT = Path(__file__).resolve().parents[2]
 LEADER = b"/rendezvousd/leader"
 
 

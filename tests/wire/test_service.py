@@ -16,7 +16,7 @@ import pytest
 
 from rendezvousd.app.service_manager import READY, STOPPING
 from tests import needs
-from tests.daemon import ROOT
+from tests.paths import ROOT
 
 UNIT = ROOT / "deploy/systemd/rendezvousd.service"
 PROGRAM = Path(sys.executable).with_name("rendezvousd")
