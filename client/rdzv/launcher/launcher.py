@@ -450,7 +450,7 @@ class Launcher(HostingNode):
             if self._hang_guard is not None and not self._is_urgent:
                 await self._hang_guard.after_timeout(self._agent.desired_state, order.survivors)
             if order.given_up:  # only now, because the guard must see where these workers are
-                self._workers.survivors.execute(orders.GiveUp(order.given_up))
+                self._workers.survivors.give_up(order.given_up)
                 for local_rank in sorted(order.given_up):
                     self._supervisor.signal(signal.SIGKILL, local_rank)
             if left := await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s):

@@ -65,7 +65,7 @@ class Survivors:
             case orders.PeerFinished():
                 self._post("finished", order.local_ranks)
             case orders.GiveUp():
-                self.keep_only(self._workers.keys() - order.local_ranks)
+                self.give_up(order.local_ranks)
             case orders.Dismiss():
                 self.dismiss()
             case _:
@@ -96,10 +96,14 @@ class Survivors:
             worker.link.close()
             self._gone(local_rank, worker)
 
-    def keep_only(self, local_ranks: Collection[int]) -> None:
-        """Close the sockets to all other workers. No fact about them follows."""
-        for local_rank in sorted(self._workers.keys() - set(local_ranks)):
+    def give_up(self, local_ranks: Collection[int]) -> None:
+        """Close the sockets to these workers. No fact about them follows."""
+        for local_rank in sorted(self._workers.keys() & set(local_ranks)):
             self._workers.pop(local_rank).link.close()
+
+    def keep_only(self, local_ranks: Collection[int]) -> None:
+        """Give up all other workers."""
+        self.give_up(self._workers.keys() - set(local_ranks))
 
     def close(self) -> None:
         self.connected()
