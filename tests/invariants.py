@@ -62,17 +62,20 @@ class InvariantChecker(ReportRecords):
         self.faulty.clear()
         self.words.clear()
         self.busy_since.clear()
+        self.drains.clear()
 
     def saw(self, before: Job, event: Event, after: Job, now: float) -> None:
         """Check one step of the job. Raises AssertionError if it broke an invariant."""
         self.content = False
         self._receive(before, event, now)
         self._resized(before, after, now)
+        breaks = before.running is not None and after.running is not before.running and self._breaks(before, after)
+        if breaks:
+            self._hung(before, after, now)
         self._agreed_stop(before, after, now)
         self._refused(before, event, after)
         self._depart(before, after, now)
-        if before.running is not None and after.running is not before.running and self._breaks(before, after):
-            self._hung(before, after, now)
+        if breaks:
             self._broke(before, event, now)
         self._verdict(before, after, now)
         if after.round is not None and (self.record is None or after.round.uid != self.record.uid):
@@ -113,7 +116,7 @@ class InvariantChecker(ReportRecords):
         """Check that a removed node is forgotten only when its workers have ended."""
         for uid in self.words.keys() - set(after.nodes):
             assert uid in self.barred, f"{uid} was forgotten"
-            assert not self._may_live(uid) or self._overstayed(before, uid, now), f"{uid} was not waited for"
+            assert not self._is_awaited(before, uid, now), f"{uid} was not waited for"
             del self.words[uid]
             if self.record is not None and uid in self.record.members:
                 self.record.ended.add(uid)

@@ -185,7 +185,8 @@ class ReportRecords:
                 self.barred.add(uid)
                 self._gone(before, uid, kind, now, now, alive=self._may_live(uid))
                 record.drained.add(uid)
-        self.drains.clear()
+        if after.ending is None:  # otherwise they stay until they have the outcome, but cannot return after a loss
+            self.drains.clear()
         record.out.update(self._surplus(after.spec))
 
     def _surplus(self, wants: OptionsChanged | JobSpec) -> list[NodeUid]:
@@ -215,8 +216,7 @@ class ReportRecords:
         word = self.words.get(uid)
         if word is None:
             return
-        stopped = not self._may_live(uid) or self._overstayed(before, uid, now)
-        if before.ending is not None and word.outcome_seen and stopped:
+        if before.ending is not None and word.outcome_seen and not self._reports_workers(uid):
             del self.words[uid]  # it has received the outcome, and exits
         else:  # its offer has ended
             self.words[uid] = replace(word, offer=None)
@@ -244,9 +244,17 @@ class ReportRecords:
 
     def _may_live(self, uid: NodeUid) -> bool:
         """Return whether processes of the last round may be alive on this node, by its reports."""
-        word, record = self.words[uid], self.record
-        alive = word.worker_group is not None and word.worker_group.alive > 0
-        return alive or (record is not None and uid in record.members and uid not in record.ended)
+        record = self.record
+        return self._reports_workers(uid) or (record is not None and uid in record.members and uid not in record.ended)
+
+    def _reports_workers(self, uid: NodeUid) -> bool:
+        worker_group = self.words[uid].worker_group
+        return worker_group is not None and worker_group.alive > 0
+
+    def _is_awaited(self, job: Job, uid: NodeUid, now: float) -> bool:
+        """Return whether the job must keep this node. No round follows its end, so then only reported workers count."""
+        has_workers = self._may_live(uid) if job.ending is None else self._reports_workers(uid)
+        return has_workers and not self._overstayed(job, uid, now)
 
     def _words(self, before: Job, report: NodeReport, now: float) -> None:
         record, worker_group = self.record, report.worker_group
@@ -326,9 +334,10 @@ class ReportRecords:
         record = self.record
         if record is None or uid not in record.members:
             return
-        # A node that used up its time has no seat left to give up.
+        # A node that used up its time, or sits out, has no seat left to give up.
         late = uid not in record.out and before.round is not None and uid in before.round.given_up
-        assert not late or self._overstayed(before, uid, now), f"{uid} lost its seat too early"
+        sits_out = uid in record.unreachable | record.suspended
+        assert not late or sits_out or self._overstayed(before, uid, now), f"{uid} lost its seat too early"
         saved = record.saved if before.running is not None else set()
         if uid not in record.out | record.done | saved and not late and not self._has_succeeded(uid):
             self._evidence(before, Evidence(False, at, kind, uid))

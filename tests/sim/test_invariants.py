@@ -311,6 +311,12 @@ class JobHistory(RuleBasedStateMachine):
                 node.refuse()
         self.sim.forget()
 
+    def may_take_part(self, node: FakeNode) -> bool:
+        """Return whether the node stays, and does not belong to another submission."""
+        job = self.sim.job_or_none
+        waits = job is not None and job.exclusive and node.submission not in ("", job.exclusive)
+        return not (waits or node.leaving_for_good or node.uid in self.sim.checker.barred)
+
     def teardown(self) -> None:
         """Let the faults stop, with enough healthy nodes. The job must then run or have ended."""
         sim = self.sim
@@ -322,7 +328,7 @@ class JobHistory(RuleBasedStateMachine):
             node.cut_off = False
         end_at = sim.now + HEALED_S
         while sim.now < end_at and (sim.job_or_none is None or sim.job.gathering):
-            willing = sum(not p.leaving_for_good and p.uid not in sim.checker.barred for p in self.nodes())
+            willing = sum(self.may_take_part(node) for node in self.nodes())
             sim.join(*"uvwxyz"[: max(0, sim.spec.min_nodes - willing)])
             sim.exchange(3)
             sim.wait(1.0)

@@ -48,7 +48,7 @@ class TakeoverHistory(JobHistory):
         """Give the checker the knowledge of a new leader."""
         checker, now = self.sim.checker, self.sim.now
         for uid, word in checker.words.items():
-            checker.words[uid] = replace(word, offer=None)
+            checker.words[uid] = replace(word, offer=None, outcome_seen="")
         job = self.sim.job
         gone_s = job.lease_s + job.spec.timing.kill_s
         # Workers that must have ended by now no longer matter.
@@ -56,6 +56,7 @@ class TakeoverHistory(JobHistory):
         record = checker.record
         if record is None:
             return
+        record.reported.clear()  # a failure that a node reports again counts from its true time
         earliest = min((e.at for e in record.causes), default=0.0)
         for causes in record.causes:
             causes.at = now + LATER_S + (causes.at - earliest)

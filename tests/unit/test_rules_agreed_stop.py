@@ -275,3 +275,41 @@ def test_a_job_is_kept_while_the_workers_of_its_drained_node_may_run() -> None:
     assert (sim.job.uid, sim.roster()) == (uid, [])
     sim.wait(5)
     assert (sim.job.uid, sim.roster()) == (uid, ["b"])
+
+
+def sealed_after_an_agreed_stop() -> tuple[JobSim, FakeNode]:
+    """Return a job in its second round, and a member that has not heard of this round yet."""
+    sim = JobSim("1:3")
+    a, b, c = at_calls(sim, a=1, b=1, c=1)
+    sim.drain(c)
+    hear_and_report(sim, a, b, c)
+    for node in (a, b, c, a, b):
+        sim.act(node)
+    assert (sim.round.number, sim.roster(), b.worker_group.round) == (2, ["a", "b"], 1)
+    return sim, b
+
+
+def test_a_state_that_was_saved_in_the_round_before_does_not_excuse_a_node_that_leaves() -> None:
+    sim, b = sealed_after_an_agreed_stop()
+    sim.deliver(replace(b.state(sim.now), leaving="got SIGTERM", offer=None))
+    assert sim.round.cause.text == "node b left: got SIGTERM"
+    sim.exchange()
+    assert sim.roster() == ["a"]
+
+
+def test_a_state_that_was_saved_in_the_round_before_does_not_excuse_a_node_that_starts_no_workers() -> None:
+    sim, b = sealed_after_an_agreed_stop()
+    report = b.state(sim.now)
+    sim.deliver(replace(report, offer=replace(report.offer, after=sim.round.uid)))
+    assert sim.round.cause.text == "node b reported that the round is over"
+
+
+def test_a_drained_node_leaves_at_once_when_a_hang_breaks_the_round() -> None:
+    sim = JobSim("1:2", max_restarts=1)
+    a, b = at_calls(sim, a=1, b=1)
+    sim.drain(b)
+    a.suspects(process_state="T")
+    sim.report(a)
+    hear_and_report(sim, a, b)
+    assert sim.round.cause.kind is CauseKind.WORKER_HUNG
+    assert sim.job.nodes[b.uid].leaving is not None

@@ -26,7 +26,7 @@ from rendezvousd.core.model import (
 from rendezvousd.core.rules import hangs, health, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
-from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
+from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
 from rendezvousd.core.rules.suspects import inherit
 from rendezvousd.core.settings import Limits
 
@@ -239,7 +239,7 @@ def _ended_alone(job: Job, node: Node, now: float) -> Job:
     without it."""
     if job.running is None or node.uid in job.running.given_up:
         return job  # it was ordered to stop
-    if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.DRAINED:
+    if has_saved(node, job.running):
         return job  # the others stop too
     if node.worker_group is None or node.worker_group.round_uid != job.running.uid:
         why = "reported that the round is over"

@@ -80,11 +80,17 @@ def has_succeeded(job: Job, uid: NodeUid) -> bool:
     return job.round is not None and job.round.ends.get(uid) is MembershipEnd.SUCCEEDED
 
 
+def has_saved(node: Node, round_: Round) -> bool:
+    """Return whether its workers of this round have stopped as agreed. A member that has not heard of the round yet
+    still reports those of an earlier one."""
+    group = node.worker_group
+    return group is not None and group.round_uid == round_.uid and group.phase is WorkerGroupPhase.DRAINED
+
+
 def is_missed(job: Job, uid: NodeUid) -> bool:
     """Return whether the round breaks if this member goes. It does not if all its workers have succeeded, or have saved
     their state for an agreed stop, which others may still do."""
-    round_, group = job.running, job.nodes[uid].worker_group
-    if round_ is not None and uid in round_.ends and group is not None and group.phase is WorkerGroupPhase.DRAINED:
+    if job.running is not None and uid in job.running.ends and has_saved(job.nodes[uid], job.running):
         return False
     return not has_succeeded(job, uid)
 
