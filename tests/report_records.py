@@ -174,14 +174,16 @@ class ReportRecords:
         runs = after.running is not None and record is not None and after.running.uid == record.uid
         if runs or record is None or stop is None:
             return
-        if not record.causes and after.ending is None:
+        if not record.causes and (after.ending is None or after.round.final):
             ended = record.members - record.out <= record.ended
             refused = any(word.promise.refusal for word in self.words.values())
             assert ended or refused or now >= stop.until_at, "workers had no time to save their state"
             self._evidence(before, Evidence(False, now, stop.kind, stop.uid))
         self.stop = None
-        for uid, kind in self.drains.items():
-            if uid in self.words and after.ending is None:
+        arrivals = {uid: node.arrival for uid, node in before.nodes.items()}
+        for uid, kind in sorted(self.drains.items(), key=lambda it: (it[0] != stop.uid, arrivals.get(it[0], 0))):
+            left_before_the_end = uid not in after.nodes or after.nodes[uid].leaving is not None
+            if uid in self.words and (after.ending is None or left_before_the_end):
                 self.barred.add(uid)
                 self._gone(before, uid, kind, now, now, alive=self._may_live(uid))
                 record.drained.add(uid)

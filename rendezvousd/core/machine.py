@@ -97,9 +97,9 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     """Return the job after all rules were applied at `now`."""
     job = worker_lease.note_lease(job)
     job = _recover(job, limits, now)
-    job = lost.release(lost.note_lost(job, now), now)
     job = hangs.settle(job, now)  # a hang also ends an agreed stop
     job = agreed_stop.advance(job, limits, now)
+    job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
     job = health.distrust(job, now)
     job = timeouts.blame(job)

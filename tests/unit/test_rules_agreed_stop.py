@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from rendezvousd.core.events import NodeRemoved, NodeReported
@@ -313,3 +314,24 @@ def test_a_drained_node_leaves_at_once_when_a_hang_breaks_the_round() -> None:
     hear_and_report(sim, a, b)
     assert sim.round.cause.kind is CauseKind.WORKER_HUNG
     assert sim.job.nodes[b.uid].leaving is not None
+
+
+def test_a_job_is_lost_at_once_when_a_loss_lets_its_only_other_node_leave() -> None:
+    sim = JobSim("1:2")
+    a, b = at_calls(sim, a=1, b=1)
+    a.finish()
+    sim.report(a)
+    sim.drain(a)
+    sim.lose(b)
+    assert (dict(sim.job.nodes), sim.job.lost_at) == ({}, sim.now)
+
+
+@pytest.mark.parametrize("first", "abc")
+def test_of_several_drained_nodes_the_one_that_began_the_stop_is_named(first: str) -> None:
+    sim = JobSim("1:4")
+    nodes = {node.name: node for node in at_calls(sim, a=1, b=1, c=1, d=1)}
+    for name in dict.fromkeys(first + "abc"):
+        sim.drain(nodes[name])
+    nodes["d"].fail(sim.now, failure(likely_secondary=True))
+    sim.report(nodes["d"])
+    assert sim.round.cause.name == first

@@ -129,7 +129,8 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     plan = round_.stop
     assert plan is not None
     refusals = [node.promise.refusal for node in job.nodes.values() if node.promise.refusal]
-    drained = {node.uid: node.drain for node in job.nodes.values() if node.drain is not None}
+    in_order = sorted(job.nodes.values(), key=lambda node: (node.uid != plan.cause.uid, node.arrival))
+    drained = {node.uid: node.drain for node in in_order if node.drain is not None}  # the first may be the root cause
     cause = replace(plan.cause, at=now, note=refusals[0] if refusals else "")  # a failure until now comes first
     job = replace(job, round=replace(round_, stop=None))
     lost = any(end is MembershipEnd.LOST and uid not in job.gone for uid, end in round_.given_up.items())
