@@ -6,6 +6,7 @@ fails, because the guard has moved. Then change the mutation too.
 
 from __future__ import annotations
 
+import functools
 import inspect
 import textwrap
 from collections.abc import Callable, Iterator
@@ -14,7 +15,7 @@ from types import FunctionType
 from typing import TypeAlias
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
+from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from rendezvousd.core import counts, machine, ranks
@@ -34,11 +35,12 @@ from tests.unit import (
 
 Mutation: TypeAlias = tuple[Callable[..., object], str, str]  # a function, its guard, and the replacement
 
-HUNT = settings(
-    max_examples=600,
+SEEDS = range(1, 31)  # many short searches find more than a long one, which varies the histories that it has
+SEARCH = settings(
+    max_examples=20,
     stateful_step_count=50,
     deadline=None,
-    derandomize=True,
+    derandomize=False,
     database=None,
     phases=[Phase.generate],  # one failure is enough, so hypothesis need not simplify it
     report_multiple_bugs=False,
@@ -184,10 +186,25 @@ def mutated(function: Callable[..., object], guard: str, instead: str) -> Iterat
         function.__code__ = whole
 
 
+def fails(number: int) -> bool:
+    """Return whether a history of this seed breaks an invariant."""
+    try:
+        run_state_machine_as_test(seed(number)(lambda: JobHistory()), settings=SEARCH)
+    except Exception:  # noqa: BLE001 -- the core may also crash without its guard
+        return True
+    return False
+
+
+fails_unchanged = functools.cache(fails)
+
+
+@pytest.mark.xdist_group("histories")  # they share the runs without a mutation
 @pytest.mark.parametrize("name", BY_HISTORIES)
 def test_a_removed_guard_fails_some_history(name: str) -> None:
-    with mutated(*BY_HISTORIES[name]), pytest.raises(Exception):  # noqa: B017, PT011
-        run_state_machine_as_test(JobHistory, settings=HUNT)
+    with mutated(*BY_HISTORIES[name]):
+        found_by = next(filter(fails, SEEDS), None)
+    assert found_by is not None
+    assert not fails_unchanged(found_by), "the histories fail with the guard too"
 
 
 def stories() -> list[Callable[[], None]]:
