@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -28,8 +28,9 @@ $(VENV)/.installed-demo: pyproject.toml constraints.txt | $(BIN)/pip
 
 $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
 	@echo "Installing rendezvousd, torch and the test tools in $(VENV). The first time, this takes a few minutes."
-	$(INSTALL) --quiet '$(TORCH)' --editable '.[torch,demo,dev,docs,trainers]'
-	$(INSTALL) --quiet --no-deps torchx
+	$(INSTALL) --quiet --no-compile '$(TORCH)' --editable '.[torch,demo,dev,docs,trainers]'
+	$(INSTALL) --quiet --no-compile --no-deps torchx
+	$(BIN)/python -m tests.warm_up
 	@touch $@ $(VENV)/.installed-demo
 
 demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
@@ -98,6 +99,9 @@ test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Pytho
 	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
 	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
 	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
+
+test-tutorial: $(VENV)/.installed  ## follow docs/tutorial.md in a shell
+	$(BIN)/python -m pytest --no-skips tests/docs/test_tutorial.py
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py

@@ -6,6 +6,7 @@ import argparse
 import compileall
 import signal
 import sys
+import sysconfig
 from pathlib import Path
 
 import rdzv
@@ -95,9 +96,9 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
 
 
 def _compile_packages() -> None:
-    """Compile our modules as pip does when it installs a package, and torch's are."""
-    for path in (*rdzv.__path__, *rendezvousd.__path__):
-        compileall.compile_dir(path, quiet=1)
+    """Compile all modules, as pip does for users. `make test` compiles only those that the tests import."""
+    for path in (*rdzv.__path__, *rendezvousd.__path__, sysconfig.get_path("purelib")):
+        compileall.compile_dir(path, quiet=2, workers=0)
 
 
 def main(arguments: list[str] | None = None) -> int:

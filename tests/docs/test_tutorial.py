@@ -6,12 +6,15 @@ import os
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.docs.excerpts import first_missing
 from tests.docs.pages import TUTORIAL, blocks
 from tests.paths import ROOT
 from tests.ports import free_ports
 
 
+@pytest.mark.slow  # CI runs it through `make test-tutorial`
 def test_each_command_prints_what_the_page_shows(jobs):
     (jobs.directory / "examples").symlink_to(ROOT / "examples")
     keyboard = jobs.directory / "keyboard"

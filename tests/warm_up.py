@@ -1,0 +1,34 @@
+"""Compile the modules that the tests import, and fill the caches that parallel tests would all fill at once.
+
+pip would compile every installed module, which takes longer than the rest of the installation.
+"""
+
+import subprocess
+import sys
+
+from hypothesis import find, strategies
+
+# Collecting the tests does not import these.
+MODULES = (
+    "rendezvousd.app.process",
+    "rdzv.launcher.launcher",
+    "sklearn.datasets",
+    "transformers.trainer",
+    "pytorch_lightning",
+    "torch._dynamo",
+    "torch.distributed.fsdp",
+    "torch.distributed.checkpoint.state_dict",
+)
+
+
+def main():
+    """Ignore errors, because the tests report them better."""
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    imports = ";".join(f"import {name}" for name in MODULES)
+    with subprocess.Popen([sys.executable, "-c", imports], **quiet):
+        find(strategies.text(), bool)  # the tables of Unicode
+        subprocess.run([sys.executable, "-m", "pytest", "--collect-only"], check=False, **quiet)
+
+
+if __name__ == "__main__":
+    main()
