@@ -35,8 +35,6 @@ BIN = Path(sys.executable).parent
 PROGRAMS: list[list[str | Path]] = [
     [BIN / "rdzvrun"],
     [BIN / "rendezvousd"],
-    [BIN / "torchrun"],
-    [BIN / "accelerate", "launch"],
     [binary()],
     [sys.executable, slurm.PROGRAMS / "srun.py"],
     [sys.executable, slurm.PROGRAMS / "sbatch.py"],
@@ -100,9 +98,14 @@ def test_addresses_may_differ_and_words_and_defaults_may_not() -> None:
 
 
 def _options(command: Sequence[str | Path]) -> set[str]:
-    """What `command --help` lists, in its spelling with dashes."""
+    """Return what `command --help` lists."""
     shown = subprocess.run([*command, "--help"], capture_output=True, text=True, check=True)
-    return {name.replace("_", "-") for name in re.findall(r"--([a-z][a-z_-]+)", shown.stdout + shown.stderr)}
+    return _listed(shown.stdout + shown.stderr)
+
+
+def _listed(help_text: str) -> set[str]:
+    """Return the options of a help, in their spelling with dashes."""
+    return {name.replace("_", "-") for name in re.findall(r"--([a-z][a-z_-]+)", help_text)}
 
 
 def test_the_manual_of_the_launcher_has_all_settings_of_a_job() -> None:
@@ -122,7 +125,12 @@ def test_the_site_builds_without_a_broken_link(tmp_path: Path) -> None:
 
 
 def test_every_option_that_is_named_exists() -> None:
+    from accelerate.commands.launch import launch_command_parser
+    from torch.distributed.run import get_args_parser
+
     known = {*OTHERS, *legacy.OPTIONS}
+    for parser in (get_args_parser(), launch_command_parser()):  # as programs, each would import torch again
+        known |= _listed(parser.format_help())
     for command in PROGRAMS:
         known |= _options(command)
     known |= {option.removeprefix("--") for option in operator_options()}

@@ -24,6 +24,7 @@ ZYGOTE = ("--start-method=zygote", "--preload=torch._dynamo")  # DDP and optimiz
 needs_fsdp2 = pytest.mark.skipif(TORCH < (2, 9), reason="older versions of FSDP2 do not train on CPUs")
 needs_reconfigure = pytest.mark.skipif(TORCH < (2, 14), reason="older versions cannot reconfigure a process group")
 KEEP = {"KEEP": "1"}
+AGAIN = {"AGAIN": "1"}
 
 
 def read(jobs: JobHarness, name: str, last: int = 0) -> list[dict[str, Any]]:
@@ -49,10 +50,10 @@ def last_round(jobs: JobHarness) -> int:
     return max(int(it["round"]) for it in read(jobs, "rounds"))
 
 
-def losses(jobs: JobHarness) -> dict[tuple[int, int], float]:
+def losses(jobs: JobHarness, name: str = "steps") -> dict[tuple[int, int], float]:
     """Return the loss of each step and rank. A step that was repeated must have the same one."""
     found: dict[tuple[int, int], float] = {}
-    for it in read(jobs, "steps"):
+    for it in read(jobs, name):
         assert found.setdefault((it["step"], it["rank"]), it["loss"]) == it["loss"]
     return found
 
@@ -78,6 +79,15 @@ def compare_with_undisturbed(jobs: JobHarness, size: int, worker: Sequence[str] 
     run_undisturbed(jobs, size, worker, max(step for step, _ in disturbed), {})
     assert disturbed.items() <= losses(jobs).items()  # a killed worker may not have written its last step
     print(f"{len(disturbed)} losses are equal to those of an undisturbed run")
+
+
+def compare_with_second_training(jobs: JobHarness, size: int, last: int) -> None:
+    """Do the same for workers with AGAIN, which saves the imports of another job."""
+    jobs.until(lambda: len(read(jobs, "again-ends")) == size, "the second training has ended")
+    disturbed = losses(jobs)
+    assert {(last, rank) for rank in range(size)} <= disturbed.keys()
+    assert len(read(jobs, "again-rounds")) == size, "the second training was disturbed too"
+    assert disturbed.items() <= losses(jobs, "again-steps").items()
 
 
 def block(jobs: JobHarness, rank: int, call: str) -> None:

@@ -82,7 +82,8 @@ def test_a_hang_is_found_in_a_script_that_does_not_report(
     assert "torch._dynamo" not in node.text(), "torch.compile warns of the hook"
 
 
-@pytest.mark.parametrize("more", [(), slow(("compile",))])
+@pytest.mark.slow
+@pytest.mark.parametrize("more", [(), ("compile",)])
 def test_hang_a_slow_but_healthy_job_finishes(jobs, more):
     script = str(WORKERS / "slow_but_healthy.py")
     assert (

@@ -17,13 +17,14 @@ from rdzv.inprocess.round_store import RoundStore
 from rdzv.inprocess.rounds import RoundBroken
 from tests.e2e.harness import LIMIT_S, WORKERS, JobHarness, LauncherProcess, until
 from tests.e2e.inprocess_jobs import (
+    AGAIN,
     IN_PROCESS,
     KEEP,
     SHARDED,
     SURVIVOR,
     ZYGOTE,
     block,
-    compare_with_undisturbed,
+    compare_with_second_training,
     losses,
     needs_fsdp2,
     needs_reconfigure,
@@ -44,7 +45,7 @@ LOOPS = (str(WORKERS / "stand_in.py"), "--loops")
 def test_survivors_keep_their_processes_and_the_training_its_losses(jobs: JobHarness, env: Mapping[str, str]) -> None:
     jobs.daemon()
     options = (*IN_PROCESS, *ZYGOTE)
-    jobs.launch("a", nproc=3, restarts=5, options=options, worker=(*SURVIVOR, "40", "0.02"), env=env)
+    jobs.launch("a", nproc=3, restarts=5, options=options, worker=(*SURVIVOR, "40", "0.02"), env=env | AGAIN)
     before = pids(jobs, 3)
     os.kill(before[1], signal.SIGKILL)
     after = pids(jobs, 3, after=1)
@@ -55,7 +56,7 @@ def test_survivors_keep_their_processes_and_the_training_its_losses(jobs: JobHar
     jobs.until(lambda: len(read(jobs, "ends")) == 3, "all have ended")
     assert len({it["digest"] for it in read(jobs, "ends")}) == 1
 
-    compare_with_undisturbed(jobs, 3)
+    compare_with_second_training(jobs, 3, 40)
 
 
 @needs_fsdp2
@@ -63,11 +64,11 @@ def test_a_sharded_model_goes_on_from_its_replicas(jobs: JobHarness) -> None:
     """The worker's description has the moments at which others die."""
     jobs.daemon()
     options = (*IN_PROCESS, *ZYGOTE)
-    jobs.launch("a", nproc=4, restarts=2, options=options, worker=(*SHARDED, "20"), env={"DIE": "1"})
+    jobs.launch("a", nproc=4, restarts=2, options=options, worker=(*SHARDED, "20"), env={"DIE": "1"} | AGAIN)
     jobs.until(lambda: len(read(jobs, "ends")) == 4, "all have ended")
     assert [it["committed"] for it in read(jobs, "rounds")] == [0, 0, 0, 0, 10, 10, 10, 10, 10, 10, 10, 10]
 
-    compare_with_undisturbed(jobs, 4, SHARDED)
+    compare_with_second_training(jobs, 4, 20)
 
 
 @needs_fsdp2
@@ -167,6 +168,7 @@ def test_a_worker_whose_call_cannot_be_ended_is_replaced_alone(jobs: JobHarness,
     assert {rank for rank in before if after[rank] != before[rank]} == {0, 2, *stuck(jobs)}
 
 
+@pytest.mark.slow
 def test_survivors_go_on_when_nodes_leave_and_join(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch(name, "1:2", restarts=1, options=IN_PROCESS, worker=ROUNDS) for name in ("a", "b")]

@@ -11,6 +11,7 @@ import pytest
 
 import rdzv
 from tests.e2e.harness import WORKERS, JobHarness, LauncherProcess
+from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
 STAND_IN = str(WORKERS / "stand_in.py")
@@ -22,20 +23,22 @@ def start(jobs: JobHarness, name: str, nodes: str) -> LauncherProcess:
     return jobs.start(name, sys.executable, STAND_IN, f"--join={nodes}", env=env)
 
 
-def test_processes_go_on_when_others_die_and_join(jobs: JobHarness) -> None:
+@pytest.mark.parametrize("size", [2, slow(3)])
+def test_processes_go_on_when_others_die_and_join(jobs: JobHarness, size: int) -> None:
     jobs.daemon()
-    nodes = {name: start(jobs, name, "2:3") for name in ("a", "b", "c")}
-    three = jobs.world(3)
-    os.kill(three.pids[0], signal.SIGKILL)
-    two = jobs.world(2, after=three)
-    assert set(two.pids) == set(three.pids[1:])
-    nodes[two.nodes[0]].prints(f"round {three.round} is over: node {three.nodes[0]} left: its process has ended")
-    start(jobs, "d", "2:3")
-    again = jobs.world(3, after=two)
-    assert set(two.pids) < set(again.pids)
+    limits = f"{size - 1}:{size}"
+    nodes = {name: start(jobs, name, limits) for name in "abc"[:size]}
+    whole = jobs.world(size)
+    os.kill(whole.pids[0], signal.SIGKILL)
+    rest = jobs.world(size - 1, after=whole)
+    assert set(rest.pids) == set(whole.pids[1:])
+    nodes[rest.nodes[0]].prints(f"round {whole.round} is over: node {whole.nodes[0]} left: its process has ended")
+    start(jobs, "d", limits)
+    again = jobs.world(size, after=rest)
+    assert set(rest.pids) < set(again.pids)
     jobs.order("finish")
-    assert [nodes[name].ends() for name in two.nodes] == [0, 0]
-    nodes[two.nodes[0]].prints("job succeeded")
+    assert {nodes[name].ends() for name in rest.nodes} == {0}
+    nodes[rest.nodes[0]].prints("job succeeded")
 
 
 @pytest.mark.slow

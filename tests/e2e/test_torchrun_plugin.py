@@ -110,7 +110,8 @@ def finish(jobs: JobHarness, *launchers: LauncherProcess) -> None:
     assert (job.phase, job.ended.outcome) == (pb.JOB_ENDED, pb.OUTCOME_SUCCEEDED)
 
 
-@pytest.mark.parametrize("worker", [STAND_IN, slow(TOGETHER)], ids=["alone", "together"])
+@pytest.mark.slow  # CI runs it on Python 3.10
+@pytest.mark.parametrize("worker", [STAND_IN, TOGETHER], ids=["alone", "together"])
 def test_two_nodes_of_two_workers(jobs: JobHarness, worker: Sequence[str]) -> None:
     """Ranks and environment are those of torchrun's own rendezvous, and each round has its own store."""
     jobs.daemon()

@@ -33,7 +33,8 @@ pytestmark = pytest.mark.xdist_group(
 FOLDER = Path(__file__).parent / "fidelity"
 DOCUMENT = ROOT / "docs" / "zygote.md"
 STEPS = "steps"  # a new Python, with --progress=optimizer
-WAYS = ("zygote", "heir", STEPS)
+LIGHT = "light"  # a zygote without torch: the exit of each forked worker takes torch apart, which costs a second
+WAYS = ("zygote", LIGHT, "heir", STEPS)
 LATER = "torch._dynamo"  # rdzvrun lets a warm zygote import these
 # Exits with 0 in a worker of a warm zygote.
 ASKS = f"""import sys
@@ -55,8 +56,8 @@ _ADDRESS = re.compile("0x[0-9a-f]+")
 SHOWS_FRAMES = ("faults", "dumps")
 # The scripts with torch that `make test` runs. Each takes seconds by exec, and the others only as long as Python.
 WITH_TORCH = ("wants_a_part_of_torch", "sets_threads_first", "seeds")
-# Further cases of a kind. The exit of each forked worker takes torch apart, which costs almost a second.
-VARIANTS = ("absolute", "link", "linked directory", "spaces", "no such package", "exits_with_none", "raises_a_group")
+# These need no torch, but `make test` forks them from a zygote that has it. They show what its import leaves behind.
+BESIDE_TORCH = ("dotted", "package", "raises", "cleans_up", "unclosed file", "interrupts_itself")
 
 PLACES: dict[str, tuple[str, ...]] = {
     "relative": ("tree/probe.py", "--lr", "0.1", "", "libraries"),
@@ -194,7 +195,7 @@ class Runs:
             plan = ZygotePlan(
                 worker_argv=argv,
                 env=self._env,
-                modules=("torch",),
+                modules=("json",) if way == LIGHT else ("torch",),
                 later=later,
                 later_s=0.0,
                 reserves=AT_ONCE if way == "heir" else 0,  # most of its cases run in processes forked in advance
@@ -222,9 +223,13 @@ def _cases(names: Iterable[str]) -> Iterator[Any]:
     """Yield each case with each way to start it."""
     for name in names:
         quick = name in WITH_TORCH or ("torch" not in SCRIPTS.get(name, "") and "libraries" not in PLACES.get(name, ()))
+        usual = "zygote" if name in (*WITH_TORCH, *BESIDE_TORCH) else LIGHT
         for way in WAYS:
-            often = (way == "zygote" and name not in VARIANTS) or (way == STEPS and name in PLACES)
-            yield (name, way) if quick and often else slow(name, way)
+            often = way == usual or (way == STEPS and name in PLACES)
+            if quick and often:
+                yield name, way
+            elif way != LIGHT:
+                yield slow(name, way)
 
 
 @pytest.fixture(scope="module")
@@ -279,7 +284,7 @@ def test_a_script_sees_the_same(outcomes: Outcomes, name: str, way: str) -> None
     assert set(expected["sys.modules at the start, standard"]) <= set(seen["sys.modules at the start, standard"])
 
 
-@pytest.mark.parametrize("way", ["", "zygote"])
+@pytest.mark.parametrize("way", ["", LIGHT])
 def test_a_script_that_hangs_fails_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
     scripts = {"hangs": "import signal\nsignal.pause()", "ends": "print('done')", "relative": ""}
     for name, text in scripts.items():

@@ -36,6 +36,7 @@ from tests.sim.test_engine import (
 )
 from tests.sim.test_engine_faults import ALONE
 from tests.simloop import simulate
+from tests.slow import HUNT
 
 
 def attended(engine: Engine) -> bool:
@@ -137,7 +138,7 @@ def report_anything(engine: Engine, node: SimNode, draw: random.Random) -> None:
         node.report()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(400 if HUNT else 20))
 def test_in_any_history_every_node_of_a_job_has_a_lease(seed: int) -> None:
     """Nodes of two jobs and several submissions report anything in any order, while writes are fast or slow."""
     draw = random.Random(seed)

@@ -4,6 +4,7 @@ starts."""
 from __future__ import annotations
 
 import asyncio
+import functools
 
 import pytest
 
@@ -32,10 +33,10 @@ NUMBERS = [option for option in OPTIONS if option.number and option.part in ("ti
 ENDS = ("0", "0.05", "1", "2", "16", "256", "65536", "524288", "4294967", "2147483647", "1048576")
 
 
-def ends(name: str) -> list[str]:
-    """Return the least and the greatest of these numbers that the option accepts."""
-    rising = sorted(ENDS, key=float)
-    return [next(text for text in texts if is_in_range(name, text)) for texts in (rising, reversed(rising))]
+@functools.cache
+def end_of(name: str, end: str) -> str:
+    """Return the "least" or the "greatest" of these numbers that the option accepts."""
+    return next(text for text in sorted(ENDS, key=float, reverse=end == "greatest") if is_in_range(name, text))
 
 
 def is_in_range(name: str, text: str) -> bool:
@@ -46,14 +47,12 @@ def is_in_range(name: str, text: str) -> bool:
     return True
 
 
-CASES = [(option.name, text) for option in NUMBERS for text in ends(option.name)]
-
-
 @pytest.mark.parametrize("stops", [False, True], ids=["continue", "stop"])
-@pytest.mark.parametrize(("name", "text"), CASES, ids=[f"{name}={text}" for name, text in CASES])
-def test_a_job_runs_or_the_option_is_refused_by_name(name: str, text: str, stops: bool) -> None:
+@pytest.mark.parametrize("end", ["least", "greatest"])
+@pytest.mark.parametrize("name", [option.name for option in NUMBERS])
+def test_a_job_runs_or_the_option_is_refused_by_name(name: str, end: str, stops: bool) -> None:
     try:
-        config = load([f"--{name}={text}"], {})
+        config = load([f"--{name}={end_of(name, end)}"], {})
     except ConfigError as error:
         if name not in str(error):
             raise

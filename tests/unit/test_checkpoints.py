@@ -12,7 +12,6 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-import torch.distributed.checkpoint as dcp
 
 import rdzv
 
@@ -40,6 +39,8 @@ def lightning(path, step, **more):
 
 
 def sharded(folder):
+    import torch.distributed.checkpoint as dcp  # takes seconds, which each process of pytest would pay at the top
+
     dcp.save({"weights": torch.ones(3)}, checkpoint_id=folder)
     return folder
 

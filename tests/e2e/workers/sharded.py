@@ -9,7 +9,6 @@ the worker that replaces it dies while the others send it the state.
 
 import os
 import signal
-import sys
 import time
 from pathlib import Path
 from typing import Any
@@ -24,7 +23,7 @@ import rdzv
 from rdzv.inprocess import remade
 from rdzv.inprocess.commit import Point
 from rdzv.inprocess.copies import Exchange
-from tests.e2e.workers.survivor import make_model, make_optimizer, train, write, write_round
+from tests.e2e.workers.survivor import main, make_model, make_optimizer, train, write, write_round
 
 SHARD = 2
 DIRECTORY = Path(os.environ["HARNESS_DIR"])
@@ -84,8 +83,7 @@ def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
         remade._fill = lambda *_: die()
 
 
-def main() -> None:
-    last, pause_s = int(sys.argv[1]), float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
+def train_in_rounds(last: int, pause_s: float) -> None:
     every = int(os.environ.get("CHECKPOINTS", "0"))
     state = rdzv.State(step=0)
     for world in rdzv.rounds(state):
@@ -104,4 +102,4 @@ def main() -> None:
     write("ends", rank=world.rank)
 
 
-main()
+main(train_in_rounds)

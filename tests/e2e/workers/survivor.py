@@ -5,6 +5,7 @@ It writes a line of JSON for each step to the file `steps` of the test, for each
 
 COMPILE=aot_eager compiles the model with this backend of torch.compile.
 KEEP=1 uses one process group and one wrapper in all rounds.
+AGAIN=1 then repeats the whole training without pauses, and writes `again-steps` and so on.
 
 The order `rank-N` makes this rank block in one of the ways of BLOCKS, after a step.
 """
@@ -34,10 +35,11 @@ BLOCKS: dict[str, Callable[[], object]] = {
     "a receive from any rank": lambda: dist.recv(torch.zeros(1)),
     "a call with the GIL": lambda: ctypes.PyDLL(None).sleep(3600),
 }
+_prefix = ""
 
 
 def write(name: str, **values: object) -> None:
-    with open(Path(os.environ["HARNESS_DIR"], name), "a") as file:
+    with open(Path(os.environ["HARNESS_DIR"], _prefix + name), "a") as file:
         file.write(json.dumps({"pid": os.getpid(), **values}) + "\n")
 
 
@@ -100,8 +102,17 @@ def train(world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
         block()
 
 
-def main() -> None:
+def main(training: Callable[[int, float], None]) -> None:
+    global _prefix
     last, pause_s = int(sys.argv[1]), float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
+    training(last, pause_s)
+    if "AGAIN" in os.environ:
+        _prefix = "again-"
+        KEEP.clear()
+        training(last, 0.0)
+
+
+def train_in_rounds(last: int, pause_s: float) -> None:
     model = make_model()
     compiled = torch.compile(model, backend=os.environ["COMPILE"]) if "COMPILE" in os.environ else model
     state = rdzv.State(model=model, **make_optimizer(model), step=0)
@@ -119,4 +130,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    main(train_in_rounds)
