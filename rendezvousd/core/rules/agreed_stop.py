@@ -47,7 +47,7 @@ def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: 
 
 def resume(job: Job, limits: Limits, now: float) -> Job:
     """Return the job after its round was recovered. Nodes that were drained before leave now."""
-    for node in tuple(job.nodes.values()):
+    for node in sorted(job.nodes.values(), key=lambda node: node.arrival):
         if node.drain is not None and node.leaving is None:
             job = _drain(job, node, node.drain, GRACE_S, limits, now)
     return job
@@ -128,8 +128,8 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     ones may return."""
     plan = round_.stop
     assert plan is not None
-    refusals = [node.promise.refusal for node in job.nodes.values() if node.promise.refusal]
     in_order = sorted(job.nodes.values(), key=lambda node: (node.uid != plan.cause.uid, node.arrival))
+    refusals = [node.promise.refusal for node in in_order if node.promise.refusal]
     drained = {node.uid: node.drain for node in in_order if node.drain is not None}  # the first may be the root cause
     cause = replace(plan.cause, at=now, note=refusals[0] if refusals else "")  # a failure until now comes first
     job = replace(job, round=replace(round_, stop=None))
