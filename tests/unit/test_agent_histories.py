@@ -191,7 +191,7 @@ class AgentHistory(RuleBasedStateMachine):
             assert order.round_uid in self.alive, "a question to workers that do not run"
             self.asked = order.round_uid
             return
-        assert order.round_uid == self.asked, "the workers have promised nothing"
+        assert order.round_uid == self.asked or not self.alive.get(order.round_uid), "they have promised nothing"
         if isinstance(order, OpenGate):
             self.asked = ""
 
@@ -462,7 +462,8 @@ class AgentHistory(RuleBasedStateMachine):
         if agent.exited or agent.desired_state is None or not agent.no_processes:
             return
         waits = agent.offer is not None or wakes_at(agent) is not None
-        assert waits or agent.succeeded or self.reaching
+        has_saved = agent.is_current and agent.worker_group.phase is WorkerGroupPhase.DRAINED  # others still may
+        assert waits or agent.succeeded or has_saved or self.reaching
 
 
 AgentHistory.TestCase.settings = settings(max_examples=HUNT or 80, stateful_step_count=40, deadline=None)

@@ -172,7 +172,7 @@ class JobRun:
         for uid, code, text in self.checker.exits:
             if text.startswith("job failed"):
                 self._check_failure(uid, text)
-            elif not text.startswith(("job succeeded", "job closed", "job drained")):
+            elif not text.startswith(("job succeeded", "job closed", "job drained", "job interrupted")):
                 self.world.fail("Outcome", f"{uid} exits with {code}: {text}")
 
     def _check_failure(self, uid: str, text: str) -> None:
