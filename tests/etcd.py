@@ -28,6 +28,7 @@ from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.ports import free_ports
+from tests.servers import close_server
 
 PATIENCE_S = 90.0  # for an operation that takes a second on an idle machine
 # etcd elects another leader within a second or two, also on a busy machine.
@@ -300,7 +301,7 @@ class EtcdProxy:
 
     async def __aexit__(self, *_: object) -> None:
         assert self._server is not None
-        self._server.close()
+        await close_server(self._server)
         self.cut()
         for carrier in list(self._carriers):
             carrier.cancel()

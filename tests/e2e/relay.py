@@ -7,6 +7,8 @@ import contextlib
 import threading
 from collections.abc import Iterator
 
+from tests.servers import close_server
+
 
 class DaemonProxy:
     """Forwards bytes in both directions. While it is `cut`, nothing passes, not even the end of a connection."""
@@ -67,8 +69,9 @@ def relay(to_port: int, at_port: int) -> Iterator[DaemonProxy]:
         server = await asyncio.start_server(made.serve, "127.0.0.1", at_port)
         ready.append((made, asyncio.get_running_loop(), over))
         listening.set()
-        async with server:
-            await over.wait()
+        await over.wait()
+        await close_server(server)
+        made._abort()  # an orderly close would wait for a peer that does not read
 
     thread = threading.Thread(target=lambda: asyncio.run(serve()), name="relay", daemon=True)
     thread.start()

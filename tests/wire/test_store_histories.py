@@ -18,6 +18,7 @@ from tests.daemon import daemon
 from tests.etcd import etcd, until
 from tests.in_thread import in_thread
 from tests.ports import free_port
+from tests.servers import close_server
 from tests.wire.calls import call
 from tests.wire.ctl import LEASE, started
 from tests.wire.node import cast
@@ -73,8 +74,11 @@ async def peer_link(member):
     member.kill()
     member.options.append(f"--listen-peer-urls=http://127.0.0.1:{port}")
     member.start()
-    with contextlib.closing(await asyncio.start_server(forward, "127.0.0.1", member.peer_port)):
+    server = await asyncio.start_server(forward, "127.0.0.1", member.peer_port)
+    try:
         yield is_up
+    finally:
+        await close_server(server)
 
 
 @pytest.mark.slow
