@@ -28,7 +28,6 @@ from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.ports import free_ports
-from tests.servers import close_server
 
 PATIENCE_S = 90.0  # for an operation that takes a second on an idle machine
 # etcd elects another leader within a second or two, also on a busy machine.
@@ -61,8 +60,9 @@ def version(path: Path) -> str:
 
 
 def _on_path() -> Path | None:
-    """Skip Python's own programs: in an activated environment, that `etcd` is the one of the wheel."""
-    folders = [it for it in os.get_exec_path() if Path(it) != Path(sys.executable).parent]
+    """Skip the programs of a virtual environment, because its `etcd` is the one of the wheel."""
+    own = Path(sys.executable).parent if sys.prefix != sys.base_prefix else None
+    folders = [it for it in os.get_exec_path() if Path(it) != own]
     found = shutil.which("etcd", path=os.pathsep.join(folders))
     return None if found is None else Path(found)
 
@@ -276,73 +276,3 @@ async def trouble(client: EtcdClient, wanted: Trouble, words: str = "") -> None:
         with contextlib.suppress(EtcdError):
             await client.txn(put(b"x"))
         await asyncio.sleep(0.05)
-
-
-class EtcdProxy:
-    """Forwards bytes between clients and a member. It can cut the connections, or drop one direction without cutting
-    them."""
-
-    def __init__(self, target: int) -> None:
-        self._target = target
-        self._ends: set[asyncio.StreamWriter] = set()
-        self._carriers: set[asyncio.Task[None]] = set()
-        self._server: asyncio.Server | None = None
-        self.port = 0
-        self.mute = False  # replies are lost
-        self.saw: Callable[[bytes], None] = lambda answer: None  # called with the bytes from the member
-        self.loses: Callable[[bytes], bool] = lambda answer: (
-            False
-        )  # a reply that contains these bytes is not delivered, and all connections are cut instead
-
-    async def __aenter__(self) -> EtcdProxy:
-        self._server = await asyncio.start_server(self._carry, "127.0.0.1", 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        assert self._server is not None
-        await close_server(self._server)
-        self.cut()
-        for carrier in list(self._carriers):
-            carrier.cancel()
-        await asyncio.gather(*self._carriers, return_exceptions=True)
-
-    @property
-    def endpoint(self) -> str:
-        return f"127.0.0.1:{self.port}"
-
-    def cut(self) -> None:
-        """Break all connections. New ones work."""
-        for end in self._ends:
-            end.transport.abort()
-        self._ends.clear()
-
-    async def _carry(self, near_in: asyncio.StreamReader, near_out: asyncio.StreamWriter) -> None:
-        self._carriers.add(asyncio.current_task())  # a client may connect again just before the proxy ends
-        if not self._server.is_serving():
-            near_out.transport.abort()
-            return
-        try:
-            far_in, far_out = await asyncio.open_connection("127.0.0.1", self._target)
-        except (OSError, asyncio.CancelledError):
-            near_out.transport.abort()
-            return
-        self._ends |= {near_out, far_out}
-        for source, sink, answers in ((near_in, far_out, False), (far_in, near_out, True)):
-            task = asyncio.create_task(self._pump(source, sink, answers))
-            self._carriers.add(task)
-            task.add_done_callback(self._carriers.discard)
-
-    async def _pump(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, answers: bool) -> None:
-        with contextlib.suppress(OSError):
-            while data := await source.read(65536):
-                if answers and self.mute:
-                    continue
-                if answers and self.loses(data):
-                    self.cut()
-                    return
-                sink.write(data)
-                await sink.drain()
-                if answers:
-                    self.saw(data)
-        sink.close()

@@ -10,9 +10,9 @@ import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
 from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess
-from tests.e2e.relay import relay
 from tests.e2e.speaking import SPEAKER
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.wire.ctl import Rdzvctl
 
 Story = Callable[[JobHarness], str]
@@ -110,11 +110,11 @@ def a_job_runs(jobs: JobHarness) -> str:
 def workers_end_with_their_lease(jobs: JobHarness) -> str:
     """The console of the node that is cut off, then that of the other."""
     served, port = jobs.daemon(), free_port()
-    with relay(served.port, port) as cable:
+    with threaded_proxy(served.port, port) as cable:
         near = jobs.launch("near", "1:2", conf=ALL_AT_FIRST, options=STOP)
         far = jobs.launch("far", "1:2", conf=ALL_AT_FIRST, options=STOP, endpoint=f"127.0.0.1:{port}")
         jobs.world(2)
-        cable.cut()
+        cable.hold()
         near.prints("waiting: workers may be alive on")
         far.prints("the lease of .* has ended")
         return far.text() + near.text()

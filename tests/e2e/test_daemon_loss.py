@@ -15,9 +15,9 @@ import pytest
 from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
 from tests.daemon import DaemonProcess
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, TrainingRound, frozen, until
-from tests.e2e.relay import relay
 from tests.etcd import etcd
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -66,20 +66,20 @@ def test_worker_lease_the_workers_of_a_node_that_is_cut_off_end_before_others_ta
     jobs: JobHarness, obeys: bool, recovery: str
 ) -> None:
     served, port = jobs.daemon(), free_port()
-    with relay(served.port, port) as cable:
+    with threaded_proxy(served.port, port) as cable:
         near = jobs.launch("near", "1:2", conf=LEASE, **RECOVERIES[recovery])
         far = jobs.launch("far", "1:2", conf=LEASE, endpoint=f"127.0.0.1:{port}", **RECOVERIES[recovery])
         both = jobs.world(2)
         if not obeys:
             stubborn(jobs, both, "far")
-        cable.cut()
+        cable.hold()
         near.prints(r"waiting: workers may be alive on far for \d+ s more")
         alone = jobs.world(1, after=both)
         assert alone.nodes == ("near",)
         assert (set(alone.pids) <= set(both.pids)) == (recovery == "inprocess")
         assert last_sign_of(jobs, pids(jobs, both, "far")) < first_sign_of(jobs, alone)
         far.prints(LEAVES_OFF)
-        cable.mend()
+        cable.release()
         again = jobs.world(2, after=alone)
         assert (set(again.nodes), again.restart) == ({"near", "far"}, 0)
         jobs.order("finish")

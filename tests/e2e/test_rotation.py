@@ -12,9 +12,9 @@ import pytest
 from rdzv.net import credentials
 from tests.certificates import make_ca, make_certificate
 from tests.e2e.harness import WITH_STORE, JobHarness
-from tests.e2e.relay import relay
 from tests.e2e.test_torchrun_plugin import torchrun
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
@@ -74,7 +74,7 @@ def test_a_job_trains_on_while_everything_is_replaced(
     )
     port = free_port()
     endpoint = f"127.0.0.1:{port}"
-    with relay(served.port, port) as connections:
+    with threaded_proxy(served.port, port) as connections:
         nodes = [
             jobs.launch("a", "2", endpoint=endpoint, conf=conf, worker=WITH_STORE),
             torchrun(jobs, "b", "2", endpoint=endpoint, conf=conf, worker=WITH_STORE),
@@ -83,7 +83,7 @@ def test_a_job_trains_on_while_everything_is_replaced(
         end_at, rotations = time.monotonic() + for_s, 0
         while rotations < 3 or time.monotonic() < end_at:
             site.rotate()
-            connections.end_connections()
+            connections.cut()
             jobs.goes_on(world)
             operator = Rdzvctl(endpoint).run("jobs")
             assert operator.code == 0, operator.error

@@ -11,8 +11,8 @@ from rdzv.agent.exit_codes import USAGE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests import needs
 from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until
-from tests.e2e.relay import relay
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -124,7 +124,7 @@ def test_a_launcher_older_than_the_end_of_its_job_exits_with_the_outcome(jobs: J
     jobs.world(1)
     jobs.order("rank-0", "exit 5")
     assert node.ends() == 5
-    with relay(served.port, port):
+    with threaded_proxy(served.port, port):
         assert late.ends() == 5
     assert late.summary() == node.summary()
     assert not jobs.progress(node="late")

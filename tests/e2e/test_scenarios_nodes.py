@@ -8,8 +8,8 @@ import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import HASTY, TOGETHER, JobHarness, TrainingRound, frozen, until
-from tests.e2e.relay import relay
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -180,17 +180,17 @@ def test_a_node_that_is_cut_off_trains_on_until_it_learns_that_the_others_contin
 ) -> None:
     served, port = jobs.daemon(), free_port()
     conf = {"lease": "2", "heartbeat": "0.4"}
-    with relay(served.port, port) as cable:
+    with threaded_proxy(served.port, port) as cable:
         near = jobs.launch("near", "1:2", conf=conf)
         far = jobs.launch("far", "1:2", conf=conf, endpoint=f"127.0.0.1:{port}")
         both = jobs.world(2)
-        cable.cut()
+        cable.hold()
         alone = jobs.world(1, after=both)
         near.prints(r"round \d+ is over: node far was lost: silent for 2 s")
         far.prints("warning: no daemon, training continues")
         island = TrainingRound(both.round, both.restart, ("far",), (both.pids[both.nodes.index("far")],))
         jobs.goes_on(island)
-        cable.mend()
+        cable.release()
         again = jobs.world(2, after=alone)
         assert (again.nodes, again.restart) == (("near", "far"), 0)
         jobs.order("finish")

@@ -9,8 +9,8 @@ import pytest
 
 from rdzv.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
-from tests.e2e.relay import relay
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
@@ -38,18 +38,18 @@ def test_a_launcher_that_is_restarted_after_its_lease_continues_its_job(jobs: Jo
 def test_lost_nodes_a_newcomer_does_not_take_over_a_job_whose_nodes_are_cut_off(jobs: JobHarness) -> None:
     """Its nodes train on, and return to it."""
     served, port = jobs.daemon(), free_port()
-    with relay(served.port, port) as cable:
+    with threaded_proxy(served.port, port) as cable:
         members = [jobs.launch(name, "1:4", endpoint=f"127.0.0.1:{port}") for name in ("a", "b")]
         first = jobs.world(2)
         job = jobs.job()
-        cable.cut()
+        cable.hold()
         until(lambda: not jobs.job().nodes, "the daemon has lost both")
         newcomer = jobs.launch("d", "1:4", endpoint=served.endpoint)
         newcomer.prints(
             r"^waiting: this job's nodes were lost \d+ s ago; this node continues the job in \d+ s unless they "
         )
         jobs.goes_on(first)
-        cable.mend()
+        cable.release()
         jobs.world(3, after=first)
         assert jobs.job().job_uid == job.job_uid
     jobs.order("finish")

@@ -1,10 +1,9 @@
-"""For tests of the store: a daemon's service in a thread, and a connection to it that can be cut."""
+"""For tests of the store: a daemon's service in a thread."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 import threading
 import time
 import uuid
@@ -155,49 +154,3 @@ def failed(future: Future[Any]) -> BaseException:
     error = future.exception(PATIENCE_S)
     assert error is not None
     return error
-
-
-class StoreProxy:
-    """Forwards bytes between clients and a daemon. It can cut the connections."""
-
-    def __init__(self, port: int) -> None:
-        self._target = port
-        self._listener = socket.create_server(("127.0.0.1", 0))
-        self.port: int = self._listener.getsockname()[1]
-        self.mute = threading.Event()  # replies are lost
-        self._ends: list[socket.socket] = []
-        self._threads = [threading.Thread(target=self._accept)]
-        self._threads[0].start()
-
-    def _accept(self) -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                near, _ = self._listener.accept()
-                far = socket.create_connection(("127.0.0.1", self._target))
-                self._ends += [near, far]
-                for source, sink, is_answer in ((near, far, False), (far, near, True)):
-                    thread = threading.Thread(target=self._carry, args=(source, sink, is_answer))
-                    self._threads.append(thread)
-                    thread.start()
-
-    def _carry(self, source: socket.socket, sink: socket.socket, is_answer: bool) -> None:
-        with contextlib.suppress(OSError):
-            while data := source.recv(65536):
-                if not (is_answer and self.mute.is_set()):
-                    sink.sendall(data)
-            sink.shutdown(socket.SHUT_WR)
-
-    def cut(self) -> None:
-        ends, self._ends = self._ends, []
-        for end in ends:
-            with contextlib.suppress(OSError):
-                end.shutdown(socket.SHUT_RDWR)
-            end.close()
-
-    def close(self) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
-        self._threads[0].join()
-        self.cut()
-        for thread in self._threads[1:]:
-            thread.join()

@@ -19,8 +19,9 @@ from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from rendezvousd.leader.election import TTL_S, Election, Term, boottime
 from tests import needs
-from tests.etcd import EtcdCluster, EtcdProxy, connected, etcd, until
+from tests.etcd import EtcdCluster, connected, etcd, until
 from tests.paths import ROOT
+from tests.proxy import Proxy
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 LEADER = b"/rendezvousd/leader"
@@ -193,7 +194,7 @@ def test_a_leader_whose_key_is_taken_stops_and_campaigns_again(tmp_path: Path, h
 def test_a_leader_that_is_cut_off_stops_before_the_next_one_begins(tmp_path: Path, program: Path | None) -> None:
     async def story(cluster: EtcdCluster) -> None:
         a, b = Candidate("a:1"), Candidate("b:1")
-        async with EtcdProxy(cluster.members[0].client_port) as cable:
+        async with Proxy(cluster.members[0].client_port) as cable:
             async with running(a, Access(endpoints=(cable.endpoint,))):
                 await until(lambda: a.leads)
                 async with running(b, cluster.access()):
@@ -258,7 +259,7 @@ def test_an_election_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
             losses += elected
             return elected
 
-        async with EtcdProxy(cluster.members[0].client_port) as cable, connected(cluster.access()) as client:
+        async with Proxy(cluster.members[0].client_port) as cable, connected(cluster.access()) as client:
             cable.loses = lose
             async with running(a, Access(endpoints=(cable.endpoint,))):
                 await until(lambda: a.leads)

@@ -25,7 +25,6 @@ from tests.etcd import (
     PATIENCE_S,
     EtcdCluster,
     EtcdMember,
-    EtcdProxy,
     connected,
     etcd,
     failing,
@@ -33,6 +32,7 @@ from tests.etcd import (
     trouble,
     until,
 )
+from tests.proxy import Proxy
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 PREFIX = b"/k/"
@@ -64,7 +64,7 @@ def test_an_expired_token_is_renewed_for_calls_leases_and_watches(tmp_path: Path
     async def story(cluster: EtcdCluster) -> None:
         (member,) = cluster.members
         async with (
-            EtcdProxy(member.client_port) as cable,
+            Proxy(member.client_port) as cable,
             connected(as_user("root", "root's", cable.endpoint)) as client,
         ):
             await client.txn(put(b"a"))  # no authentication yet

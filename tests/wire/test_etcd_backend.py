@@ -28,7 +28,8 @@ from rendezvousd.core.model import (
 )
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
-from tests.etcd import EtcdCluster, EtcdProxy, binaries, connected, etcd, until
+from tests.etcd import EtcdCluster, binaries, connected, etcd, until
+from tests.proxy import Proxy
 from tests.wire.etcd_records import gone, job, keys, lead, leading, node_report, put_of, stored
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
@@ -141,7 +142,7 @@ def test_ten_thousand_nodes_fit(tmp_path: Path, program: Path | None) -> None:
 def test_an_interrupted_large_write_leaves_the_record_unchanged(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with (
-            EtcdProxy(cluster.members[0].client_port) as cable,
+            Proxy(cluster.members[0].client_port) as cable,
             connected(cluster.access()) as witness,
             leading(Access(endpoints=(cable.endpoint,))) as (_, backend),
         ):
@@ -321,7 +322,7 @@ def test_a_write_that_timed_out_and_was_applied_later_counts_once(tmp_path: Path
 def test_a_write_whose_reply_was_lost_is_recognised(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with (
-            EtcdProxy(cluster.members[0].client_port) as cable,
+            Proxy(cluster.members[0].client_port) as cable,
             connected(cluster.access()) as witness,
             leading(Access(endpoints=(cable.endpoint,))) as (_, backend),
         ):

@@ -14,7 +14,8 @@ from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
-from tests.etcd import EtcdCluster, EtcdMember, EtcdProxy, connected, etcd, failing, put, trouble, until
+from tests.etcd import EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until
+from tests.proxy import Proxy
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
 PREFIX = b"/k/"
@@ -314,7 +315,7 @@ def test_a_watch_that_is_cut_repeatedly_sees_every_change_once_and_in_order(
 ) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with (
-            EtcdProxy(cluster.members[0].client_port) as cable,
+            Proxy(cluster.members[0].client_port) as cable,
             connected(Access(endpoints=(cable.endpoint,))) as watcher,
             connected(cluster.access()) as writer,
             following(watcher, after=1) as seen,
@@ -333,7 +334,7 @@ def test_a_watch_that_is_cut_repeatedly_sees_every_change_once_and_in_order(
 def test_a_watch_that_is_cut_right_after_its_creation_misses_nothing(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with (
-            EtcdProxy(cluster.members[0].client_port) as cable,
+            Proxy(cluster.members[0].client_port) as cable,
             connected(Access(endpoints=(cable.endpoint,))) as watcher,
             connected(cluster.access()) as writer,
         ):

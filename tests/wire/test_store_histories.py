@@ -18,7 +18,7 @@ from tests.daemon import daemon
 from tests.etcd import etcd, until
 from tests.in_thread import in_thread
 from tests.ports import free_port
-from tests.servers import close_server
+from tests.proxy import Proxy
 from tests.wire.calls import call
 from tests.wire.ctl import LEASE, started
 from tests.wire.node import cast
@@ -54,31 +54,13 @@ def test_the_check_finds_a_write_that_rolls_back():
     assert is_linearizable([Call(0, 3, "Set", 1, 1), *later])
 
 
-@contextlib.asynccontextmanager
-async def peer_link(member):
-    """Put a proxy before a member's peer port. While the event is clear, its messages wait, as in TCP during a cut."""
-    is_up, port = asyncio.Event(), free_port()
-    is_up.set()
-
-    async def pump(source, sink):
-        with contextlib.closing(sink), contextlib.suppress(OSError):
-            while data := await source.read(65536):
-                await is_up.wait()
-                sink.write(data)
-
-    async def forward(near_in, near_out):
-        with contextlib.closing(near_out), contextlib.suppress(OSError, asyncio.CancelledError):
-            far_in, far_out = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(pump(near_in, far_out), pump(far_in, near_out))
-
+def peer_link(member):
+    """Move a member's peer port, and return a proxy for the old one."""
+    port = free_port()
     member.kill()
     member.options.append(f"--listen-peer-urls=http://127.0.0.1:{port}")
     member.start()
-    server = await asyncio.start_server(forward, "127.0.0.1", member.peer_port)
-    try:
-        yield is_up
-    finally:
-        await close_server(server)
+    return Proxy(port, member.peer_port)
 
 
 @pytest.mark.slow
@@ -106,10 +88,10 @@ def test_no_acknowledged_write_rolls_back(tmp_path):
                 await started(node := make("job", "a", "1"))
                 scope.job_uid = node.desired_state.job_uid
         await in_thread(perform, served.endpoint, "Get" if history else "Set")
-        links[follower].clear()
+        links[follower].hold()
         plans = [["Set", *chance.choices(["Set", "Add", "Get"], k=4)] for _ in range(3)]
         await asyncio.gather(*(in_thread(perform, served.endpoint, *plan) for plan in plans))
-        links[follower].set()
+        links[follower].release()
         await in_thread(lambda: follower.ask("kv/put", key="eA=="))  # it is sent after the messages that waited
 
     async def story(cluster):

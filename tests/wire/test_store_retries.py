@@ -14,11 +14,11 @@ from rdzv.net import credentials
 from rdzv.store import Store, StoreLostError
 from rendezvousd.v1 import store_pb2 as pb
 from tests.ports import free_port
+from tests.proxy import ThreadedProxy, threaded_proxy
 from tests.wire.store_daemon import (
     PATIENCE_S,
     Rounds,
     StoreDaemon,
-    StoreProxy,
     failed,
     raw,
     serving,
@@ -60,10 +60,9 @@ def test_a_retried_pop_keeps_its_turn_and_returns_the_same_item(daemon: StoreDae
 
 
 @pytest.fixture
-def cable(daemon: StoreDaemon) -> Iterator[StoreProxy]:
-    it = StoreProxy(daemon.port)
-    yield it
-    it.close()
+def cable(daemon: StoreDaemon) -> Iterator[ThreadedProxy]:
+    with threaded_proxy(daemon.port) as it:
+        yield it
 
 
 @pytest.mark.parametrize(
@@ -75,38 +74,40 @@ def cable(daemon: StoreDaemon) -> Iterator[StoreProxy]:
     ],
 )
 def test_a_retried_call_is_not_applied_twice(
-    daemon: StoreDaemon, cable: StoreProxy, threads: ThreadPoolExecutor, call: Callable[[Store], object], result: object
+    daemon: StoreDaemon,
+    cable: ThreadedProxy,
+    threads: ThreadPoolExecutor,
+    call: Callable[[Store], object],
+    result: object,
 ) -> None:
-    store = daemon.store(endpoint=f"127.0.0.1:{cable.port}")
+    store = daemon.store(endpoint=cable.endpoint)
     store.set("connected", "")
-    cable.mute.set()
+    cable.mute()
     worker_group = daemon.counts().bytes_held
     answer = threads.submit(call, store)
     until(lambda: daemon.counts().bytes_held > worker_group)  # applied, and the reply is lost
     cable.cut()
-    cable.mute.clear()
     assert answer.result(PATIENCE_S) == result
 
 
 def test_a_popped_item_whose_reply_was_lost_is_returned_again(
-    daemon: StoreDaemon, cable: StoreProxy, threads: ThreadPoolExecutor
+    daemon: StoreDaemon, cable: ThreadedProxy, threads: ThreadPoolExecutor
 ) -> None:
-    store, direct = daemon.store(endpoint=f"127.0.0.1:{cable.port}"), daemon.store()
+    store, direct = daemon.store(endpoint=cable.endpoint), daemon.store()
     direct.queue_push("q", "1")
     direct.queue_push("q", "2")
     assert store.queue_len("q") == 2
-    cable.mute.set()
+    cable.mute()
     answer = threads.submit(store.queue_pop, "q")
     until(lambda: direct.queue_len("q") == 1)
     cable.cut()
-    cable.mute.clear()
     assert answer.result(PATIENCE_S) == b"1"
     assert direct.queue_pop("q") == b"2"
 
 
 def test_calls_of_several_threads_survive_new_certificates(
     daemon: StoreDaemon,
-    cable: StoreProxy,
+    cable: ThreadedProxy,
     threads: ThreadPoolExecutor,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -115,7 +116,7 @@ def test_calls_of_several_threads_survive_new_certificates(
     key, steps, count = tmp_path / "tls.key", 20, 8
     monkeypatch.setenv(credentials.KEY, str(key))
     key.touch()
-    store = daemon.store(endpoint=f"127.0.0.1:{cable.port}")
+    store = daemon.store(endpoint=cable.endpoint)
 
     def step() -> None:
         for _ in range(steps):

@@ -1,19 +1,19 @@
-"""The proxies of the tests leak no connection."""
+"""The proxy of the tests leaks no connection."""
 
 import contextlib
 import gc
 import socket
 
-from tests.e2e.relay import relay
 from tests.ports import free_port
+from tests.proxy import threaded_proxy
 
 
-def test_a_relay_closes_connections_that_arrive_as_it_ends(recwarn):
+def test_it_closes_connections_that_arrive_as_it_ends(recwarn):
     for _ in range(30):
         port = free_port()
         with contextlib.ExitStack() as sockets:
             target = sockets.enter_context(socket.create_server(("127.0.0.1", 0)))
-            with relay(target.getsockname()[1], port):
+            with threaded_proxy(target.getsockname()[1], port):
                 for _ in range(3):
                     sockets.enter_context(socket.create_connection(("127.0.0.1", port)))
     gc.collect()
