@@ -23,7 +23,7 @@ import rdzv
 from rdzv.inprocess import remade
 from rdzv.inprocess.commit import Point
 from rdzv.inprocess.copies import Exchange
-from tests.e2e.workers.survivor import main, make_model, make_optimizer, train, write, write_round
+from tests.e2e.workers.survivor import Run, main, make_model, make_optimizer, train, write_round
 
 SHARD = 2
 DIRECTORY = Path(os.environ["HARNESS_DIR"])
@@ -83,23 +83,23 @@ def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
         remade._fill = lambda *_: die()
 
 
-def train_in_rounds(last: int, pause_s: float) -> None:
+def train_in_rounds(run: Run) -> None:
     every = int(os.environ.get("CHECKPOINTS", "0"))
     state = rdzv.State(step=0)
     for world in rdzv.rounds(state):
         if "DIE" in os.environ:
             prepare_deaths(world, state)
         with world.process_group("gloo"):
-            write_round(world)
+            write_round(run, world)
             model = make_sharded(world)
             values = {"model": model, **make_optimizer(model)}
             state.load(load_checkpoint if every else None, **values)
-            while state.step < last:
-                train(world, state, model)
-                if every and (state.step == last or state.step % every == 0):
+            while state.step < run.last:
+                train(run, world, state, model)
+                if every and (state.step == run.last or state.step % every == 0):
                     dcp.save(contents(**values), checkpoint_id=CHECKPOINTS / str(state.step))
-                time.sleep(pause_s)
-    write("ends", rank=world.rank)
+                time.sleep(run.pause_s)
+    run.write("ends", rank=world.rank)
 
 
 main(train_in_rounds)

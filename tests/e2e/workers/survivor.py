@@ -16,6 +16,7 @@ import os
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from inspect import signature
 from pathlib import Path
 from typing import Any
@@ -29,22 +30,29 @@ import rdzv
 
 # All workers have the same parameters already. Old versions of torch compare them nevertheless.
 OPTIONS = {"init_sync": False} if "init_sync" in signature(DistributedDataParallel).parameters else {}
-KEEP = {"enable_reconfigure": True} if "KEEP" in os.environ else {}
 BLOCKS: dict[str, Callable[[], object]] = {
     "another collective": dist.barrier,
     "a receive from any rank": lambda: dist.recv(torch.zeros(1)),
     "a call with the GIL": lambda: ctypes.PyDLL(None).sleep(3600),
 }
-_prefix = ""
 
 
-def write(name: str, **values: object) -> None:
-    with open(Path(os.environ["HARNESS_DIR"], _prefix + name), "a") as file:
-        file.write(json.dumps({"pid": os.getpid(), **values}) + "\n")
+@dataclass(frozen=True)
+class Run:
+    """One training from the first step to the last."""
+
+    last: int
+    pause_s: float = 0.0
+    keep: bool = False
+    prefix: str = ""  # of the names of its files
+
+    def write(self, name: str, **values: object) -> None:
+        with open(Path(os.environ["HARNESS_DIR"], self.prefix + name), "a") as file:
+            file.write(json.dumps({"pid": os.getpid(), **values}) + "\n")
 
 
-def write_round(world: rdzv.World) -> None:
-    write(
+def write_round(run: Run, world: rdzv.World) -> None:
+    run.write(
         "rounds",
         node=os.environ["HARNESS_NODE"],
         round=world.round,
@@ -77,7 +85,7 @@ def batch(step: int, rank: int) -> torch.Tensor:
     return torch.rand(8, 16)
 
 
-def train(world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
+def train(run: Run, world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
     """Make one step, and write it."""
     with world.step(state):
         samples = batch(state.step, world.rank)
@@ -87,7 +95,7 @@ def train(world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         state.optimizer.step()
         state.scheduler.step()
-    write(
+    run.write(
         "steps",
         round=world.round,
         rank=world.rank,
@@ -102,31 +110,29 @@ def train(world: rdzv.World, state: rdzv.State, model: torch.nn.Module) -> None:
         block()
 
 
-def main(training: Callable[[int, float], None]) -> None:
-    global _prefix
+def main(training: Callable[[Run], None]) -> None:
     last, pause_s = int(sys.argv[1]), float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
-    training(last, pause_s)
+    training(Run(last, pause_s, keep="KEEP" in os.environ))
     if "AGAIN" in os.environ:
-        _prefix = "again-"
-        KEEP.clear()
-        training(last, 0.0)
+        training(Run(last, prefix="again-"))
 
 
-def train_in_rounds(last: int, pause_s: float) -> None:
+def train_in_rounds(run: Run) -> None:
     model = make_model()
     compiled = torch.compile(model, backend=os.environ["COMPILE"]) if "COMPILE" in os.environ else model
     state = rdzv.State(model=model, **make_optimizer(model), step=0)
+    options = {"enable_reconfigure": True} if run.keep else {}
     ddp = None
     for world in rdzv.rounds(state):
-        with world.process_group("gloo", **KEEP):
-            write_round(world)
-            if ddp is None or not KEEP:
+        with world.process_group("gloo", **options):
+            write_round(run, world)
+            if ddp is None or not run.keep:
                 ddp = DistributedDataParallel(compiled, **OPTIONS)
-            while state.step < last:
-                train(world, state, ddp)
-                time.sleep(pause_s)
+            while state.step < run.last:
+                train(run, world, state, ddp)
+                time.sleep(run.pause_s)
     digest = sum(p.detach().double().sum().item() for p in model.parameters())
-    write("ends", rank=world.rank, digest=digest)
+    run.write("ends", rank=world.rank, digest=digest)
 
 
 if __name__ == "__main__":
