@@ -105,8 +105,16 @@ def kinds_of(backend: Backend) -> list[FaultKind]:
     return list(HOST_KINDS) if backend.startswith("moving") else [it for it in KINDS if it.backend in (None, backend)]
 
 
-# The faults of the test suite, each with the seconds that it lasts.
+# The faults of the test suite, each with the seconds that it lasts. The longest run comes first, so that it has one
+# of the two processes of pytest to itself.
 SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
+    "etcd": (
+        ("kill-daemon", 1.0),
+        ("kill-etcd", 2.0),
+        ("drop-daemon", 8.0),
+        ("kill-worker", 0.0),
+        ("pull-node", 8.0),
+    ),
     "memory": (
         ("kill-worker", 0.0),
         ("kill-daemon", 1.0),
@@ -115,13 +123,6 @@ SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
         ("kill-store-server", 0.0),
         ("garbage", 3.0),
         ("kill-launcher", 1.0),
-    ),
-    "etcd": (
-        ("kill-daemon", 1.0),
-        ("kill-etcd", 2.0),
-        ("drop-daemon", 8.0),
-        ("kill-worker", 0.0),
-        ("pull-node", 8.0),
     ),
     "hosted": (
         ("kill-host", 1.0),

@@ -18,11 +18,11 @@ from tests.paths import ROOT
 from tests.slow import slow
 
 WHY_NOT = sandbox.missing()
+SLOW = ("hosted", "moving-etcd")
 
 
-# In this order, the longest run has one of the two processes of pytest to itself.
 @pytest.mark.system(WHY_NOT)
-@pytest.mark.parametrize("backend", ["etcd", "memory", "moving-folder", slow("hosted"), slow("moving-etcd")])
+@pytest.mark.parametrize("backend", [slow(it) if it in SLOW else it for it in SHORT])
 def test_a_job_survives_all_faults(backend: Backend, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.chaos", "short", f"--backend={backend}", "--seed=7", "--die-with-parent"]
     played = subprocess.run(
