@@ -22,10 +22,10 @@ MODULES = (
 
 
 def main():
-    """Ignore errors, because the tests report them better."""
+    """Go on after errors, because the tests report them better. A failed import is printed."""
     quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
     imports = ";".join(f"import {name}" for name in MODULES)
-    with subprocess.Popen([sys.executable, "-c", imports], **quiet):
+    with subprocess.Popen([sys.executable, "-W", "ignore", "-c", imports]):
         find(strategies.text(), bool)  # the tables of Unicode
         subprocess.run([sys.executable, "-m", "pytest", "--collect-only"], check=False, **quiet)
 
