@@ -191,7 +191,9 @@ class AgentHistory(RuleBasedStateMachine):
             assert order.round_uid in self.alive, "a question to workers that do not run"
             self.asked = order.round_uid
             return
-        assert order.round_uid == self.asked or not self.alive.get(order.round_uid), "they have promised nothing"
+        if isinstance(order, StopAt) and not self.alive.get(order.round_uid):
+            return  # workers that have ended need no promise
+        assert order.round_uid == self.asked, "they have promised nothing"
         if isinstance(order, OpenGate):
             self.asked = ""
 

@@ -50,6 +50,10 @@ class AgreedStops:
         scope = "" if self._checker.cluster.etcd is not None else daemon.name
         self._drained.setdefault(uid, {}).setdefault(scope, self._checker.world.now)
 
+    def was_drained(self, uids: set[str]) -> bool:
+        """Return whether a daemon has accepted the request to drain one of these nodes."""
+        return not uids.isdisjoint(self._drained)
+
     def warned(self, node: Any) -> None:
         """A launcher knows that its host is about to be taken away. Its workers must end in time, also if no daemon
         answers."""

@@ -172,8 +172,16 @@ class JobRun:
         for uid, code, text in self.checker.exits:
             if text.startswith("job failed"):
                 self._check_failure(uid, text)
-            elif not text.startswith(("job succeeded", "job closed", "job drained", "job interrupted")):
+            elif text.startswith("job interrupted"):
+                self._check_interruption(uid, text)
+            elif not text.startswith(("job succeeded", "job closed", "job drained")):
                 self.world.fail("Outcome", f"{uid} exits with {code}: {text}")
+
+    def _check_interruption(self, uid: str, text: str) -> None:
+        """Check that a worker has failed in a round whose nodes were being drained."""
+        checker = self.checker
+        if not any(record.failures and checker.stops.was_drained(record.members) for record in checker.books.values()):
+            self.world.fail("Outcome", f"{uid}: {text}, but no worker failed during a drain")
 
     def _check_failure(self, uid: str, text: str) -> None:
         failures = sum(1 for record in self.checker.books.values() if record.failures)
