@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -64,7 +65,8 @@ def workers_report_progress(jobs: JobHarness) -> str:
     jobs.launch("node-a", "2", nproc=2, worker=reporter).prints("waiting")  # ranks go by arrival
     jobs.launch("node-b", "2", worker=reporter)
     rdzvctl = Rdzvctl(served.endpoint)
-    return jobs.until(lambda: out if "slowest" in (out := rdzvctl.run("status").out) else None, "the steps are shown")
+    jobs.until(lambda: re.search(r"(?s)step 29,.* 5\.00 times", rdzvctl.run("status").out), "all workers have reported")
+    return rdzvctl.run("status").out
 
 
 @story

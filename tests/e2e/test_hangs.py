@@ -105,8 +105,8 @@ def test_hang_timeout_without_progress_is_explained(jobs: JobHarness) -> None:
 def test_an_operator_sees_the_stacks_of_a_healthy_job(jobs: JobHarness) -> None:
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     node = jobs.launch("a", nproc=2, worker=["-m", "tests.e2e.workers.reporter"])
-    shown = jobs.until(lambda: out if "ranks 0, 1" in (out := rdzvctl.run("stacks", "job").out) else None, "the stacks")
-    assert re.fullmatch(r"ranks 0, 1\n  <module> \(.*/reporter.py:\d+\)\n(  .*\n)*", shown)
+    waiting = re.compile(r"ranks 0, 1\n  <module> \(.*/reporter.py:\d+\)\n(  .*\n)*")
+    jobs.until(lambda: waiting.fullmatch(rdzvctl.run("stacks", "job").out), "both workers are past their imports")
     assert rdzvctl.run("stacks", "job", "1").out.startswith("rank 1 on a, pid ")
     assert rdzvctl.run("stacks", "job", "2").code == ExitCode.NOT_FOUND
     jobs.order("finish")
