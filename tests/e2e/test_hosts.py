@@ -91,9 +91,9 @@ def test_keeper_and_spawner_have_names() -> None:
     async def story() -> None:
         async with node() as n:
             keeper, spawner = n.supervisor.keeper_pid, n.supervisor.spawner_pid
-            await until(lambda: (comm(keeper), comm(spawner)) == ("rdzv-keeper", "rdzv-spawner"), "they have names")
-            assert cmdline(keeper).startswith(b"rdzv-keeper:\0")
-            assert cmdline(spawner).startswith(b"rdzv-spawner:\0")
+            await until(lambda: cmdline(keeper).startswith(b"rdzv-keeper:\0"), "the keeper shows its name")
+            await until(lambda: cmdline(spawner).startswith(b"rdzv-spawner:\0"), "the spawner shows its name")
+            assert (comm(keeper), comm(spawner)) == ("rdzv-keeper", "rdzv-spawner")
 
     asyncio.run(story())
 
