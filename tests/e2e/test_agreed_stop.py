@@ -20,7 +20,13 @@ def training(jobs: JobHarness, *names: str, nnodes: str, options: tuple[str, ...
     jobs.daemon()
     nodes = [jobs.launch(name, nnodes, nproc=2, worker=SAVER, options=options, conf=ALL_AT_FIRST) for name in names]
     jobs.world(2 * len(names))
+    wait_until_running(jobs)
     return nodes
+
+
+def wait_until_running(jobs: JobHarness) -> None:
+    """A worker can make steps before its launcher knows of its start. Until then an agreed stop is refused."""
+    jobs.until(lambda: {node.state for node in jobs.job().nodes} == {"running"}, "all nodes run")
 
 
 def drain(jobs: JobHarness, node: str) -> None:
@@ -75,7 +81,8 @@ def test_a_warning_from_the_scheduler_drains_the_job(jobs: JobHarness, by: str) 
     if by == "file":
         notice.touch()
     else:
-        for process in jobs.alive():  # as Slurm does on some clusters
+        launchers = {node.process.pid for node in nodes}  # last, because their drain ends the other processes
+        for process in sorted(jobs.alive(), key=lambda it: it.pid in launchers):  # as Slurm does on some clusters
             process.send_signal(signal.SIGUSR1)
     assert [node.ends() for node in nodes] == [DRAINED, DRAINED]
     assert len(jobs.progress(event="stopped")) == 4
@@ -86,6 +93,7 @@ def test_workers_that_never_ask_are_stopped_at_once_and_named(jobs: JobHarness) 
     jobs.daemon()
     a = jobs.launch("a", options=("--drain-grace=60",))
     jobs.world(1)
+    wait_until_running(jobs)
     a.send(signal.SIGTERM)
     assert a.ends() == DRAINED
     assert a.printed(r"rank 0 has not called rdzv.should_stop\(\)")

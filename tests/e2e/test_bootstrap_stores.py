@@ -91,11 +91,19 @@ def has_ipv6() -> bool:
     return True
 
 
+def can_bind(port: int) -> bool:
+    """Return whether a store can have this port. It cannot while a connection of an earlier test is in TIME_WAIT."""
+    with suppress(OSError), socket.socket(socket.AF_INET6 if has_ipv6() else socket.AF_INET) as probe:
+        probe.bind(("", port))
+        return True
+    return False
+
+
 @contextmanager
 def free_range(size: int) -> Iterator[tuple[int, int]]:
     """Return a range of unused ports."""
     own = own_ports()
-    first = next(port for port in own[: -size + 1 : size] if all(refused(port + step) for step in range(size)))
+    first = next(port for port in own[: -size + 1 : size] if all(can_bind(port + step) for step in range(size)))
     yield first, first + size - 1
 
 

@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from tests.e2e.harness import JobHarness
+from tests.e2e.harness import ALL_AT_FIRST, JobHarness
 
 pytestmark = pytest.mark.torch(False)
 
@@ -30,8 +30,8 @@ def test_workers_are_killed_at_intervals_and_the_job_recovers_each_time(jobs: Jo
 
 def test_a_killed_node_leaves_no_process_behind(jobs: JobHarness) -> None:
     jobs.daemon()
-    survivor = jobs.launch("a", "1:2")
-    struck = jobs.launch("b", "1:2", options=["--chaos=kill-node=4s,seed=6"])
+    survivor = jobs.launch("a", "1:2", conf=ALL_AT_FIRST)
+    struck = jobs.launch("b", "1:2", conf=ALL_AT_FIRST, options=["--chaos=kill-node=4s,seed=6"])
     struck.prints("^warning: chaos is on: kill-node every 4 s")
     assert struck.ends() == -signal.SIGKILL
     struck.prints("^warning: chaos: SIGKILL to this launcher$")

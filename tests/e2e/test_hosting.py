@@ -25,7 +25,8 @@ def test_the_first_node_at_the_endpoint_hosts_the_daemon_and_ends_last(jobs: Job
     port = free_port()
     first, second = launch(jobs, "a", port), launch(jobs, "b", port)
     jobs.world(2)
-    host, guest = (first, second) if first.printed("hosting the rendezvous here") else (second, first)
+    (host,) = jobs.until(lambda: [it for it in (first, second) if it.printed("hosting the rendezvous here")], "a host")
+    guest = second if host is first else first
     guest.prints(f"^the rendezvous is hosted by {host.name}$")
     guest.prints(f"^run id localhost:{port}$")
     assert not guest.printed("hosting the rendezvous here")
@@ -38,6 +39,7 @@ def test_a_host_that_was_killed_returns_with_its_rank(jobs: JobHarness) -> None:
     port = free_port()
     host = launch(jobs, "host", port)
     host.prints("hosting the rendezvous here")
+    host.prints("^run id")  # it has joined, and ranks follow the order of arrival
     guest = launch(jobs, "guest", port)
     world = jobs.world(2)
     host.kill()

@@ -250,6 +250,7 @@ def test_a_call_to_a_store_that_does_not_answer_ends_with_the_round(monkeypatch:
             store = RoundStore(check)
             store.set("key", "")
             host.send_signal(signal.SIGSTOP)
+            os.waitpid(host.pid, os.WUNTRACED)  # the store's thread replies until all threads have stopped
             threading.Thread(target=end_round).start()
             with pytest.raises(RoundBroken):
                 store.get("key")

@@ -60,9 +60,12 @@ def test_the_port_of_a_program_is_free_for_its_own_server(jobs: JobHarness, bare
 def test_a_node_that_cannot_serve_a_store_leaves_without_another_round(jobs: JobHarness) -> None:
     package = jobs.directory / "site" / "torch"
     package.mkdir(parents=True)
-    (package / "__init__.py").write_text("raise ImportError('a library is missing')")
+    started = jobs.directory / "started"  # after an earlier failure the node would leave without any round
+    waits = f"import os, time\nwhile not os.path.exists('{started}'): time.sleep(0.01)\n"
+    (package / "__init__.py").write_text(waits + "raise ImportError('a library is missing')")
     environ = {"PYTHONPATH": str(package.parent)}
-    launcher = jobs.run("host", "--max-restarts=1", "--no-python", "sleep", "600", env=environ)
+    worker = ("sh", "-c", f"touch '{started}'; exec sleep 600")
+    launcher = jobs.run("host", "--max-restarts=1", "--no-python", *worker, env=environ)
     assert launcher.ends() == RUN_AGAIN
     assert launcher.printed(
         "^left the job: this host cannot serve a bootstrap store: ImportError: a library is missing$"

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rdzv
-from tests.e2e.harness import WORKERS, JobHarness, LauncherProcess
+from tests.e2e.harness import WORKERS, JobHarness, LauncherProcess, until
 from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
@@ -38,7 +38,8 @@ def test_processes_go_on_when_others_die_and_join(jobs: JobHarness, size: int) -
     assert set(rest.pids) < set(again.pids)
     jobs.order("finish")
     assert {nodes[name].ends() for name in rest.nodes} == {0}
-    nodes[rest.nodes[0]].prints("job succeeded")
+    # The process that connects it to the daemon prints this, and may outlive it.
+    until(lambda: nodes[rest.nodes[0]].printed("job succeeded"), "the outcome is printed")
 
 
 @pytest.mark.slow

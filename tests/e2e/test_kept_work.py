@@ -66,6 +66,7 @@ def test_the_last_holder_of_the_state_outlasts_the_timeout_while_it_is_busy(jobs
     common = {"conf": {**NOW, "lease": "2"}, "restarts": 1, "options": options, "worker": worker("evaluates")}
     a = jobs.launch("a", "1:2", nproc=2, **common)
     writes(jobs, a, "is busy")
+    writes(jobs, a, "round 1: rank 1 has pid")  # each worker has its own pipe
     pids = dict(re.findall(r"round 1: rank (\d) has pid (\d+)", a.text()))
     if event == "death":
         os.kill(int(pids["1"]), signal.SIGKILL)
