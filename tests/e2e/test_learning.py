@@ -289,6 +289,7 @@ def test_rdzvrun_shows_its_start_and_falls_back_without_a_restart(jobs):
     assert rdzvctl.run("restart", "job", "--yes").code == 0
     last = jobs.until(lambda: startup("ended, because workers failed", 3), "it has fallen back")
     assert None not in last.values()
+    node.prints("they now start without them")
     assert sum("they now start without them" in line for line in node.lines()) == 1
     assert "trains in round 2" not in node.text()
     assert jobs.job().watermark.restarts_used == 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -23,7 +24,9 @@ async def reserve_of(n: WarmNode, zygote: int) -> int:
 
     def is_there() -> bool:
         children = set(proc_tree.children(n.supervisor.spawner_pid)) - {zygote, *n.supervisor.pids().values()}
-        found[:] = [pid for pid in children if b"zygote.py" in cmdline(pid)]
+        with suppress(ProcessLookupError):
+            # It may be adopted before it has reported its pid. It starts its own session after both.
+            found[:] = [pid for pid in children if b"zygote.py" in cmdline(pid) and os.getsid(pid) == pid]
         return bool(found)
 
     await until(is_there, "one process was forked in advance")

@@ -75,6 +75,7 @@ def test_a_host_that_dies_with_all_its_processes_is_lost_and_uses_no_restart(job
     nodes = {name: jobs.launch(name, "1:2") for name in ("a", "b")}
     both = jobs.world(2)
     survivor, victim = both.nodes
+    nodes[victim].send(signal.SIGSTOP)  # it must not report a worker that has a lower pid and is killed first
     for process in jobs.alive(victim):
         with suppress(psutil.NoSuchProcess):  # because of the previous death
             process.kill()

@@ -13,9 +13,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from rdzv.run import STOPPED_BY
 from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.core.settings import Timing
 from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, LauncherProcess, frozen
+from tests.e2e.processes_harness import state
 from tests.e2e.speaking import SPEAKER, start, wait_for_output
 from tests.ports import free_port
 from tests.slow import slow
@@ -75,7 +77,7 @@ def test_a_signal_during_the_start_ends_the_launcher_without_a_traceback(
 ) -> None:
     """This holds from the launcher's first instruction. Before that, Python starts, and a signal ends it."""
     launcher = jobs.run("a", "--no-python", "sleep", "60")
-    jobs.until(lambda: _handles(launcher, signal.SIGTERM), "the launcher handles signals")
+    jobs.until(lambda: _handles(launcher, STOPPED_BY[-1]), "the launcher has installed its last handler")
     time.sleep(after_s)  # the launcher announces no moments of its start
     launcher.send(number)
     assert launcher.ends() == 128 + number
@@ -104,9 +106,14 @@ def test_a_signal_to_every_process_of_a_node_ends_none(jobs: JobHarness, zygote:
     """Schedulers send their warning to all processes, and so does systemctl kill. Workers receive it, and their helpers
     survive."""
     named = "--signals-to-handle=SIGTERM,SIGUSR1"
-    launcher = start(jobs, "--nproc-per-node=2", named, SPEAKER, "signals", zygote=zygote)
+    no_later_forks = ("--no-learn-imports", "--preload-later=") if zygote else ()
+    launcher = start(jobs, "--nproc-per-node=2", named, *no_later_forks, SPEAKER, "signals", zygote=zygote)
     wait_for_output(jobs, 0, 1)
     root = psutil.Process(launcher.process.pid)
+    jobs.until(
+        lambda: all(state(process.pid) not in ("", "Z", "X") for process in root.children(recursive=True)),
+        "the zygote has reaped the processes through which it forks",
+    )
     below = {process.pid: process.create_time() for process in root.children(recursive=True)}
     workers = {int((jobs.directory / f"written-{rank}").read_text()) for rank in (0, 1)}
     root.send_signal(signal.SIGUSR1)
@@ -221,8 +228,10 @@ def test_a_launcher_removes_the_files_of_a_killed_one(jobs: JobHarness) -> None:
     wait_for_output(jobs, 0)
     killed.kill()
     (left,) = scratch.iterdir()
+    (jobs.directory / "written-0").unlink()
     launcher = start(jobs, SPEAKER, "signals", env={"TMPDIR": str(scratch)})
     jobs.until(lambda: not left.exists(), "it is removed")
+    wait_for_output(jobs, 0)  # a launcher does not remove a directory that it is still creating
     launcher.send(signal.SIGTERM)
     launcher.ends()
     assert not list(scratch.iterdir())

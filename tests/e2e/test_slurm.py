@@ -14,7 +14,8 @@ from tests.e2e.programs.sbatch import NODES, wants
 from tests.e2e.slurm import BatchJob
 from tests.paths import ROOT
 
-ONE_WORKER = {"--nproc-per-node=auto": "--nproc-per-node=1 --rdzv-conf=trust_folder=1 --local-addr=127.0.0.1"}
+CONF = "trust_folder=1,last_call_timeout=60"  # the first round has both nodes, also if one starts slowly
+ONE_WORKER = {"--nproc-per-node=auto": f"--nproc-per-node=1 --rdzv-conf={CONF} --local-addr=127.0.0.1"}
 TRAIN = """
 import runpy, sys
 sys.argv[1:] = {options!r}

@@ -132,7 +132,11 @@ def test_workers_that_are_kept_go_on_with_their_children() -> None:
             await until(lambda: len(marked(n.mark)) >= 2 * difficult_worker.PROCESSES, "all have started")
             dead, kept = n.supervisor.pids().values()
             # Some children are in the group only until they have made their own session.
-            await until(lambda: set(map(comm, _group(n.mark, kept))) == {difficult_worker.NAME}, "the group is final")
+            # Those that stay ignore SIGTERM only when they have their name.
+            await until(
+                lambda: all(set(map(comm, _group(n.mark, pid))) == {difficult_worker.NAME} for pid in (dead, kept)),
+                "both groups are final",
+            )
             theirs = set(_group(n.mark, kept))
             os.kill(dead, signal.SIGKILL)
             assert (await n.fact(WorkerExited)).local_rank == 0
@@ -166,14 +170,14 @@ if os.fork() == 0:
     while True:
         time.sleep(60)
 os.read(reader, 1)
-print("up", flush=True)
-if sys.argv[3] == "succeeds":
-    sys.exit(0)
 def save(*_):
     if os.path.exists(sys.argv[1] + ".asked"):
         os._exit(3)  # its child was not asked first
     sys.exit(0)
 signal.signal(signal.SIGTERM, save)
+print("up", flush=True)
+if sys.argv[3] == "succeeds":
+    sys.exit(0)
 while True:
     time.sleep(60)
 """
@@ -269,9 +273,10 @@ def test_at_the_end_of_the_lease_all_workers_are_killed_though_launcher_and_spaw
 def test_a_renewed_or_lifted_lease_kills_no_worker() -> None:
     async def story() -> None:
         async with node(has_worker_lease=True) as n:
-            n.supervisor.set_lease_end(boottime() + 0.5)
+            n.supervisor.set_lease_end(boottime() + HOUR_S)  # a start may take longer than the leases below
             await n.supervisor.spawn("r1", [n.python(0, SLEEP)])
-            n.supervisor.set_lease_end(boottime() + 1.0)
+            n.supervisor.set_lease_end(boottime() + 1.1)
+            n.supervisor.set_lease_end(boottime() + 1.2)
             n.supervisor.set_lease_end(None)
             helper = await n.supervisor.start_helper("h", [sys.executable, "-c", SLEEP], n.env())
             await asyncio.sleep(1.5)  # after all these instants
