@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from rdzv import ctl
 from tests.daemon import DaemonProcess
 from tests.in_thread import in_thread
-from tests.wire.node import WAIT_S, WireNode, cast
+from tests.wire.node import WAIT_S, WireNode, arrive, cast
 
 Make = Callable[..., WireNode]
 
@@ -60,7 +60,5 @@ def play(served: DaemonProcess, story: Callable[[Rdzvctl, Make], Awaitable[None]
 
 async def started(*nodes: WireNode) -> None:
     """Let the nodes join and run their next round."""
-    for node in nodes:
-        await node.open()
-        await node.offer(after="")
+    await arrive(*nodes)
     await asyncio.gather(*(node.assigned() for node in nodes))

@@ -137,6 +137,18 @@ class WireNode:
             await asyncio.wait([self._reader])
 
 
+async def arrive(*nodes: WireNode) -> None:
+    """Let the nodes join in this order, which gives them their ranks, and offer stores for the first round.
+
+    All join before the first offer, because the last call waits for a node that has joined.
+    """
+    for node in nodes:
+        await node.open()
+        await node.until(lambda _: True, "a reply")
+    for node in nodes:
+        await node.offer(after="")
+
+
 @contextlib.asynccontextmanager
 async def cast(endpoint: str) -> AsyncIterator[Callable[..., WireNode]]:
     """Yield a function that makes nodes for this endpoint. They end with the scope. Their token and certificates are

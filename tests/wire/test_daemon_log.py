@@ -12,7 +12,7 @@ import grpc
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
-from tests.wire.node import WireNode, cast
+from tests.wire.node import WireNode, arrive, cast
 from tests.wire.test_operator import Operator
 
 Story = Callable[[Callable[..., WireNode], Operator], Any]
@@ -70,7 +70,7 @@ def test_arriving_and_leaving_nodes_are_named_even_if_their_names_differ_in_one_
 def test_the_log_has_the_caller_of_each_operator_request(tmp_path: Path) -> None:
     async def story(make: Callable[..., WireNode], ask: Operator) -> None:
         a, b = make("job", "a", "1:2"), make("job", "b", "1:2")
-        await ready(a, b)
+        await arrive(a, b)
         await asyncio.gather(a.assigned(), b.assigned())
         await ask.call("Restart", pb.RestartRequest(run_id="job", reason="new data"), pb.RestartReply)
         await ask.call(

@@ -27,7 +27,7 @@ from tests.daemon import DaemonProcess, daemon
 from tests.e2e.harness import until
 from tests.in_thread import in_thread
 from tests.ports import free_port
-from tests.wire.node import cast
+from tests.wire.node import arrive, cast
 
 
 def get(port: int, path: str) -> tuple[int, str]:
@@ -54,9 +54,7 @@ async def break_a_round(served: DaemonProcess, port: int) -> None:
     """Let two nodes form a round, and one of them fail; then both run the next round."""
     async with cast(served.endpoint) as make:
         a, b = make("job", "a", "2", slots=2, max_restarts=3), make("job", "b", "2", max_restarts=3)
-        for node in (a, b):
-            await node.open()
-            await node.offer(after="")
+        await arrive(a, b)
         await asyncio.gather(a.assigned(), b.assigned())
         await b.hold(pb.FAILED, 0, pb.Failure(rank=2, exit_code=1, text="ValueError: loss is nan"))
         await asyncio.gather(a.stopped(), b.stopped())

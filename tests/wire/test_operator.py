@@ -17,7 +17,7 @@ from rendezvousd.core.model import Job, JobSpec, JobUid, Node, NodeSpec, NodeUid
 from rendezvousd.rpc.operator import _chosen
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
-from tests.wire.node import WireNode, cast
+from tests.wire.node import WireNode, arrive, cast
 
 
 class Operator:
@@ -43,9 +43,7 @@ def play(tmp_path: Any, story: Callable[[Operator, WireNode, WireNode], Any]) ->
     async def scene(endpoint: str) -> None:
         async with cast(endpoint) as make, grpc.aio.insecure_channel(endpoint) as channel:
             a, b = make("job", "a", "1:2", slots=2), make("job", "b", "1:2")
-            for node in (a, b):
-                await node.open()
-                await node.offer(after="")
+            await arrive(a, b)
             await asyncio.gather(a.assigned(), b.assigned())
             await story(Operator(channel, endpoint), a, b)
 

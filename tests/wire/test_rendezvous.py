@@ -11,9 +11,10 @@ import grpc
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
-from tests.wire.node import WireNode, cast
+from tests.wire.node import WireNode, arrive, cast
 
 Story = Callable[[Callable[..., WireNode]], Coroutine[Any, Any, None]]
+GRACE = "--reconnect-grace=60"  # a node that opens a new stream returns in time
 
 
 def play(tmp_path: Path, story: Story, *options: str) -> str:
@@ -30,9 +31,7 @@ def play(tmp_path: Path, story: Story, *options: str) -> str:
 
 async def two_running(make: Callable[..., WireNode], **spec: Any) -> tuple[WireNode, WireNode]:
     a, b = make("job", "a", "2", **spec), make("job", "b", "2", **spec)
-    for node in (a, b):
-        await node.open()
-        await node.offer(after="")
+    await arrive(a, b)
     await asyncio.gather(a.assigned(), b.assigned())
     return a, b
 
@@ -101,7 +100,7 @@ def test_a_traceback_is_sent_until_the_node_has_stopped_its_workers(tmp_path: Pa
                 node.places.clear()
                 await node.until(lambda p: p.HasField("assigned"))
 
-    play(tmp_path, story)
+    play(tmp_path, story, GRACE)
 
 
 def test_reconnect_grace_a_broken_stream_is_a_lost_node_unless_it_returns_in_time(tmp_path: Path) -> None:
@@ -125,6 +124,7 @@ def test_an_older_stream_is_ignored(tmp_path: Path) -> None:
         ghost = make("job", "b", "2")
         ghost.state.CopyFrom(b.state)
         await b.close()
+        b.places.clear()  # only a reply on the new stream counts
         await b.open()
         await b.until(lambda p: p.HasField("assigned"))
         ghost.state.stream_no = 0
@@ -137,7 +137,7 @@ def test_an_older_stream_is_ignored(tmp_path: Path) -> None:
             desired_state = await node.until(lambda p, seq=seq: p.ack_seq >= seq)  # type: ignore[misc]
             assert desired_state.assigned.round == 1
 
-    play(tmp_path, story)
+    play(tmp_path, story, GRACE)
 
 
 def test_different_options_are_named(tmp_path: Path) -> None:
