@@ -40,6 +40,7 @@ def a_node_dies(jobs: JobHarness) -> str:
     one, other = _pair(jobs)
     other.kill()
     jobs.world(2)
+    one.prints("round 2: ")
     return one.text()
 
 
@@ -54,7 +55,7 @@ def a_node_waits(jobs: JobHarness) -> str:
 @story
 def an_operator_asks_why(jobs: JobHarness) -> str:
     served = jobs.daemon()
-    jobs.launch("node-a", "2", run_id="myjob").prints("waiting")
+    jobs.launch("node-a", "2", run_id="myjob").prints("waiting: 1 of 2 nodes")
     return Rdzvctl(served.endpoint).run("why").out
 
 
@@ -62,7 +63,7 @@ def an_operator_asks_why(jobs: JobHarness) -> str:
 def workers_report_progress(jobs: JobHarness) -> str:
     served = jobs.daemon()
     reporter = ("-m", "tests.e2e.workers.reporter")
-    jobs.launch("node-a", "2", nproc=2, worker=reporter).prints("waiting")  # ranks go by arrival
+    jobs.launch("node-a", "2", nproc=2, worker=reporter).prints("waiting: 1 of 2 nodes")  # ranks go by arrival
     jobs.launch("node-b", "2", worker=reporter)
     rdzvctl = Rdzvctl(served.endpoint)
     jobs.until(lambda: re.search(r"(?s)step 29,.* 5\.00 times", rdzvctl.run("status").out), "all workers have reported")

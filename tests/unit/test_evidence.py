@@ -35,12 +35,24 @@ def page(tmp_path: Path) -> WorkerPage:
     return WorkerPage(str(tmp_path / "page"), evidence=True)
 
 
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    """Wait for py-spy and for the signal handler on a busy machine too."""
+    monkeypatch.setattr(evidence, "PYSPY_S", 60)
+    monkeypatch.setattr(evidence, "HANDLER_S", 60)
+
+
+def until_asleep(page: WorkerPage, pid: int) -> None:
+    """Wait until the worker sleeps in `load`. It still runs after its report, and after a signal."""
+    until = time.monotonic() + 60
+    while not (page.reports and evidence.process_state(pid) == "S") and time.monotonic() < until:
+        time.sleep(0.01)
+
+
 def started(page: WorkerPage, *arguments: str) -> subprocess.Popen[bytes]:
     """Start a worker that reports progress and then hangs."""
     process = subprocess.Popen([sys.executable, "-c", SLEEPER, *arguments], env={PATH: page.path})
-    until = time.monotonic() + 60
-    while not page.reports and time.monotonic() < until:
-        time.sleep(0.01)
+    until_asleep(page, process.pid)
     assert page.words[Word.PID] == process.pid
     return process
 
@@ -66,6 +78,7 @@ def collect(page: WorkerPage, pid: int, *, may_signal: bool = True) -> WorkerEvi
 @pytest.mark.usefixtures("without_py_spy")
 def test_a_worker_writes_its_stack_for_a_signal(page: WorkerPage, worker: subprocess.Popen[bytes]) -> None:
     for _ in range(2):
+        until_asleep(page, worker.pid)
         found = collect(page, worker.pid)
         assert (found.rank, found.process_state, found.moves_data) == (3, "S", False)
         assert [frame.partition(" ")[0] for frame in found.stack] == ["load", "<module>"]

@@ -231,8 +231,10 @@ def test_a_log_file_that_cannot_be_read_delays_no_other_stream(monkeypatch: pyte
             stream, theirs = worker(relay, writer, 1)
             write(theirs, b"trains\n")
             await relay.drain([log, stream])
-            assert stream.tail.last == b"trains\n"
+            while stream.tail.last != b"trains\n":  # noqa: ASYNC110  the short limit also ends the wait for the pipe
+                await asyncio.sleep(0.01)
             await relay.finish([log, stream])
+            monkeypatch.undo()  # the end of the relay must wait for its threads
             os.close(theirs)
             os.write(end, b"late\n")
             os.close(end)

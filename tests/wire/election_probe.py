@@ -30,14 +30,15 @@ async def main(endpoint: str, address: str) -> None:
 
 async def act_for_ever(term: Term) -> None:
     while True:
+        checked_at = boottime()  # before the check, because the process may be stopped right after it
         term.check()
-        write_line("acts")
+        write_line("acts", at=checked_at)
         await asyncio.sleep(0.005)
 
 
-def write_line(*words: object) -> None:
+def write_line(*words: object, at: float | None = None) -> None:
     what, *rest = words
-    print(what, f"{boottime():.6f}", *rest, flush=True)
+    print(what, f"{at or boottime():.6f}", *rest, flush=True)
 
 
 if __name__ == "__main__":

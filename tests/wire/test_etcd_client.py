@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from rendezvousd import aio
+from rendezvousd.backends import etcd_health
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
-from tests.etcd import EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until
+from tests.etcd import PATIENCE_S, EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until
 from tests.proxy import Proxy
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
@@ -51,7 +52,9 @@ async def following(client: EtcdClient, after: int) -> AsyncIterator[list[bytes]
 
 
 @PROGRAMS
-def test_keys_transactions_and_leases(tmp_path: Path, program: Path | None) -> None:
+def test_keys_transactions_and_leases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: Path | None) -> None:
+    monkeypatch.setattr(etcd_health, "SLOW_S", PATIENCE_S)  # a slow reply would change the health
+
     async def story(cluster: EtcdCluster) -> None:
         async with connected(cluster.access()) as client:
             first = await client.txn(put(b"a", b"1", over=0))
@@ -273,8 +276,10 @@ def test_unreachable_slow_and_healthy_are_told_apart(tmp_path: Path) -> None:
 
 @PROGRAMS
 def test_without_space_writes_are_refused_and_it_is_reported_until_there_is_space(
-    tmp_path: Path, program: Path | None
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: Path | None
 ) -> None:
+    monkeypatch.setattr(etcd_health, "SLOW_S", PATIENCE_S)  # a slow reply would change the health
+
     async def story(cluster: EtcdCluster) -> None:
         (member,) = cluster.members
         async with connected(cluster.access()) as client:

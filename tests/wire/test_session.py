@@ -136,6 +136,13 @@ def run(story: Callable[[], Any]) -> None:
     aio.run(story())
 
 
+@pytest.fixture
+def patient_session(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the session keep its stream if a reply is late."""
+    monkeypatch.setattr(session, "SILENT_SLACK_S", PATIENCE_S)
+
+
+@pytest.mark.usefixtures("patient_session")
 def test_the_first_message_has_everything_and_heartbeats_differ_only_in_their_last_8_bytes() -> None:
     async def story() -> None:
         async with ScriptedDaemon().serving() as daemon, attending(daemon.port) as (_, received):
@@ -182,6 +189,7 @@ def test_the_offer_has_the_address_that_faces_the_daemon() -> None:
     run(story)
 
 
+@pytest.mark.usefixtures("patient_session")
 def test_the_assignment_is_echoed_and_a_failure_keeps_the_age_of_its_first_report() -> None:
     async def story() -> None:
         seat = pb.Assigned(
@@ -264,6 +272,7 @@ def test_before_its_first_reply_a_daemon_receives_changes_and_no_heartbeats() ->
     run(story)
 
 
+@pytest.mark.usefixtures("patient_session")
 def test_a_broken_stream_is_opened_again() -> None:
     async def story() -> None:
         daemon = ScriptedDaemon()
@@ -294,7 +303,8 @@ def test_final_status_codes_are_not_retried_and_others_are() -> None:
         daemon.refuse = (grpc.StatusCode.INTERNAL, "too many streams")
         async with daemon.serving(), attending(daemon.port) as (ours, received):
             await until(lambda: len(daemon.streams) >= 2)
-            assert "too many streams" in received.away[0]
+            # gRPC loses the reason if a stream ends while the session writes.
+            await until(lambda: any("too many streams" in text for text in received.away))
             daemon.refuse = (grpc.StatusCode.FAILED_PRECONDITION, "nnodes differ")
             await until(lambda: received.refused)
             assert received.refused == ["the daemon refused this node: nnodes differ"]
@@ -309,6 +319,7 @@ def named(state: pb.NodeReport) -> pb.DesiredState:
     return desired_state
 
 
+@pytest.mark.usefixtures("patient_session")
 def test_a_node_that_was_served_retries_when_a_restarted_daemon_refuses_it() -> None:
     async def story() -> None:
         daemon = ScriptedDaemon()

@@ -20,6 +20,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import DaemonProcess, daemon
 from tests.e2e.harness import until
 from tests.etcd import connected, etcd
+from tests.wire.ctl import started
 from tests.wire.node import cast
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -64,21 +65,17 @@ def why_it_ends(watching: Any) -> str:
     return str(error.value.details())
 
 
-def depose(access: Access) -> None:
+async def depose(access: Access) -> None:
     """Remove the leader's key. The daemon notices it at its next write."""
-
-    async def delete() -> None:
-        async with connected(access) as client:
-            key = pb_etcd.RequestOp(delete_range=pb_etcd.DeleteRangeRequest(key=f"{DEFAULT_PREFIX}/leader".encode()))
-            await client.txn(pb_etcd.TxnRequest(success=[key]))
-
-    asyncio.run(delete())
+    async with connected(access) as client:
+        key = pb_etcd.RequestOp(delete_range=pb_etcd.DeleteRangeRequest(key=f"{DEFAULT_PREFIX}/leader".encode()))
+        await client.txn(pb_etcd.TxnRequest(success=[key]))
 
 
 def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
     leads, lives = [SERVING] * 5, [NOT_SERVING] * 4 + [SERVING]
     with etcd(tmp_path) as cluster:
-        options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}")
+        options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}", "--reconnect-grace=60")
         with daemon(tmp_path, *options) as first:
             until(lambda: health(first) == leads, "the first daemon leads")
             with daemon(tmp_path, *options) as second:
@@ -88,7 +85,7 @@ def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
                 assert "serves on" not in second.text()
                 asyncio.run(train(first))
                 trained_at = time.monotonic()
-                time.sleep(0.5)  # less than the node's grace, and more than the failover takes
+                time.sleep(0.5)  # more than the failover takes
                 first.process.terminate()
                 until(lambda: health(second) == leads, "the second daemon leads")
                 passed_ms = 1000 * (time.monotonic() - trained_at)
@@ -103,18 +100,23 @@ def test_only_the_leader_serves_and_a_standby_is_alive(tmp_path: Path) -> None:
 
 
 def test_a_leader_whose_late_write_is_refused_ends_its_streams_and_leads_again(tmp_path: Path) -> None:
+    async def watch_and_depose(stack: contextlib.ExitStack) -> tuple[Any, Any]:
+        """The node stays until the key is removed, so that the write of its loss is late."""
+        async with cast(served.endpoint) as make:
+            await started(make("job", "a", "1"))
+            follow, job = pb.WatchEventsRequest(follow=True), pb.GetJobRequest(run_id="job")
+            following = stack.enter_context(stream(served, "WatchEvents", follow, pb.JobEvent))
+            watching = stack.enter_context(stream(served, "WatchJob", job, pb.JobView))
+            next(following), next(watching)
+            await depose(cluster.access())
+        return following, watching
+
     with etcd(tmp_path) as cluster:
         options = ("--backend=etcd", f"--etcd-endpoints={','.join(cluster.endpoints)}", "--leader-ttl=30")
         with daemon(tmp_path, *options) as served:
             until(lambda: health(served)[0] == SERVING, "the daemon leads")
-            asyncio.run(train(served))
-            follow, job = pb.WatchEventsRequest(follow=True), pb.GetJobRequest(run_id="job")
-            with (
-                stream(served, "WatchEvents", follow, pb.JobEvent) as following,
-                stream(served, "WatchJob", job, pb.JobView) as watching,
-            ):
-                next(following), next(watching)
-                depose(cluster.access())
+            with contextlib.ExitStack() as stack:
+                following, watching = asyncio.run(watch_and_depose(stack))
                 until(lambda: "its late write was refused" in served.text(), "the lost node was written")
                 assert "has stopped serving" in why_it_ends(following)
                 assert why_it_ends(watching)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import timedelta
@@ -80,13 +82,16 @@ def test_callers_of_pop_are_served_in_order_and_each_item_once(
 def test_a_timeout_names_the_key_the_duration_and_the_store(daemon: StoreDaemon) -> None:
     store = daemon.store(timeout=timedelta(seconds=0.1))
     store.set("there", "")
+    began_at = time.monotonic()
     with pytest.raises(dist.DistStoreError) as late:
         store.wait(["there", "absent"])
+    passed_s = time.monotonic() - began_at
     assert not isinstance(late.value, StoreError)
     text = str(late.value)
     assert "'absent'" in text
     assert "'there'" not in text
-    assert "waited 0.1 s" in text
+    (waited_s,) = re.findall(r"waited (\d+\.\d) s", text)
+    assert 0.1 <= float(waited_s) <= round(passed_s, 1)
     assert f"the store of the round of run 'run' at 127.0.0.1:{daemon.port}" in text
     assert daemon.counts().waiters == 0
 

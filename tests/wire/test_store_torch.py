@@ -29,6 +29,7 @@ def daemon() -> Iterator[StoreDaemon]:
 # -------------------------------------------------------------------------------------------------------- as torch does
 
 SHORT = timedelta(milliseconds=50)
+LONG = timedelta(seconds=PATIENCE_S)  # torch's store also times out if the key exists and its server is slow
 SCRIPTS: dict[str, Callable[[Any], object]] = {
     "set and get": lambda s: (
         s.set("k", "v"),
@@ -61,7 +62,7 @@ SCRIPTS: dict[str, Callable[[Any], object]] = {
         s.num_keys(),
     ),
     "nothing": lambda s: (s.wait([]), s.check([])),
-    "wait": lambda s: (s.set("a", "1"), s.set("b", ""), s.wait(["a", "b"]), s.wait(["a"], SHORT), s.check(["a", "b"])),
+    "wait": lambda s: (s.set("a", "1"), s.set("b", ""), s.wait(["a", "b"]), s.wait(["a"], LONG), s.check(["a", "b"])),
     "get too late": lambda s: s.get("absent"),
     "wait too late": lambda s: (s.set("a", ""), s.wait(["a", "absent"], SHORT)),
     "no wait": lambda s: s.wait(["absent"], timedelta(0)),
@@ -105,11 +106,11 @@ def _known(name: str) -> bool:
     return all(hasattr(dist.TCPStore, method) for word, method in LATER.items() if word in name)
 
 
-def outcome(script: Callable[[Any], object], store: Any) -> object:
+def outcome(name: str, store: Any) -> object:
     """Return the result of a script, or the torch error that it raises."""
-    store.set_timeout(SHORT)
+    store.set_timeout(SHORT if name.endswith("too late") or name == "no wait" else LONG)
     try:
-        return script(store)
+        return SCRIPTS[name](store)
     except QUEUE_EMPTY:
         return "queue empty"
     except dist.DistStoreError:
@@ -121,7 +122,7 @@ def outcome(script: Callable[[Any], object], store: Any) -> object:
 @pytest.mark.parametrize("name", [name for name in SCRIPTS if _known(name)])
 def test_it_replies_as_torchs_own_store_does(daemon: StoreDaemon, name: str) -> None:
     theirs = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    assert outcome(SCRIPTS[name], daemon.store()) == outcome(SCRIPTS[name], theirs)
+    assert outcome(name, daemon.store()) == outcome(name, theirs)
 
 
 def test_cpp_uses_it_through_a_prefix(daemon: StoreDaemon) -> None:

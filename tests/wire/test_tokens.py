@@ -78,7 +78,8 @@ def test_each_call_needs_a_token_with_its_role_for_its_job(tmp_path: Path) -> No
         assert "a call is refused" in text
         assert not any(secret in text for secret in SECRETS.values())
 
-        tokens.write_text("nonsense\n")
+        (tmp_path / "new").write_text("nonsense\n")
+        (tmp_path / "new").replace(tokens)  # a file that is empty for a moment revokes all tokens
         until(
             lambda: code(f"{operator}/ListJobs", listed, "reader") == "OK" and "old tokens" in served.text(), "it warns"
         )

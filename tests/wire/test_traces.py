@@ -71,7 +71,7 @@ def test_a_recovery_is_one_trace_from_the_loss_to_the_next_training(collector: C
 
     with daemon(tmp_path, LEASE) as served:
         play(served, story)
-        until(lambda: collector.spans, "the collector has the trace")
+        until(lambda: any(not it.parent_span_id for it in collector.spans), "the collector has the root, which is last")
     (root,) = (span for span in collector.spans if not span.parent_span_id)
     steps = sorted((span for span in collector.spans if span is not root), key=lambda it: it.start_time_unix_nano)
     assert root.name == "recovery"
