@@ -57,6 +57,17 @@ def test_the_last_holder_of_the_state_is_not_killed_while_it_is_busy():
     assert report(sim.agent).work.holds_state
 
 
+@pytest.mark.parametrize("busy", [EVALUATES, ()])
+def test_a_launcher_that_was_paused_looks_at_a_worker_before_it_kills_it(busy):
+    sim = AgentSim(1, in_process=True, watches_work=True).running()
+    moves(sim, 0, "in")
+    breaks(sim)
+    sim.now += 3600
+    assert none(sim.receive(TimePassed()), Stop)
+    assert wakes_at(sim.agent) is None
+    assert [it.given_up for it in sees(sim, *busy) if isinstance(it, Stop)] == ([] if busy else [{0}])
+
+
 @pytest.mark.parametrize(
     "ends",
     [

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from rdzv.agent import messages, work
 from rdzv.agent.agreed_stop import echo_left_s
 from rdzv.agent.facts import LeaveRequested, LinkClosed, LoopChanged
-from rdzv.agent.model import Assignment, LoopPhase
+from rdzv.agent.model import Assignment, LoopPhase, Watch
 from rdzv.agent.orders import Dismiss, GiveUp, KillNow, LeaveRound, LogLine, Order, PeerFinished, Spawn, Stop, Topic
 from rdzv.agent.state import Agent, HeldStop
 
@@ -78,6 +78,8 @@ def release_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     held = agent.held_stop
     if held is None or ((stuck := _in_phase(agent, LoopPhase.IN)) and now < held.due_at):
         return agent, []
+    if stuck and _awaits_first_look(agent, held):
+        return agent, []
     if stuck and not held.is_final and work.spares_busy_workers(agent):
         assert agent.worker_group is not None
         waits: list[Order] = [LogLine(Topic.NEWS, messages.waits_for_state(agent.worker_group.busy[0]))]
@@ -101,13 +103,21 @@ def hurry(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
 
 def due_at(agent: Agent) -> float | None:
     """Return when workers must have left their round. None: no stop waits for them."""
-    return None if agent.held_stop is None or agent.held_stop.is_overdue else agent.held_stop.due_at
+    held = agent.held_stop
+    return None if held is None or held.is_overdue or _awaits_first_look(agent, held) else held.due_at
 
 
 def last_stop(agent: Agent) -> Stop | None:
     """Return how a launcher that exits ends the workers that wait for a round. None: there are none."""
     grace_s = 0.0 if agent.skips_grace else agent.config.stop_grace_s
     return Stop(round_uid="", signal=int(signal.SIGTERM), grace_s=grace_s) if waiting(agent) else None
+
+
+def _awaits_first_look(agent: Agent, held: HeldStop) -> bool:
+    """A launcher that was paused may reach the deadline before it has seen whether its workers are busy."""
+    group = agent.worker_group
+    is_unseen = group is not None and group.watched is not Watch.LEAVE
+    return is_unseen and not held.is_final and work.watch(agent) is Watch.LEAVE
 
 
 def _stop_others(agent: Agent, order: Stop, now: float) -> tuple[Agent, list[Order]]:
