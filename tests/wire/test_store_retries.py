@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import torch.distributed as dist
+from grpc._channel import Channel
 
 from rdzv.net import credentials
+from rdzv.net.endpoints import parse_endpoints
+from rdzv.net.store_calls import Caller
 from rdzv.store import Store, StoreLostError
 from rendezvousd.v1 import store_pb2 as pb
 from tests.ports import free_port
@@ -131,6 +134,23 @@ def test_calls_of_several_threads_survive_new_certificates(
         for thread in running:
             thread.result(PATIENCE_S)
         assert store.add("n", 0) == turn * steps * count
+
+
+def test_a_connection_that_is_closed_during_its_first_use_is_opened_again(daemon, threads, monkeypatch):
+    calls = Caller(parse_endpoints(f"127.0.0.1:{daemon.port}"))
+    real, closings = Channel.unary_unary, []
+
+    def close_meanwhile(*arguments, **more):
+        method = real(*arguments, **more)
+        if not closings:
+            closings.append(threads.submit(calls._connections.close, 0))
+            wait(closings, 0.2)  # it may have to wait for this thread
+        return method
+
+    monkeypatch.setattr(Channel, "unary_unary", close_meanwhile)
+    calls.call("Set", pb.SetRequest(scope=daemon.scope(), key="k", value=b"v"), pb.SetReply, PATIENCE_S)
+    closings[0].result(PATIENCE_S)
+    assert daemon.store().get("k") == b"v"
 
 
 def test_calls_survive_a_restart_of_the_daemon(threads: ThreadPoolExecutor) -> None:

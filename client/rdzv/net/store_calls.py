@@ -7,6 +7,7 @@ import functools
 import math
 import os
 import random
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
@@ -171,6 +172,7 @@ class _Connections:
     def __init__(self, endpoints: Sequence[Endpoint]) -> None:
         self._endpoints = endpoints
         self._pid = os.getpid()
+        self._lock = threading.RLock()  # a signal handler may use a store too
         self._channels: dict[int, grpc.Channel] = {}
         self._stubs: dict[tuple[int, str], Callable[..., Any]] = {}
         self._files: dict[int, object] = {}  # the certificates with which each channel was made
@@ -180,24 +182,27 @@ class _Connections:
         """Return the function for one method at one endpoint."""
         if self._pid != os.getpid():
             self._replaced.append((self._channels, self._stubs))
+            self._lock = threading.RLock()  # its holder may not exist in this process
             self._channels, self._stubs, self._pid = {}, {}, os.getpid()
-        stub = self._stubs.get((at, method))
-        if stub is None:  # two threads may race here: the dicts keep one channel, and either stub works
-            if at not in self._channels:
-                self._files[at] = credentials.certificates()
-                target, options = channels.target(self._endpoints[at])
-                self._channels.setdefault(at, credentials.channel(target, (*options, *_UNLIMITED)))
-            stub = (
-                self._channels[at]
-                .unary_unary(
-                    f"/{SERVICE}/{method}",
-                    request_serializer=type(request).SerializeToString,
-                    response_deserializer=reply.FromString,
+        with self._lock:
+            if (at, method) not in self._stubs:
+                self._stubs[at, method] = (
+                    self._channel(at)
+                    .unary_unary(
+                        f"/{SERVICE}/{method}",
+                        request_serializer=type(request).SerializeToString,
+                        response_deserializer=reply.FromString,
+                    )
+                    .with_call
                 )
-                .with_call
-            )
-            self._stubs[at, method] = stub
-        return stub
+            return self._stubs[at, method]
+
+    def _channel(self, at: int) -> grpc.Channel:
+        if at not in self._channels:
+            self._files[at] = credentials.certificates()
+            target, options = channels.target(self._endpoints[at])
+            self._channels[at] = credentials.channel(target, (*options, *_UNLIMITED))
+        return self._channels[at]
 
     def renew(self, at: int) -> None:
         """Open a new connection for the next call if the certificates were replaced. gRPC keeps those with which a
@@ -210,8 +215,9 @@ class _Connections:
         """Close the connection to one endpoint. Calls of other threads are cancelled and retried."""
         if self._pid != os.getpid():
             return
-        old = self._channels.pop(at, None)
-        self._stubs = {key: stub for key, stub in self._stubs.items() if key[0] != at}
+        with self._lock:
+            old = self._channels.pop(at, None)
+            self._stubs = {key: stub for key, stub in self._stubs.items() if key[0] != at}
         if old is not None:
             old.close()
 
