@@ -99,6 +99,28 @@ def test_stop_leaves_only_helpers_and_the_zygote(tmp_path: Path, wishes: list[st
     asyncio.run(story())
 
 
+def test_a_stop_spares_a_helper_that_has_not_reported_its_pid(tmp_path: Path) -> None:
+    hold = tmp_path / "hold"
+    waits = ["forks = []", "def wait():", "    forks.append(1)  # the first one makes the intermediate process"]
+    waits += [f"    while len(forks) == 2 and os.path.exists({str(hold)!r}): time.sleep(0.01)"]
+    script(tmp_path / "slow_fork.py", ["import os, time", *waits, "os.register_at_fork(after_in_child=wait)"])
+
+    async def story() -> None:
+        async with warm(tmp_path, "slow_fork") as n:
+            await n.ready()
+            known = set(proc_tree.children(n.supervisor.spawner_pid))
+            hold.touch()
+            await n.supervisor.begin_helper("h", [sys.executable, os.devnull], n.env(), fork=True)
+            await until(lambda: set(proc_tree.children(n.supervisor.spawner_pid)) - known, "the helper is adopted")
+            (helper,) = set(proc_tree.children(n.supervisor.spawner_pid)) - known
+            assert await n.supervisor.stop(grace_s=0.0) == 0
+            assert state(helper) in ("R", "S")
+            hold.unlink()
+            assert (await n.fact(HelperEnded)).exit_code == 0
+
+    asyncio.run(story())
+
+
 def test_rounds_leave_no_descriptors_behind(tmp_path: Path) -> None:
     async def story() -> None:
         async with warm(tmp_path) as n:

@@ -364,8 +364,10 @@ class Spawner:
     def _strays(self) -> list[int]:
         """Return all children that a stop ends, adopted ones included. Deeper processes become children when their
         parents die."""
-        children = proc_tree.children(os.getpid())
-        self._zygotes.read_forks()  # a process adopted from the zygote has reported its pid before
+        # A fork of a zygote leaves the zygote's session after it has reported its pid. It may be adopted before.
+        zygotes = set(self._zygotes.pids()) - {0}
+        children = [pid for pid in proc_tree.children(os.getpid()) if _session(pid) not in zygotes]
+        self._zygotes.read_forks()
         others = self._not_stopped()
         return [pid for pid in children if pid not in others]
 
