@@ -204,6 +204,7 @@ class Warming:
     def _report(self, in_use: Zygote | None) -> None:
         is_learning = self._learns_at() < NEVER or (self.zygote is not None and not self._task["is_slow"])
         generation = in_use.generation if in_use is not None else 0
+        is_learning |= generation > 0 and self.workers.has_unread_ends
         state = "learning" if is_learning else "learned" if generation else "waiting"
         body = {"is": "learning", "state": (self._off or state) if in_use else "off", "generation": generation}
         if body != self._reported:

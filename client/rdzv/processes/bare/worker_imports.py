@@ -40,6 +40,11 @@ class WorkerImports:
         self.calm_at = self._news_at = 0.0
         self.due_at = NEVER
 
+    @property
+    def has_unread_ends(self) -> bool:
+        """Whether a worker has ended with imports that the lesson does not have yet."""
+        return bool(self._ended)
+
     def open(self, ident: int, generation: int) -> int:
         """Return the descriptor for a worker's log. `generation`: of its zygote. Raises OSError."""
         self.close(ident)
