@@ -268,12 +268,11 @@ class JobHarness:
 
     def listening_at(self) -> set[str]:
         """Return the addresses at which the processes of the launchers accept TCP connections."""
-        return {
-            connection.laddr.ip.removeprefix("::ffff:")
-            for process in self.alive()
-            for connection in process.net_connections("tcp")
-            if connection.status == psutil.CONN_LISTEN
-        }
+        connections = []
+        for process in self.alive():
+            with contextlib.suppress(psutil.NoSuchProcess):
+                connections += process.net_connections("tcp")
+        return {it.laddr.ip.removeprefix("::ffff:") for it in connections if it.status == psutil.CONN_LISTEN}
 
     def _clear(self, *, strict: bool) -> None:
         """End all processes. A process that outlives its killed launcher fails the test."""

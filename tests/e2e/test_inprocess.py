@@ -45,7 +45,8 @@ LOOPS = (str(WORKERS / "stand_in.py"), "--loops")
 def test_survivors_keep_their_processes_and_the_training_its_losses(jobs: JobHarness, env: Mapping[str, str]) -> None:
     jobs.daemon()
     options = (*IN_PROCESS, *ZYGOTE)
-    jobs.launch("a", nproc=3, restarts=5, options=options, worker=(*SURVIVOR, "40", "0.02"), env=env | AGAIN)
+    env = {**env, **AGAIN, "FAULTS": "2"}
+    jobs.launch("a", nproc=3, restarts=5, options=options, worker=(*SURVIVOR, "40", "0.02"), env=env)
     before = pids(jobs, 3)
     os.kill(before[1], signal.SIGKILL)
     after = pids(jobs, 3, after=1)

@@ -287,7 +287,8 @@ def test_rounds_leave_no_descriptors_behind() -> None:
             first = await round_trip("first")
             for number in range(40):
                 last = await round_trip(f"r{number}")
-            assert last == first
+            assert last[0] <= first[0]  # pytest may close descriptors of an earlier test
+            assert last[1] == first[1]
 
     asyncio.run(story())
 
@@ -305,7 +306,7 @@ def test_closing_ends_all_processes_and_releases_everything() -> None:
             assert n.facts.empty()
             with pytest.raises(SpawnFailed, match="closed"):
                 await n.supervisor.spawn("r2", [n.worker(0, "true")])
-        assert fds(os.getpid()) == before
+        assert fds(os.getpid()) <= before
 
     asyncio.run(story())
 

@@ -5,6 +5,7 @@ It writes a line of JSON for each step to the file `steps` of the test, for each
 
 COMPILE=aot_eager compiles the model with this backend of torch.compile.
 KEEP=1 uses one process group and one wrapper in all rounds.
+FAULTS=2 makes the first two rounds wait for their faults, after 15 and 30 steps.
 AGAIN=1 then repeats the whole training without pauses, and writes `again-steps` and so on.
 
 The order `rank-N` makes this rank block in one of the ways of BLOCKS, after a step.
@@ -44,6 +45,7 @@ class Run:
     last: int
     pause_s: float = 0.0
     keep: bool = False
+    faults: int = 0
     prefix: str = ""  # of the names of its files
 
     def write(self, name: str, **values: object) -> None:
@@ -112,7 +114,7 @@ def train(run: Run, world: rdzv.World, state: rdzv.State, model: torch.nn.Module
 
 def main(training: Callable[[Run], None]) -> None:
     last, pause_s = int(sys.argv[1]), float(sys.argv[2]) if len(sys.argv) > 2 else 0.0
-    training(Run(last, pause_s, keep="KEEP" in os.environ))
+    training(Run(last, pause_s, keep="KEEP" in os.environ, faults=int(os.environ.get("FAULTS", "0"))))
     if "AGAIN" in os.environ:
         training(Run(last, prefix="again-"))
 
@@ -129,6 +131,9 @@ def train_in_rounds(run: Run) -> None:
             if ddp is None or not run.keep:
                 ddp = DistributedDataParallel(compiled, **OPTIONS)
             while state.step < run.last:
+                while world.round <= run.faults and state.step == 15 * world.round:
+                    world.check()
+                    time.sleep(0.01)
                 train(run, world, state, ddp)
                 time.sleep(run.pause_s)
     digest = sum(p.detach().double().sum().item() for p in model.parameters())
