@@ -61,6 +61,7 @@ test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers te
 NEW_TORCH = build/torch-2.14
 $(NEW_TORCH)/.installed: | $(BIN)/pip
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(NEW_TORCH) torch==2.14.1
+	PYTHONPATH=$(NEW_TORCH) $(BIN)/python -S -W ignore -c 'import torch._dynamo, torch.distributed.fsdp'
 	@touch $@
 
 test-kept-wrappers: $(VENV)/.installed $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a round, which need torch 2.14 (5 GB)
