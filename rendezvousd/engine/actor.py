@@ -273,6 +273,7 @@ class Engine(Jobs):
             self._faults.send_back(run_id, envelopes)
         self._job_limit.founded(run_id)
         self._serving.discard(run_id)
+        self._founding.discard(run_id)
         if run_id in self._inbox:
             self._arrivals.set()
 
@@ -397,6 +398,8 @@ class Engine(Jobs):
         if job_entry is not None and worker_lease.stops(job_entry.job):
             # a report that is read while the end of a round is being written renews no lease
             job_entry.held_back = active_round_uid(job_entry.job) not in (NO_ROUND, active_round_uid(job))
+        if before is None or before.uid != job.uid:
+            self._founding.add(job.run_id)
         stored = await self._backend.write(job, expected=0 if job_entry is None else job_entry.stored)
         job = slow_write.extend_waits(job, self._clock.now() - now)
         if job_entry is None:

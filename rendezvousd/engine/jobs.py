@@ -35,6 +35,7 @@ class Jobs:
         self._delivery = Delivery(self._clock, self._leases, timing, limits)
         self.job_entries: dict[str, JobEntry] = {}
         self._serving: set[str] = set()  # jobs with a fold or a write in progress; new envelopes for them wait
+        self._founding: set[str] = set()  # those of them whose write is the first one of a new job
         self._waiting = WaitingNodes()
         self._lookalikes = Lookalikes()
         self._faults = Faults(self.job_entries, self._leases, self._waiting)
@@ -82,9 +83,9 @@ class Jobs:
         return (0.0, None) if lease is None else (self._clock.now() - lease.reported_at, lease.progress)
 
     @property
-    def is_writing(self) -> bool:
-        """Whether a change may be stored that `job_entries` lacks."""
-        return bool(self._serving)
+    def is_founding(self) -> bool:
+        """Whether a job may be stored that `job_entries` lacks."""
+        return bool(self._founding)
 
     def last_startup(self, run_id: str, uid: NodeUid) -> bytes:
         """Return the node's last Startup, serialised; empty: none."""

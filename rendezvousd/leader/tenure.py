@@ -124,7 +124,7 @@ class Tenure:
         job, now = self._job, self._engine.now()
         if self._hands_over:
             await self._records.write(RECORDS, {"handed-over": self._hands_over.encode()})
-        elif self._engine.unserved or self._engine.is_writing:
+        elif self._engine.unserved or self._engine.is_founding:
             return
         elif job is None:
             await self._storage.retire(b"", 0.0)

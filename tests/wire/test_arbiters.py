@@ -16,7 +16,10 @@ from rdzv.net.resolver import Resolver
 from rendezvousd import aio
 from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.core.events import TimePassed
+from rendezvousd.core.model import Ending, Outcome
 from rendezvousd.engine.actor import Engine
+from rendezvousd.engine.delivery import Envelope
 from rendezvousd.hints import Hint, etcd_prefix
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter
 from rendezvousd.leader.folder_arbiter import FolderArbiter
@@ -172,6 +175,41 @@ def test_clients_find_the_leader_and_only_the_outcome_outlives_the_job(place):
             assert await storage.outcome() is None
 
     aio.run(story())
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_daemon_that_ends_during_a_write_keeps_only_the_outcome_unless_a_new_job_began(place, monkeypatch, is_new):
+    config = load(["--only-job=run", "--hosted-by=b", "--backend=folder", "--folder=/unused"], {})
+
+    async def story():
+        async with place.term(retires=True) as storage:
+            engine, writing = Engine(storage.backend, config.timing, config.limits), asyncio.Event()
+            ending = Ending(outcome=Outcome.SUCCEEDED, at=engine.now(), exit_code=0, cause=None)
+            ended, write = replace(job("run"), ending=ending), storage.backend.write
+            engine.take_over(ended, await write(ended, expected=0), engine.now())
+
+            async def write_without_a_reply(*arguments, **more):
+                await write(*arguments, **more)
+                writing.set()
+                await asyncio.Future()
+
+            async def serve():
+                async with Tenure(config, engine, storage, 1.0, "here:1").kept():
+                    await engine.run()
+
+            changed = replace(job("run"), uid="new") if is_new else replace(ended, arrivals=9)
+            monkeypatch.setattr(storage.backend, "write", write_without_a_reply)
+            monkeypatch.setattr(engine, "_fold", lambda *_: changed)
+            serving = asyncio.create_task(serve())
+            engine._post("run", Envelope(TimePassed()))
+            await writing.wait()
+            serving.cancel()
+            await asyncio.wait([serving])
+        async with place.term() as storage:
+            return [it.job.uid for it in storage.found.values()], await storage.outcome() is not None
+
+    monkeypatch.setattr("rendezvousd.leader.tenure.LAST_WRITE_S", TTL_S)
+    assert aio.run(story()) == ((["new"], False) if is_new else ([], True))
 
 
 @pytest.mark.parametrize("version", [None, b"2"])
