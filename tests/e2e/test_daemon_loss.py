@@ -27,6 +27,7 @@ RECOVERIES: dict[str, dict[str, Any]] = {
     "process": {"options": STOP},
     "inprocess": {"options": (*STOP, "--recovery=inprocess"), "worker": (*STAND_IN, "--rounds")},
 }
+SLOW_WITH_TORCH = (pytest.mark.slow, pytest.mark.torch(True))
 LEASE = {"lease": "4", "heartbeat": "0.5"}
 DEFAULT_LEASE_S = 10.0  # the lease of these jobs with etcd
 LEAVES_OFF = r"round \d+ is over on this node: the lease of 4 s has ended"
@@ -61,7 +62,10 @@ def stubborn(jobs: JobHarness, world: TrainingRound, node: str) -> None:
 # ------------------------------------------------------------------------------------- no two at the same time
 
 
-@pytest.mark.parametrize(("obeys", "recovery"), [slow(True, "process"), (False, "process"), slow(False, "inprocess")])
+@pytest.mark.parametrize(
+    ("obeys", "recovery"),
+    [slow(True, "process"), (False, "process"), pytest.param(False, "inprocess", marks=SLOW_WITH_TORCH)],
+)
 def test_worker_lease_the_workers_of_a_node_that_is_cut_off_end_before_others_take_their_seats(
     jobs: JobHarness, obeys: bool, recovery: str
 ) -> None:
@@ -86,7 +90,7 @@ def test_worker_lease_the_workers_of_a_node_that_is_cut_off_end_before_others_ta
         assert (near.ends(), far.ends()) == (0, 0)
 
 
-@pytest.mark.parametrize("recovery", ["process", slow("inprocess")])
+@pytest.mark.parametrize("recovery", ["process", pytest.param("inprocess", marks=SLOW_WITH_TORCH)])
 def test_worker_lease_the_watchdog_ends_workers_though_their_launcher_is_stopped(
     jobs: JobHarness, recovery: str
 ) -> None:
