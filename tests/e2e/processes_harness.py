@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import sys
 import time
@@ -103,6 +104,16 @@ def cmdline(pid: int) -> bytes:
 
 def fds(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd"))
+
+
+def own_descriptors() -> set[tuple[str, str]]:
+    """Return the numbers and targets of pytest's descriptors. A count could hide a leak, because descriptors of an
+    earlier test may be closed at any time."""
+    found = set()
+    for number in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(FileNotFoundError):
+            found.add((number, os.readlink(f"/proc/self/fd/{number}")))
+    return found
 
 
 async def until(condition: Callable[[], object], what: str) -> None:

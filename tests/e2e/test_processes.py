@@ -17,7 +17,7 @@ from rdzv.processes import supervisor
 from rdzv.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
 from rendezvousd import aio
 from tests.e2e import difficult_worker
-from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, script, until
+from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, own_descriptors, script, until
 from tests.in_thread import in_thread
 
 HERE = Path(__file__).parent
@@ -204,7 +204,9 @@ def test_a_killed_spawner_ends_all_its_processes_and_the_next_one_serves() -> No
             await until(lambda: len(marked(n.mark)) >= 2 * difficult_worker.PROCESSES + 1, "all have started")
             dead = n.supervisor.spawner_pid
             os.kill(dead, signal.SIGKILL)
-            assert "SIGKILL" in (await n.fact(SpawnerEnded)).text
+            death = await n.fact(SpawnerEnded)
+            assert "SIGKILL" in death.text
+            assert not death.by_lease
             ends = [await n.facts.get() for _ in range(3)]
             assert marked(n.mark) == [], "their ends are reported when they and all their descendants have ended"
             assert HelperEnded(name="h", exit_code=0, signal=signal.SIGKILL) in ends
@@ -275,19 +277,19 @@ def test_rounds_leave_no_descriptors_behind() -> None:
     async def story() -> None:
         async with node() as n:
 
-            async def round_trip(uid: str) -> tuple[int, int]:
+            async def round_trip(uid: str) -> tuple[set[tuple[str, str]], int]:
                 await n.supervisor.spawn(uid, [n.worker(rank, "sleep", "3600") for rank in range(2)])
                 assert await n.supervisor.stop(grace_s=HOUR_S) == 0
                 for _ in range(2):
                     assert (await n.fact(WorkerExited)).signal == signal.SIGTERM
                 with pytest.raises(SpawnFailed):
                     await n.supervisor.spawn(uid, [n.worker(0, "/no/such/program")])
-                return fds(os.getpid()), fds(n.supervisor.spawner_pid)
+                return own_descriptors(), fds(n.supervisor.spawner_pid)
 
             first = await round_trip("first")
             for number in range(40):
                 last = await round_trip(f"r{number}")
-            assert last[0] <= first[0]  # pytest may close descriptors of an earlier test
+            assert last[0] - first[0] == set()
             assert last[1] == first[1]
 
     asyncio.run(story())
@@ -295,7 +297,7 @@ def test_rounds_leave_no_descriptors_behind() -> None:
 
 def test_closing_ends_all_processes_and_releases_everything() -> None:
     async def story() -> None:
-        before = fds(os.getpid())
+        before = own_descriptors()
         async with node() as n:
             await n.supervisor.start_helper("h", [sys.executable, "-c", SLEEP], n.env())
             await n.supervisor.spawn("r1", [n.worker(0, sys.executable, DIFFICULT, "deaf")])
@@ -306,7 +308,7 @@ def test_closing_ends_all_processes_and_releases_everything() -> None:
             assert n.facts.empty()
             with pytest.raises(SpawnFailed, match="closed"):
                 await n.supervisor.spawn("r2", [n.worker(0, "true")])
-        assert fds(os.getpid()) <= before
+        assert own_descriptors() - before == set()
 
     asyncio.run(story())
 

@@ -17,6 +17,7 @@ from tests.e2e.processes_harness import cmdline, comm, marked, node, state, unti
 
 DIFFICULT = Path(__file__).with_name("difficult_worker.py")
 HOUR_S = 3600.0
+LEASE_S = 4.0  # enough for a renewal on a busy machine
 SLEEP = "import time; time.sleep(3600)"
 
 
@@ -259,7 +260,7 @@ def test_at_the_end_of_the_lease_all_workers_are_killed_though_launcher_and_spaw
                 assert boottime() < ends_at + 60
                 time.sleep(0.01)  # noqa: ASYNC251
             assert boottime() >= ends_at
-            await n.fact(SpawnerEnded)
+            assert (await n.fact(SpawnerEnded)).by_lease
             end = await n.fact(WorkerExited)
             assert end.signal == signal.SIGKILL
             assert await warden.stop(grace_s=HOUR_S) == 0
@@ -273,15 +274,16 @@ def test_at_the_end_of_the_lease_all_workers_are_killed_though_launcher_and_spaw
 def test_a_renewed_or_lifted_lease_kills_no_worker() -> None:
     async def story() -> None:
         async with node(has_worker_lease=True) as n:
-            n.supervisor.set_lease_end(boottime() + HOUR_S)  # a start may take longer than the leases below
-            await n.supervisor.spawn("r1", [n.python(0, SLEEP)])
-            n.supervisor.set_lease_end(boottime() + 1.1)
-            n.supervisor.set_lease_end(boottime() + 1.2)
-            n.supervisor.set_lease_end(None)
             helper = await n.supervisor.start_helper("h", [sys.executable, "-c", SLEEP], n.env())
-            await asyncio.sleep(1.5)  # after all these instants
-            assert state(helper.pid) not in ("", "Z")
-            assert n.supervisor.alive() == 1
+            ends_at = boottime() + LEASE_S
+            n.supervisor.set_lease_end(ends_at)
+            await n.supervisor.spawn("r1", [n.worker(0, "sleep", "3600")])
+            for later in (ends_at + LEASE_S, None):
+                n.supervisor.set_lease_end(later)
+                await asyncio.sleep(ends_at + 0.5 - boottime())  # until the replaced lease is over
+                assert state(helper.pid) not in ("", "Z")
+                assert n.supervisor.alive() == 1
+                ends_at = later
 
     asyncio.run(story())
 

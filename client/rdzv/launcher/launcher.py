@@ -96,7 +96,6 @@ class Launcher(HostingNode):
         self._cpu_wait = CpuWait()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
-        self._lease_end: float | None = None  # then all workers are killed
         self._log_dir_printed = ""
         self._workers: Workers | None = None
         self._hang_guard: HangGuard | None = None
@@ -244,16 +243,10 @@ class Launcher(HostingNode):
         self._startup.follow(self._agent, self._supervisor)
         self._work_watch.follow()
         if self._agent.config.has_worker_lease:
-            ends_at = agents.watchdog_ends_at(self._agent)
-            self._supervisor.set_lease_end(ends_at)
-            if ends_at is not None or not self._lease_has_ended():  # a killed worker may be noticed before its spawner
-                self._lease_end = ends_at
+            self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
         desired_state = self._agent.desired_state
         if self._host is not None and desired_state is not None:
             self._host.served_by(desired_state.hosted_by)
-
-    def _lease_has_ended(self) -> bool:
-        return self._lease_end is not None and boottime() >= self._lease_end
 
     def _wakes_at(self) -> float | None:
         return self._console.wakes_at()
@@ -322,8 +315,7 @@ class Launcher(HostingNode):
                 self._inform(messages.left_behind(fact.names, fact.kill_s))
             case process_facts.SpawnerEnded():
                 text = f"{fact.text}; all processes of this node ended with it"
-                self._warn(messages.lease_ended() if self._lease_has_ended() else text)
-                self._lease_end = None
+                self._warn(messages.lease_ended() if fact.by_lease else text)
             case _:
                 self._startup.add(fact)
 

@@ -82,6 +82,7 @@ class SpawnerEnded:
     starts a new spawner."""
 
     text: str
+    by_lease: bool = False  # the keeper has killed them at the end of the worker lease
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,8 +18,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from rdzv.processes.bare import proc_tree
-from rdzv.processes.bare.wire import INSTANT
+from rdzv.processes.bare.wire import INSTANT, LEASE_ENDED
 from rdzv.processes.exits import describe_exit
+from rdzv.processes.facts import SpawnerEnded
 from rdzv.processes.link import Link
 from rendezvousd import aio
 
@@ -59,7 +60,7 @@ class SpawnerProcess:
     def __init__(
         self,
         on_body: Callable[[Body], None],
-        on_end: Callable[[str], None],
+        on_end: Callable[[SpawnerEnded], None],
         *,
         isolate: bool,
         has_worker_lease: bool = False,
@@ -175,11 +176,17 @@ class SpawnerProcess:
         _close(self._lease_fd)
         self._lease_fd = -1
         self.ended.set()
-        # The keeper ends like the spawner, with a shell's exit code for a signal.
-        exited, signalled = (code, 0) if 0 <= code <= 128 else (0, code - 128 if code > 128 else -code)
-        text = f"the spawner or its keeper ended unexpectedly: {describe_exit(exited, signalled)}"
-        self._refuse(text)
-        self._on_end(text)
+        end = _end_of(code)
+        self._refuse(end.text)
+        self._on_end(end)
+
+
+def _end_of(code: int) -> SpawnerEnded:
+    """Interpret the keeper's exit code. It ends like the spawner, with a shell's exit code for a signal."""
+    if code == LEASE_ENDED:
+        return SpawnerEnded(text="the worker lease has ended", by_lease=True)
+    exited, signalled = (code, 0) if 0 <= code <= 128 else (0, code - 128 if code > 128 else -code)
+    return SpawnerEnded(text=f"the spawner or its keeper ended unexpectedly: {describe_exit(exited, signalled)}")
 
 
 def _close(fd: int) -> None:

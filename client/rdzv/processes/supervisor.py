@@ -342,11 +342,11 @@ class Supervisor:
             await spawner.ready()
             return spawner
 
-    def _spawner_ended(self, text: str) -> None:
+    def _spawner_ended(self, end: SpawnerEnded) -> None:
         dead, self._spawner = self._spawner, None
         if dead is not None:
-            self._report(SpawnerEnded(text=text))
-            self._clearing = self._loop.create_task(self._clear(dead, text))
+            self._report(end)
+            self._clearing = self._loop.create_task(self._clear(dead, end.text))
 
     async def _clear(self, dead: SpawnerProcess, text: str) -> int:
         """Clean up after a dead spawner: kill its processes and end all waits for its replies. Return how many

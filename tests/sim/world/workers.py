@@ -137,7 +137,7 @@ class Supervisor:
         node.stores.clear()
         self.helper = False
         self._withdrawn = True
-        node.process.post(self.on_fact, process_facts.SpawnerEnded(text="its lease ended"))
+        node.process.post(self.on_fact, process_facts.SpawnerEnded(text="its lease ended", by_lease=True))
         node.process.post(
             self.on_fact, process_facts.HelperEnded(name=SimStoreServer.NAME, exit_code=0, signal=int(signals.SIGKILL))
         )

@@ -7,7 +7,8 @@ It ends everything below it when the launcher or the spawner dies. One of the th
     the keeper dies       the launcher lets the spawner clean up, then cleans up itself
 
 With `--on-daemon-loss=stop` the keeper is also the watchdog of the worker lease. It receives the end of the lease each
-time it is extended. At that instant it kills everything below it, even if the launcher and the spawner are stopped.
+time it is extended. At that instant it kills everything below it, even if the launcher and the spawner are stopped,
+and exits with wire.LEASE_ENDED.
 
 It runs by path as `python -S -s keeper.py SOCKET IGNORED BLOCKED NOFILE ISOLATE [LEASE]`, and forks the spawner, which
 describes the first four arguments. ISOLATE is "pid" for a PID namespace, in which the kernel ends all processes with
@@ -34,14 +35,14 @@ if TYPE_CHECKING:
     from rdzv.processes.bare.kill_tree import clear, send
     from rdzv.processes.bare.proc_title import name_process
     from rdzv.processes.bare.signal_state import Given, ignore_signals
-    from rdzv.processes.bare.wire import INSTANT, Channel
+    from rdzv.processes.bare.wire import INSTANT, LEASE_ENDED, Channel
 else:  # run by path: sys.path[0] is this directory
     import pid_namespace
     import spawner
     from kill_tree import clear, send
     from proc_title import name_process
     from signal_state import Given, ignore_signals
-    from wire import INSTANT, Channel
+    from wire import INSTANT, LEASE_ENDED, Channel
 
 PR_SET_CHILD_SUBREAPER = 36
 # Interval to check the clock while a lease runs.
@@ -89,6 +90,8 @@ def _keep(sock: socket.socket, spawner_pid: int, alive_fd: int, lease_fd: int) -
         poll.poll()
     elif _lease_ended(poll, lease_fd):
         send(os.kill, spawner_pid, signal.SIGKILL)  # first, because it could start more processes
+        clear(last=spawner_pid)
+        os._exit(LEASE_ENDED)
     status = clear(last=spawner_pid)
     code = 0 if status is None else os.waitstatus_to_exitcode(status)
     os._exit(code if code >= 0 else 128 - code)

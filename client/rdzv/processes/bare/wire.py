@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 HEADER = struct.Struct("!IHxx")
 # Seconds of CLOCK_BOOTTIME on the keeper's pipe. Writes and reads of this size are atomic.
 INSTANT = struct.Struct("=d")
+# The keeper's exit code after it has killed everything at that instant. The spawner does not use it.
+LEASE_ENDED = 124
 # execve accepts at most 6 MiB of arguments and environment, and JSON needs at most 6 characters per byte.
 BODY_MAX = 40 << 20
 # stdin, stdout, stderr and a helper's descriptors. The kernel's limit is 253.
