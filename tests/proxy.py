@@ -126,15 +126,20 @@ class ThreadedProxy:
         self._call(self._proxy.release)
 
     def mute(self) -> None:
-        """Lose the replies until the next `cut`."""
+        """Lose the replies until `cut_and_unmute`."""
         self._proxy.mute = True
 
     def cut(self) -> None:
-        def cut_and_unmute() -> None:
+        self._call(self._proxy.cut)
+
+    def cut_and_unmute(self) -> None:
+        """Do both at once, so that no old reply passes and no new one is lost."""
+
+        def both() -> None:
             self._proxy.cut()
             self._proxy.mute = False
 
-        self._call(cut_and_unmute)
+        self._call(both)
 
     def _call(self, function: Callable[[], None]) -> None:
         async def call() -> None:

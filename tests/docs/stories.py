@@ -66,8 +66,8 @@ def workers_report_progress(jobs: JobHarness) -> str:
     jobs.launch("node-a", "2", nproc=2, worker=reporter).prints("waiting: 1 of 2 nodes")  # ranks go by arrival
     jobs.launch("node-b", "2", worker=reporter)
     rdzvctl = Rdzvctl(served.endpoint)
-    jobs.until(lambda: re.search(r"(?s)step 29,.* 5\.00 times", rdzvctl.run("status").out), "all workers have reported")
-    return rdzvctl.run("status").out
+    reported = re.compile(r"(?s)step 29,.* 5\.00 times")
+    return jobs.until(lambda: reported.search(rdzvctl.run("status").out), "all workers have reported").string
 
 
 @story

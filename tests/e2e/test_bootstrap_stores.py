@@ -26,7 +26,17 @@ from rdzv.processes.stores import StoreServer, StoresUnavailable
 from rendezvousd import aio
 from tests import needs
 from tests.e2e.harness import JobHarness
-from tests.e2e.processes_harness import LIMIT_S, SupervisedNode, cmdline, fds, marked, node, script, until
+from tests.e2e.processes_harness import (
+    LIMIT_S,
+    SupervisedNode,
+    cmdline,
+    fds,
+    marked,
+    node,
+    own_descriptors,
+    script,
+    until,
+)
 from tests.ports import own_ports
 from tests.slow import slow
 
@@ -241,11 +251,12 @@ def test_fifty_stores_leave_nothing_behind() -> None:
 
             for number in range(5):
                 await one(f"first-{number}")
-            before = fds(os.getpid()), fds(pid), fds(n.supervisor.spawner_pid)
+            ours, theirs = own_descriptors(), (fds(pid), fds(n.supervisor.spawner_pid))
             threads, kib = _threads_and_kib(pid)
             for number in range(50):
                 await one(str(number))
-            assert (fds(os.getpid()), fds(pid), fds(n.supervisor.spawner_pid)) == before
+            assert own_descriptors() - ours == set()
+            assert (fds(pid), fds(n.supervisor.spawner_pid)) == theirs
             threads_after, kib_after = _threads_and_kib(pid)
             assert threads_after == threads
             assert kib_after - kib <= 50 * STORE_KIB

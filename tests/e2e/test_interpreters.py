@@ -57,20 +57,22 @@ def test_the_port_of_a_program_is_free_for_its_own_server(jobs: JobHarness, bare
     assert launcher.ends() == 0
 
 
-def test_a_node_that_cannot_serve_a_store_leaves_without_another_round(jobs: JobHarness) -> None:
+@pytest.mark.parametrize("rounds", [[], ["round 1"]], ids=["waiting", "training"])
+def test_a_node_that_cannot_serve_a_store_leaves_without_another_round(jobs: JobHarness, rounds: list[str]) -> None:
     package = jobs.directory / "site" / "torch"
     package.mkdir(parents=True)
-    started = jobs.directory / "started"  # after an earlier failure the node would leave without any round
-    waits = f"import os, time\nwhile not os.path.exists('{started}'): time.sleep(0.01)\n"
+    started = jobs.directory / "started"
+    waits = f"import os, time\nwhile not os.path.exists('{started}'): time.sleep(0.01)\n" if rounds else ""
     (package / "__init__.py").write_text(waits + "raise ImportError('a library is missing')")
     environ = {"PYTHONPATH": str(package.parent)}
-    worker = ("sh", "-c", f"touch '{started}'; exec sleep 600")
-    launcher = jobs.run("host", "--max-restarts=1", "--no-python", *worker, env=environ)
+    worker = ("--no-python", "sh", "-c", f"touch '{started}'; exec sleep 600")
+    jobs.daemon()
+    launcher = jobs.launch("host", "1" if rounds else "2", restarts=1, worker=worker, env=environ)
     assert launcher.ends() == RUN_AGAIN
     assert launcher.printed(
         "^left the job: this host cannot serve a bootstrap store: ImportError: a library is missing$"
     )
-    assert [line.split(":")[0] for line in launcher.lines() if ": 1 node, " in line] == ["round 1"]
+    assert [line.split(":")[0] for line in launcher.lines() if ": 1 node, " in line] == rounds
 
 
 def test_workers_of_an_older_python_start_without_a_zygote(jobs: JobHarness) -> None:

@@ -1,11 +1,13 @@
 """The zygote learns a script's imports, and the script does the same as in a new Python. These packages are small
 stand-ins. test_learned_packages.py uses real ones."""
 
+import contextlib
 import gzip
 import json
 import signal
 import zipfile
 
+import psutil
 import pytest
 
 from rdzv.processes.facts import WorkerExited
@@ -65,6 +67,23 @@ def test_a_hazardous_package_is_left_out_with_only_its_dependents(tmp_path):
         assert (forked.code, forked.stdout) == (0, "rank 3\nrank 3\n")
 
     play(story, tmp_path, "import mixed.good, mixed.bad, " + ", ".join(f"uses_{name}" for name in HAZARDS))
+
+
+def test_a_signal_to_every_process_of_a_node_ends_no_zygote_that_has_learned(tmp_path):
+    install(tmp_path, base="")
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        keeper = psutil.Process(node.supervisor.keeper_pid)
+        for process in (keeper, *keeper.children(recursive=True)):
+            for number in (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGALRM):
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(number)
+        forked = await node.run()
+        assert (forked.code, forked.ran, node.warnings) == (0, [], [])
+
+    play(story, tmp_path, "import base", later=("json",), learned_reserves=1)
 
 
 EFFECTS = """

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +15,7 @@ from rdzv.launcher import evidence, timeouts
 from rdzv.launcher.pages import WorkerPage
 from rdzv.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
+from tests.e2e.harness import until
 
 SLEEPER = """
 import sys, time
@@ -35,8 +36,8 @@ def page(tmp_path: Path) -> WorkerPage:
     return WorkerPage(str(tmp_path / "page"), evidence=True)
 
 
-@pytest.fixture(autouse=True)
-def _patient(monkeypatch):
+@pytest.fixture
+def patient(monkeypatch):
     """Wait for py-spy and for the signal handler on a busy machine too."""
     monkeypatch.setattr(evidence, "PYSPY_S", 60)
     monkeypatch.setattr(evidence, "HANDLER_S", 60)
@@ -44,9 +45,7 @@ def _patient(monkeypatch):
 
 def until_asleep(page: WorkerPage, pid: int) -> None:
     """Wait until the worker sleeps in `load`. It still runs after its report, and after a signal."""
-    until = time.monotonic() + 60
-    while not (page.reports and evidence.process_state(pid) == "S") and time.monotonic() < until:
-        time.sleep(0.01)
+    until(lambda: page.reports and evidence.process_state(pid) == "S", "the worker sleeps")
 
 
 def started(page: WorkerPage, *arguments: str) -> subprocess.Popen[bytes]:
@@ -75,7 +74,7 @@ def collect(page: WorkerPage, pid: int, *, may_signal: bool = True) -> WorkerEvi
     return evidence.collect(about, page.path, may_signal=may_signal)
 
 
-@pytest.mark.usefixtures("without_py_spy")
+@pytest.mark.usefixtures("without_py_spy", "patient")
 def test_a_worker_writes_its_stack_for_a_signal(page: WorkerPage, worker: subprocess.Popen[bytes]) -> None:
     for _ in range(2):
         until_asleep(page, worker.pid)
@@ -86,12 +85,23 @@ def test_a_worker_writes_its_stack_for_a_signal(page: WorkerPage, worker: subpro
     assert worker.poll() is None
 
 
+@pytest.mark.usefixtures("patient")
 def test_py_spy_shows_all_threads(page: WorkerPage, worker: subprocess.Popen[bytes]) -> None:
     text, stack = evidence.py_spy(worker.pid)
     assert text.startswith("MainThread\nload")
     assert [frame.partition(" ")[0] for frame in stack] == ["load", "<module>"]
 
 
+def test_a_py_spy_that_hangs_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program = tmp_path / "py-spy"
+    program.write_text("#!/bin/sh\nexec sleep 1000\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(evidence, "find_py_spy", lambda: str(program))
+    with pytest.raises(evidence.NoStack, match=r"takes longer than 0\.8 s"):
+        evidence.py_spy(os.getpid())
+
+
+@pytest.mark.usefixtures("patient")
 def test_it_is_explained_why_there_is_no_stack(page: WorkerPage, monkeypatch: pytest.MonkeyPatch) -> None:
     with subprocess.Popen(["sleep", "1000"]) as process:
         try:

@@ -20,6 +20,7 @@ from rdzv.output.relay import Copy, Relay, Stream, channel
 from rdzv.output.tail import TAIL_BYTES
 from rdzv.output.writer import Writer
 from rendezvousd import aio
+from tests.e2e.processes_harness import until
 from tests.in_thread import in_thread
 
 PATIENCE_S = 60.0  # for conditions that must hold, on the busiest machine
@@ -231,15 +232,13 @@ def test_a_log_file_that_cannot_be_read_delays_no_other_stream(monkeypatch: pyte
             stream, theirs = worker(relay, writer, 1)
             write(theirs, b"trains\n")
             await relay.drain([log, stream])
-            while stream.tail.last != b"trains\n":  # noqa: ASYNC110  the short limit also ends the wait for the pipe
-                await asyncio.sleep(0.01)
+            await until(lambda: stream.tail.last == b"trains\n", "the line is read")  # the drain may end before
             await relay.finish([log, stream])
             monkeypatch.undo()  # the end of the relay must wait for its threads
             os.close(theirs)
             os.write(end, b"late\n")
             os.close(end)
-            while not log.ended:  # noqa: ASYNC110  the thread sets it
-                await asyncio.sleep(0.01)
+            await until(lambda: log.ended, "the log has ended")
         assert sorted(reader.data.splitlines()) == [b"[host:0] late", b"[host:1] trains"]
 
     run(story)

@@ -31,21 +31,15 @@ def play(tmp_path: Path, story: Story, *options: str) -> list[str]:
     return [re.sub(r"(ipv4:127\.0\.0\.1):\d+", r"\1:PORT", line.partition("Z ")[2]) for line in lines]
 
 
-async def ready(*nodes: WireNode) -> None:
-    for node in nodes:
-        await node.open()
-        await node.offer(after="")
-
-
 def test_arriving_and_leaving_nodes_are_named_even_if_their_names_differ_in_one_digit(tmp_path: Path) -> None:
     async def story(make: Callable[..., WireNode], _: Operator) -> None:
         one, two, other = make("job", "gpu-1", "3"), make("job", "gpu-2", "3"), make("job", "gpu-3", "4")
-        await ready(one)
+        await arrive(one)
         await one.until(lambda desired_state: desired_state.explain.startswith("1 of 3"))
-        await ready(two)
+        await arrive(two)
         for node in (one, two):
             await node.until(lambda desired_state: desired_state.explain.startswith("2 of 3"))
-        await ready(other)
+        await other.open()
         await other.until(lambda desired_state: desired_state.HasField("removed"))
         await two.close()
         await one.until(lambda desired_state: desired_state.explain.startswith("1 of 3"))
@@ -88,7 +82,7 @@ def test_the_log_has_the_caller_of_each_operator_request(tmp_path: Path) -> None
 
 def test_a_job_beyond_the_limit_is_logged_once_however_often_it_tries(tmp_path: Path) -> None:
     async def story(make: Callable[..., WireNode], _: Operator) -> None:
-        await ready(first := make("first", "a", "2"))
+        await arrive(first := make("first", "a", "2"))
         await first.until(lambda desired_state: bool(desired_state.explain))
         for run_id in ("second", "third", "second", "second"):
             late = make(run_id, "b", "2")
@@ -102,7 +96,7 @@ def test_a_job_beyond_the_limit_is_logged_once_however_often_it_tries(tmp_path: 
 
 def test_at_level_debug_the_log_has_the_reports_of_nodes(tmp_path: Path) -> None:
     async def story(make: Callable[..., WireNode], _: Operator) -> None:
-        await ready(a := make("job", "a", "1"))
+        await arrive(a := make("job", "a", "1"))
         await a.assigned()
         await a.hold(pb.FAILED, 0, pb.Failure(exit_code=3))
         await a.until(lambda desired_state: desired_state.HasField("ended"))

@@ -55,6 +55,7 @@ class ScriptedDaemon:
         read: list[bytes] = []
         self.streams.append(read)
         if self.refuse is not None:
+            await anext(requests)  # gRPC loses the reason if a stream ends while the session writes
             await context.abort(*self.refuse)
         async for raw in requests:
             read.append(raw)
@@ -297,14 +298,14 @@ def test_a_daemon_that_starts_later_is_joined() -> None:
     run(story)
 
 
+@pytest.mark.usefixtures("patient_session")
 def test_final_status_codes_are_not_retried_and_others_are() -> None:
     async def story() -> None:
         daemon = ScriptedDaemon()
         daemon.refuse = (grpc.StatusCode.INTERNAL, "too many streams")
         async with daemon.serving(), attending(daemon.port) as (ours, received):
             await until(lambda: len(daemon.streams) >= 2)
-            # gRPC loses the reason if a stream ends while the session writes.
-            await until(lambda: any("too many streams" in text for text in received.away))
+            assert "too many streams" in received.away[0]
             daemon.refuse = (grpc.StatusCode.FAILED_PRECONDITION, "nnodes differ")
             await until(lambda: received.refused)
             assert received.refused == ["the daemon refused this node: nnodes differ"]

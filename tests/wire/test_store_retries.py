@@ -89,7 +89,7 @@ def test_a_retried_call_is_not_applied_twice(
     worker_group = daemon.counts().bytes_held
     answer = threads.submit(call, store)
     until(lambda: daemon.counts().bytes_held > worker_group)  # applied, and the reply is lost
-    cable.cut()
+    cable.cut_and_unmute()
     assert answer.result(PATIENCE_S) == result
 
 
@@ -103,7 +103,7 @@ def test_a_popped_item_whose_reply_was_lost_is_returned_again(
     cable.mute()
     answer = threads.submit(store.queue_pop, "q")
     until(lambda: direct.queue_len("q") == 1)
-    cable.cut()
+    cable.cut_and_unmute()
     assert answer.result(PATIENCE_S) == b"1"
     assert direct.queue_pop("q") == b"2"
 

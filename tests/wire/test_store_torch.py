@@ -63,10 +63,10 @@ SCRIPTS: dict[str, Callable[[Any], object]] = {
     ),
     "nothing": lambda s: (s.wait([]), s.check([])),
     "wait": lambda s: (s.set("a", "1"), s.set("b", ""), s.wait(["a", "b"]), s.wait(["a"], LONG), s.check(["a", "b"])),
-    "get too late": lambda s: s.get("absent"),
+    "get too late": lambda s: (s.set_timeout(SHORT), s.get("absent")),
     "wait too late": lambda s: (s.set("a", ""), s.wait(["a", "absent"], SHORT)),
-    "no wait": lambda s: s.wait(["absent"], timedelta(0)),
-    "many too late": lambda s: s.multi_get(["absent"]),
+    "no wait": lambda s: (s.set_timeout(SHORT), s.wait(["absent"], timedelta(0))),
+    "many too late": lambda s: (s.set_timeout(SHORT), s.multi_get(["absent"])),
     "keys with too few values": lambda s: s.multi_set(["a", "b"], ["1"]),
     "a text for a list": lambda s: s.check("k"),
     "a number for a value": lambda s: s.set("k", 1),
@@ -92,7 +92,7 @@ SCRIPTS: dict[str, Callable[[Any], object]] = {
     ),
     "no queue": lambda s: s.queue_len("q"),
     "empty queue": lambda s: s.queue_pop("q", block=False),
-    "empty queue too late": lambda s: s.queue_pop("q"),
+    "empty queue too late": lambda s: (s.set_timeout(SHORT), s.queue_pop("q")),
     "barrier": lambda s: s.barrier("b", 1),
     "extended": lambda s: s.has_extended_api(),
 }
@@ -106,11 +106,11 @@ def _known(name: str) -> bool:
     return all(hasattr(dist.TCPStore, method) for word, method in LATER.items() if word in name)
 
 
-def outcome(name: str, store: Any) -> object:
+def outcome(script: Callable[[Any], object], store: Any) -> object:
     """Return the result of a script, or the torch error that it raises."""
-    store.set_timeout(SHORT if name.endswith("too late") or name == "no wait" else LONG)
+    store.set_timeout(LONG)
     try:
-        return SCRIPTS[name](store)
+        return script(store)
     except QUEUE_EMPTY:
         return "queue empty"
     except dist.DistStoreError:
@@ -122,7 +122,7 @@ def outcome(name: str, store: Any) -> object:
 @pytest.mark.parametrize("name", [name for name in SCRIPTS if _known(name)])
 def test_it_replies_as_torchs_own_store_does(daemon: StoreDaemon, name: str) -> None:
     theirs = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    assert outcome(name, daemon.store()) == outcome(name, theirs)
+    assert outcome(SCRIPTS[name], daemon.store()) == outcome(SCRIPTS[name], theirs)
 
 
 def test_cpp_uses_it_through_a_prefix(daemon: StoreDaemon) -> None:

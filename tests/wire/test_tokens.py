@@ -79,7 +79,7 @@ def test_each_call_needs_a_token_with_its_role_for_its_job(tmp_path: Path) -> No
         assert not any(secret in text for secret in SECRETS.values())
 
         (tmp_path / "new").write_text("nonsense\n")
-        (tmp_path / "new").replace(tokens)  # a file that is empty for a moment revokes all tokens
+        (tmp_path / "new").replace(tokens)  # a slow write leaves the file empty, which revokes all tokens
         until(
             lambda: code(f"{operator}/ListJobs", listed, "reader") == "OK" and "old tokens" in served.text(), "it warns"
         )
