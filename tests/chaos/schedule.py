@@ -105,8 +105,7 @@ def kinds_of(backend: Backend) -> list[FaultKind]:
     return list(HOST_KINDS) if backend.startswith("moving") else [it for it in KINDS if it.backend in (None, backend)]
 
 
-# The faults of the test suite, each with the seconds that it lasts. The longest run comes first, so that it has one
-# of the two processes of pytest to itself.
+# The faults of the test suite, each with the seconds that it lasts.
 SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
     "etcd": (
         ("kill-daemon", 1.0),

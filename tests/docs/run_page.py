@@ -167,7 +167,8 @@ def _listens(port: int) -> bool:
 
 def _start(command: str) -> subprocess.Popen[bytes]:
     print(f"$ {command}", flush=True)
-    return subprocess.Popen(["env", *shlex.split(command)])  # env: variables may stand before the program
+    as_by_default = ["--unset=PET_START_METHOD"] if "examples/" in command else []  # these workers import torch
+    return subprocess.Popen(["env", *as_by_default, *shlex.split(command)])  # variables may stand before the program
 
 
 if __name__ == "__main__":

@@ -148,7 +148,6 @@ def streams(jobs: JobHarness, rank: int = 0) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(("workers", "zygote"), [(1, False), (2, True)])
-@pytest.mark.torch(True)
 def test_on_a_terminal_the_workers_have_a_terminal_too(jobs: JobHarness, workers: int, zygote: bool) -> None:
     console, end = pty.openpty()
     termios.tcsetwinsize(end, (40, 120))

@@ -84,7 +84,7 @@ class Cluster:
             given["ETCD_DATA_DIR"] = str(self._jobs.directory / name)
         words = [word.replace("/tmp/", f"{self._jobs.directory}/") for word in service["command"]]
         command = [*(image.entrypoint if image is not None else ()), *words, *more]
-        env = {**self._path, **(image.environment if image is not None else {}), **given}
+        env = {**self._path, "PET_START_METHOD": "zygote", **(image.environment if image is not None else {}), **given}
         return self._jobs.start(name, *self._hosts[name].inside, *command, env=env, directory=self._jobs.directory)
 
     def _is_healthy(self, name: str) -> bool:

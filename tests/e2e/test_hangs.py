@@ -10,6 +10,7 @@ import pytest
 
 from rdzv.operator.failures import ExitCode
 from tests.e2e.harness import WORKERS, JobHarness
+from tests.e2e.inprocess_jobs import ZYGOTE
 from tests.slow import slow
 from tests.wire.ctl import Rdzvctl
 
@@ -63,15 +64,17 @@ def test_hang_of_two_workers(jobs: JobHarness) -> None:
 
 
 @pytest.mark.parametrize(
-    ("start_method", "options"), [("zygote", ()), slow("exec", ()), slow("zygote", ("--compile",))]
+    ("start", "options"),
+    [(ZYGOTE, ()), slow(("--start-method=exec",), ()), slow(ZYGOTE, ("--compile",))],
+    ids=["zygote", "exec", "compiled"],
 )
 def test_a_hang_is_found_in_a_script_that_does_not_report(
-    jobs: JobHarness, start_method: str, options: tuple[str, ...]
+    jobs: JobHarness, start: tuple[str, ...], options: tuple[str, ...]
 ) -> None:
     node = jobs.run(
         "a",
         "--nproc-per-node=2",
-        f"--start-method={start_method}",
+        *start,
         f"--hang-timeout={2 * TIMEOUT_S}",
         "--progress=optimizer",
         str(WORKERS / "unaware.py"),

@@ -16,6 +16,7 @@ from tests.certificates import make_certificates
 from tests.chaos import sandbox
 from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness
 from tests.e2e.named_hosts import NamedHost, named_hosts
+from tests.e2e.test_store import check_store_users
 from tests.e2e.test_torchrun_plugin import torchrun
 from tests.paths import ROOT
 from tests.ports import free_port
@@ -33,7 +34,7 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     at = {
         name: str(jobs.directory / name) for name in ("ca.crt", "server.crt", "server.key", "client.crt", "client.key")
     }
-    jobs.daemon(
+    served = jobs.daemon(
         f"--token-file={tokens}",
         f"--tls-cert={at['server.crt']}",
         f"--tls-key={at['server.key']}",
@@ -49,7 +50,7 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     worker = ("-m", "tests.e2e.workers.store_user")
     node = jobs.launch("node", nproc=2, restarts=1, conf=conf, worker=worker, options=["--start-method=zygote"])
     assert node.ends() == 0, node.text()
-    assert len(jobs.progress(event="met")) >= 2
+    check_store_users(jobs, served)
     given = {e["env"].get("RENDEZVOUSD_TOKEN", "")[:7] for e in jobs.progress(event="start")}
     assert given <= {"worker."}, "no worker has the launcher's token"
     assert SECRET not in node.text()
@@ -113,11 +114,14 @@ def test_a_hosted_daemon_requires_the_token_of_its_job(jobs: JobHarness, monkeyp
     assert [host.ends(), guest.ends()] == [0, 0]
 
 
-def test_a_secret_is_in_no_command_line_and_no_output(jobs: JobHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("worker", [STAND_IN, slow(WITH_STORE)], ids=["alone", "store"])
+def test_a_secret_is_in_no_command_line_and_no_output(
+    jobs: JobHarness, monkeypatch: pytest.MonkeyPatch, worker: tuple[str, ...]
+) -> None:
     tokens = jobs.directory / "tokens"
     tokens.write_text(f"alice:node,reader:*:{SECRET}\n")
     served = jobs.daemon(f"--token-file={tokens}", "--log-level=debug")
-    node = jobs.launch("node", worker=WITH_STORE, conf={"token_file": str(tokens)})
+    node = jobs.launch("node", worker=worker, conf={"token_file": str(tokens)})
     jobs.world(1)
     commands = [argument for process in jobs.alive() for argument in process.cmdline()]
     assert any(STAND_IN[0] in argument for argument in commands)

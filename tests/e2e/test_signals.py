@@ -101,7 +101,6 @@ def _handles(launcher: LauncherProcess, number: signal.Signals) -> bool:
 
 
 @pytest.mark.parametrize("zygote", [True, slow(False)], ids=["zygote", "exec"])
-@pytest.mark.torch(True)
 def test_a_signal_to_every_process_of_a_node_ends_none(jobs: JobHarness, zygote: bool) -> None:
     """Schedulers send their warning to all processes, and so does systemctl kill. Workers receive it, and their helpers
     survive."""

@@ -52,14 +52,13 @@ def test_a_job_goes_back_into_the_queue_shortly_before_its_end(jobs: JobHarness)
     job = BatchJob(jobs, ROOT / "deploy/slurm/requeue.sbatch", ONE_WORKER)
     warning = re.fullmatch(r"B:(\w+)@300", wants(ROOT / "deploy/slurm/requeue.sbatch").signal)
     assert warning is not None
-    path = {"PYTHONPATH": str(ROOT)}
-    batch = job.start(path)
+    batch = job.start()
     jobs.world(2)
     batch.send(signal.Signals[f"SIG{warning[1]}"])
     assert batch.ends() == 93
     assert job.queued() == [job.id]
     (step,) = {event["step"] for event in jobs.progress(event="stopped")}
-    again = job.start(path)
+    again = job.start()
     jobs.until(lambda: len(jobs.progress(event="start")) == 4, "the workers start again")
     jobs.until(lambda: len(jobs.progress(event="step", step=step)) == 2, "they continue with the next step")
     jobs.order("finish")

@@ -171,8 +171,11 @@ MUTATIONS = {**BY_ENGINE, **BY_TABLE, **BY_RULES}
 
 
 def stories() -> list[Callable[[], None]]:
-    """Return the tests that need no pytest fixture."""
+    """Return the tests that need no pytest fixture, the slowest last."""
     functions = [f for module in STORIES for name, f in vars(module).items() if name.startswith("test_")]
+    functions.sort(
+        key=lambda it: it is test_engine.test_a_silent_node_is_lost_after_its_lease_and_one_with_heartbeats_never
+    )
     return [f for f in functions if inspect.isfunction(f) and not inspect.signature(f).parameters]
 
 

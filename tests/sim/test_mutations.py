@@ -139,6 +139,16 @@ BY_HISTORIES: dict[str, Mutation] = {
     "success of one is success of all": (ending.succeed, "round_.done < len(round_.seats)", "round_.done == 0"),
 }
 
+# Seeds that save the search for these. When the code has changed, the search may be needed again.
+FIRST_SEED = {
+    "newcomers are seated before members": 4,
+    "more nodes than max are seated": 4,
+    "the first reported cause is the root cause": 4,
+    "the budget has no end": 4,
+    "the first failure of a node is free": 2,
+    "a node sits out though the job needs it": 5,
+}
+
 # Random histories hardly ever need these, or fail no invariant without them. A unit test needs each.
 BY_STORIES: dict[str, Mutation] = {
     "rank 0 goes to a newcomer": (ranks.order, "if places[0] is None and survivors and not host_returns:", "if False:"),
@@ -202,7 +212,7 @@ fails_unchanged = functools.cache(fails)
 @pytest.mark.parametrize("name", BY_HISTORIES)
 def test_a_removed_guard_fails_some_history(name: str) -> None:
     with mutated(*BY_HISTORIES[name]):
-        found_by = next(filter(fails, SEEDS), None)
+        found_by = next(filter(fails, (FIRST_SEED.get(name, SEEDS[0]), *SEEDS)), None)
     assert found_by is not None
     assert not fails_unchanged(found_by), "the histories fail with the guard too"
 

@@ -20,6 +20,8 @@ from rdzv.inprocess.rounds import Loop, RoundBroken, World
 from rdzv.inprocess.state import State
 from tests.unit.thread_ranks import LIMIT_S, Link, Threads
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 

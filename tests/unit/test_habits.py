@@ -16,6 +16,8 @@ from rdzv.inprocess import torch_private, tracker
 from rdzv.inprocess.state import State
 from tests.unit.trainings import LARGE, count, form, learner, step, train, warnings_of, with_torchdata
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 HABITS = {
     "state.total changes after optimizer.step()": "optimizer count",
     "random numbers are drawn after": "optimizer draw",

@@ -9,6 +9,8 @@ from rdzv import publishing
 from rdzv.inprocess.rounds import Loop
 from tests.unit.thread_ranks import Link
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 
 @pytest.fixture
 def link(monkeypatch):

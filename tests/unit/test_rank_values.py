@@ -25,6 +25,8 @@ from tests.unit.trainings import (
     warnings_of,
 )
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 
 def test_one_survivor_has_the_values_of_all_ranks(monkeypatch, caplog):
     def new(rank):

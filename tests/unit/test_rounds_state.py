@@ -21,6 +21,8 @@ from rdzv.inprocess.sharing import Shared
 from rdzv.inprocess.state import State, tracker_of
 from tests.unit.thread_ranks import Link, Threads
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 
 def trained(step: int, seed: int) -> State:
     """Return the state of a model that differs for each seed."""

@@ -17,6 +17,8 @@ from rdzv.inprocess.state import State, tracker_of
 from tests.unit.thread_ranks import SideGroup
 from tests.unit.trainings import LARGE, Batches, break_in, form, learner, step, train, warnings_of
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 
 @pytest.mark.parametrize(
     ("make", "draw"),
