@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from tests.e2e.harness import JobHarness
-from tests.slow import slow
 
 pytestmark = pytest.mark.torch(False)
 
@@ -17,7 +16,8 @@ AT_ONCE = {
 }
 
 
-@pytest.mark.parametrize("what", ["the program is missing", slow("its log directory fails")])
+@pytest.mark.parametrize("what", ["the program is missing", "its log directory fails"])
+@pytest.mark.slow
 def test_suspects_a_host_that_cannot_start_its_workers_sits_out_and_uses_no_restart(
     jobs: JobHarness, what: str
 ) -> None:

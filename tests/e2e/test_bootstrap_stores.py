@@ -117,6 +117,7 @@ def free_range(size: int) -> Iterator[tuple[int, int]]:
     yield first, first + size - 1
 
 
+@pytest.mark.slow
 def test_an_address_may_be_used_before_torch_is_imported() -> None:
     """Each offer has a new store, which ends when it is dropped."""
 

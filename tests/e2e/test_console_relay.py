@@ -103,7 +103,7 @@ def test_a_worker_whose_peer_has_finished(jobs: JobHarness) -> None:
     assert launcher.summary()[0] == "job failed: rank 0 on host exited with code 1: a peer had finished"
 
 
-@pytest.mark.parametrize(("console", "folded"), [("auto", True), ("all", False), slow("rank0", False)])
+@pytest.mark.parametrize(("console", "folded"), [("auto", True), slow("all", False), slow("rank0", False)])
 def test_a_secondary_failure_has_one_line(jobs: JobHarness, console: str, folded: bool) -> None:
     options = ("--nproc-per-node=2", f"--console={console}", "--tee=3", f"--log-dir={jobs.directory}")
     launcher = start(jobs, *options, SPEAKER, "loses")
@@ -147,7 +147,7 @@ def streams(jobs: JobHarness, rank: int = 0) -> dict[str, Any]:
     return found
 
 
-@pytest.mark.parametrize(("workers", "zygote"), [(1, False), (2, True)])
+@pytest.mark.parametrize(("workers", "zygote"), [slow(1, False), (2, True)])
 def test_on_a_terminal_the_workers_have_a_terminal_too(jobs: JobHarness, workers: int, zygote: bool) -> None:
     console, end = pty.openpty()
     termios.tcsetwinsize(end, (40, 120))

@@ -109,6 +109,7 @@ def test_worker_lease_the_watchdog_ends_workers_though_their_launcher_is_stopped
     assert (awake.ends(), stuck.ends()) == (0, 0)
 
 
+@pytest.mark.slow
 def test_worker_lease_the_next_round_also_waits_for_a_killed_node_because_its_workers_might_live(
     jobs: JobHarness,
 ) -> None:

@@ -41,6 +41,7 @@ def slow(jobs: JobHarness, path: Path) -> dict[str, str]:
 
 
 @pytest.mark.torch(False)
+@pytest.mark.slow
 def test_workers_start_late_when_the_log_directory_responds_late(jobs: JobHarness) -> None:
     logs = jobs.directory / "logs"
     launcher = start(jobs, f"--log-dir={logs}", "--tee=3", SPEAKER, "both", env=slow(jobs, logs))

@@ -52,6 +52,7 @@ def test_a_host_that_was_killed_returns_with_its_rank(jobs: JobHarness) -> None:
     assert [again.ends(), guest.ends()] == [0, 0]
 
 
+@pytest.mark.slow
 def test_the_others_train_on_when_the_host_leaves(jobs: JobHarness) -> None:
     port = free_port()
     host = launch(jobs, "host", port, nnodes="1:2")

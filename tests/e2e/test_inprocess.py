@@ -222,6 +222,7 @@ def test_a_worker_does_not_wait_for_the_end_of_a_message_to_one_that_has_died(re
     assert "the state is kept" in out
 
 
+@pytest.mark.slow
 def test_a_call_to_a_store_that_does_not_answer_ends_with_the_round(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host of the store may be gone without a word. Here it is stopped."""
     code = (

@@ -37,7 +37,7 @@ def test_a_join_waits_for_the_end_of_a_phase_and_tears_no_later_one(jobs):
 
 
 @pytest.mark.torch(False)
-@pytest.mark.parametrize("on_step_loss", ["warn", "fail"])
+@pytest.mark.parametrize("on_step_loss", ["warn", slow("fail")])
 def test_a_join_loses_no_step_and_a_failure_that_does_is_reported_everywhere(jobs, on_step_loss):
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     options = {"conf": NOW, "restarts": 3, "worker": worker("asks"), "options": [f"--on-step-loss={on_step_loss}"]}

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+import pytest
 
 from rdzv.processes.bare import proc_tree
 from rdzv.processes.facts import SpawnFailed, WorkerExited
@@ -93,6 +94,7 @@ def test_one_that_dies_or_hangs_costs_no_worker(tmp_path: Path) -> None:
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_it_starts_no_worker_whose_script_has_set_a_variable_too_late(tmp_path: Path) -> None:
     """The worker is then a new Python, as it is when the zygote forks."""
 

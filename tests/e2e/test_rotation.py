@@ -11,7 +11,7 @@ import pytest
 
 from rdzv.net import credentials
 from tests.certificates import make_ca, make_certificate
-from tests.e2e.harness import WITH_STORE, JobHarness
+from tests.e2e.harness import STAND_IN, WITH_STORE, JobHarness
 from tests.e2e.test_torchrun_plugin import torchrun
 from tests.ports import free_port
 from tests.proxy import threaded_proxy
@@ -54,11 +54,11 @@ class Site:
         os.replace(hidden, self._directory / name)
 
 
-@pytest.mark.parametrize("for_s", [0.0, slow(120.0)])
+@pytest.mark.parametrize(("for_s", "of_torchrun"), [(0.0, STAND_IN), slow(120.0, WITH_STORE)], ids=["short", "long"])
 def test_a_job_trains_on_while_everything_is_replaced(
-    jobs: JobHarness, monkeypatch: pytest.MonkeyPatch, for_s: float
+    jobs: JobHarness, monkeypatch: pytest.MonkeyPatch, for_s: float, of_torchrun: tuple[str, ...]
 ) -> None:
-    """One node runs rdzvrun, and one runs torchrun. Their workers use the store in each step. All connections are ended
+    """One node runs rdzvrun, and one runs torchrun. Workers with a store use it in each step. All connections are ended
     after each rotation, so each is opened again with the new files."""
     site = Site(jobs.directory)
     files = {"token_file": "token", "tls_ca": "ca.crt", "tls_cert": "client.crt", "tls_key": "client.key"}
@@ -77,7 +77,7 @@ def test_a_job_trains_on_while_everything_is_replaced(
     with threaded_proxy(served.port, port) as connections:
         nodes = [
             jobs.launch("a", "2", endpoint=endpoint, conf=conf, worker=WITH_STORE),
-            torchrun(jobs, "b", "2", endpoint=endpoint, conf=conf, worker=WITH_STORE),
+            torchrun(jobs, "b", "2", endpoint=endpoint, conf=conf, worker=of_torchrun),
         ]
         world = jobs.world(2)
         end_at, rotations = time.monotonic() + for_s, 0

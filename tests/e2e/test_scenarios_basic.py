@@ -109,7 +109,7 @@ def test_a_running_launcher_replies_to_health_checks(jobs: JobHarness) -> None:
 @pytest.mark.parametrize(
     ("order", "code", "words"),
     [
-        ("exit 3", 3, "exited with code 3"),
+        slow("exit 3", 3, "exited with code 3"),
         ("signal 9", 128 + 9, "SIGKILL"),
         slow("exit 1", 1, "exited with code 1"),
         slow("raise", 1, "exited with code 1"),

@@ -69,6 +69,7 @@ def test_a_job_does_not_notice_the_failure_of_another(jobs: JobHarness) -> None:
     assert backoff.lines()[2:] == ["job succeeded"]
 
 
+@pytest.mark.slow
 def test_two_launchers_of_one_name_are_two_nodes(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = [jobs.launch("same", "2", restarts=1) for _ in range(2)]
@@ -99,6 +100,7 @@ def test_a_run_id_can_be_used_again_after_the_job_has_ended(jobs: JobHarness, or
     assert new.ends() == 0
 
 
+@pytest.mark.slow
 def test_a_run_id_can_be_used_again_while_the_old_job_waits_without_live_nodes(jobs: JobHarness) -> None:
     jobs.daemon()
     old = [jobs.launch(name, "2", restarts=1) for name in ("a", "b")]

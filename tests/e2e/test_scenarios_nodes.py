@@ -92,6 +92,7 @@ def test_no_worker_restarts_when_a_spare_is_killed(jobs: JobHarness) -> None:
     assert [member.ends() for member in members] == [0, 0]
 
 
+@pytest.mark.slow
 def test_a_surplus_node_waits_and_disturbs_no_other(jobs: JobHarness) -> None:
     jobs.daemon()
     members = [jobs.launch(name, "4") for name in ("a", "b", "c", "d")]

@@ -101,6 +101,7 @@ def test_root_cause_can_be_a_dead_bootstrap_store(jobs: JobHarness) -> None:
 
 
 @pytest.mark.torch(False)
+@pytest.mark.slow
 def test_a_job_survives_the_death_of_the_spawner(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=1) for name in ("a", "b")}
@@ -115,6 +116,7 @@ def test_a_job_survives_the_death_of_the_spawner(jobs: JobHarness) -> None:
     assert second.nodes == first.nodes
 
 
+@pytest.mark.slow
 def test_a_launcher_without_a_free_descriptor_continues_when_it_has_some(jobs: JobHarness) -> None:
     jobs.daemon()
     nodes = {name: jobs.launch(name, "2", restarts=1000) for name in ("a", "b")}

@@ -83,7 +83,8 @@ def test_instance_a_requeued_job_does_not_receive_the_failure_of_the_last_attemp
     assert new.ends() == 0
 
 
-@pytest.mark.parametrize("order", [(0, 1), slow((1, 0))], ids=["first-ends-first", "last-ends-first"])
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)], ids=["first-ends-first", "last-ends-first"])
+@pytest.mark.slow
 def test_instance_two_nodes_that_run_two_programs_form_two_jobs(jobs: JobHarness, order: tuple[int, int]) -> None:
     """Either of the launchers may be the first to be started again."""
     jobs.daemon()

@@ -58,11 +58,13 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     stranger.prints(r"the daemon at \S+ requires a certificate: set RENDEZVOUSD_CLIENT_CERT")
 
 
-@pytest.mark.parametrize("launcher", ["rdzvrun", slow("torchrun")])
+@pytest.mark.parametrize("launcher", ["rdzvrun without a group", slow("rdzvrun"), slow("torchrun")])
 def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: JobHarness, launcher: str) -> None:
     jobs.daemon()
     options = ["--local-addr=127.0.0.2"]
-    if launcher == "rdzvrun":
+    if launcher == "rdzvrun without a group":
+        node = jobs.launch("a", "1:2", nproc=2, options=options)
+    elif launcher == "rdzvrun":
         node = jobs.launch("a", "1:2", nproc=2, worker=TOGETHER, options=[*options, "--start-method=zygote"])
     else:
         node = torchrun(jobs, "a", "1:2", nproc=2, worker=TOGETHER, options=options)

@@ -25,7 +25,7 @@ from tests.slow import slow
 pytestmark = pytest.mark.torch(False)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
+@pytest.mark.parametrize("number", [slow(signal.SIGTERM), signal.SIGINT, slow(signal.SIGQUIT), slow(signal.SIGHUP)])
 def test_workers_are_stopped_with_the_signal_that_the_launcher_received(
     jobs: JobHarness, number: signal.Signals
 ) -> None:
@@ -84,7 +84,7 @@ def test_a_signal_during_the_start_ends_the_launcher_without_a_traceback(
     assert "Traceback" not in launcher.text()
 
 
-@pytest.mark.parametrize(("code", "after_s"), [(0, 0.0), (78, 0.01), slow(0, 0.05), slow(78, 0.0)])
+@pytest.mark.parametrize(("code", "after_s"), [slow(0, 0.0), (78, 0.01), slow(0, 0.05), slow(78, 0.0)])
 def test_a_signal_after_the_outcome_does_not_replace_it(jobs: JobHarness, code: int, after_s: float) -> None:
     launcher = jobs.run("a", "--no-python", "sh", "-c", f"exit {code}")
     jobs.until(lambda: "job succeeded" in launcher.text() or "job failed" in launcher.text(), "the outcome is printed")
@@ -128,7 +128,7 @@ def test_a_signal_to_every_process_of_a_node_ends_none(jobs: JobHarness, zygote:
     jobs.order("finish")
     assert launcher.ends() == 0
     launcher.prints("^round 1: ")
-    assert not launcher.printed("round 2")
+    assert not launcher.printed("round 2|start more slowly")
 
 
 @pytest.mark.parametrize("hosts", [False, slow(True)])
@@ -149,7 +149,8 @@ def test_a_launcher_alone_that_was_stopped_for_longer_than_a_lease_keeps_its_wor
 
 
 @pytest.mark.parametrize(
-    ("how", "method"), [("blocked", "exec"), ("ignored", "exec"), slow("blocked", "zygote"), slow("ignored", "zygote")]
+    ("how", "method"),
+    [slow("blocked", "exec"), ("ignored", "exec"), slow("blocked", "zygote"), slow("ignored", "zygote")],
 )
 @pytest.mark.torch(True)
 def test_a_launcher_started_with_sigchld_ignored_notices_exits_and_its_workers_start_with_it_ignored(

@@ -13,6 +13,7 @@ from tests.e2e.harness import WORKERS, JobHarness
 from tests.e2e.programs.sbatch import NODES, wants
 from tests.e2e.slurm import BatchJob
 from tests.paths import ROOT
+from tests.slow import slow
 
 CONF = "trust_folder=1,last_call_timeout=60"  # the first round has both nodes, also if one starts slowly
 ONE_WORKER = {"--nproc-per-node=auto": f"--nproc-per-node=1 --rdzv-conf={CONF} --local-addr=127.0.0.1"}
@@ -66,7 +67,7 @@ def test_a_job_goes_back_into_the_queue_shortly_before_its_end(jobs: JobHarness)
     assert job.queued() == [job.id]
 
 
-@pytest.mark.parametrize(("code", "again"), [(3, False), (91, True)])
+@pytest.mark.parametrize(("code", "again"), [slow(3, False), (91, True)])
 @pytest.mark.torch(False)
 def test_the_exit_code_decides_whether_a_failed_job_runs_again(jobs: JobHarness, code: int, again: bool) -> None:
     (jobs.directory / "train.py").write_text(f"raise SystemExit({code})")

@@ -40,6 +40,7 @@ def test_the_script_ends_with_the_job(jobs: JobHarness) -> None:
 
 
 @pytest.mark.torch(False)
+@pytest.mark.slow
 def test_the_launchers_leave_when_the_script_is_killed(jobs: JobHarness) -> None:
     script = start(jobs)
     script.kill()

@@ -375,10 +375,11 @@ def test_a_wrong_number_of_slots_is_refused(jobs: JobHarness) -> None:
     ("option", "words"),
     [
         ("--rdzv-conf=gro=now", "unknown key gro: did you mean grow?"),
-        slow("--rdzv-endpoint=http://head", "--rdzv-endpoint: 'http://head' is a URL or a path"),
-        slow("--rdzv-endpoint=", "--rdzv-endpoint=HOST[:PORT]"),
+        ("--rdzv-endpoint=http://head", "--rdzv-endpoint: 'http://head' is a URL or a path"),
+        ("--rdzv-endpoint=", "--rdzv-endpoint=HOST[:PORT]"),
     ],
 )
+@pytest.mark.slow
 def test_wrong_options_are_named(jobs: JobHarness, option: str, words: str) -> None:
     node = torchrun(jobs, "a", "1", endpoint="127.0.0.1:1", options=[option])
     assert node.ends() == 2

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.harness import JobHarness
+from tests.slow import slow
 from tests.train_job_server import train_job_server
 
 pytestmark = pytest.mark.torch(False)
@@ -21,7 +22,7 @@ rdzv.progress(step=20, total=20)
 REFUSED = "Kubeflow Trainer does not get the progress of this job"
 
 
-@pytest.mark.parametrize("reply", [200, 403])
+@pytest.mark.parametrize("reply", [200, slow(403)])
 def test_the_progress_of_a_job_is_shown_in_its_train_job(jobs: JobHarness, tmp_path: Path, reply: int) -> None:
     (jobs.directory / "steps.py").write_text(SCRIPT)
     with train_job_server(tmp_path) as server:

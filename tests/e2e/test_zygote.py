@@ -326,6 +326,7 @@ def test_a_variable_that_is_not_in_the_source_has_its_effect_from_the_next_round
     asyncio.run(story())
 
 
+@pytest.mark.slow
 def test_a_script_that_uses_one_processor_has_one_thread(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("OMP_NUM_THREADS", "MKL_NUM_THREADS"):
         monkeypatch.delenv(name, raising=False)

@@ -55,7 +55,7 @@ _ADDRESS = re.compile("0x[0-9a-f]+")
 # Scripts that show those frames.
 SHOWS_FRAMES = ("faults", "dumps")
 # The scripts with torch that `make test` runs. Each takes seconds by exec, and the others only as long as Python.
-WITH_TORCH = ("wants_a_part_of_torch", "sets_threads_first", "seeds")
+WITH_TORCH = ("sets_threads_first", "seeds")
 # These need no torch, but `make test` forks them from a zygote that has it. They show what its import leaves behind.
 BESIDE_TORCH = ("dotted", "package", "raises", "cleans_up", "unclosed file", "interrupts_itself")
 

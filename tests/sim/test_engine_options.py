@@ -28,6 +28,7 @@ from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating
 from tests.simloop import simulate
+from tests.slow import slow
 
 NUMBERS = [option for option in OPTIONS if option.number and option.part in ("timing", "limits")]
 ENDS = ("0", "0.05", "1", "2", "16", "256", "65536", "524288", "4294967", "2147483647", "1048576")
@@ -47,7 +48,7 @@ def is_in_range(name: str, text: str) -> bool:
     return True
 
 
-@pytest.mark.parametrize("stops", [False, True], ids=["continue", "stop"])
+@pytest.mark.parametrize("stops", [slow(False), True], ids=["continue", "stop"])
 @pytest.mark.parametrize("end", ["least", "greatest"])
 @pytest.mark.parametrize("name", [option.name for option in NUMBERS])
 def test_a_job_runs_or_the_option_is_refused_by_name(name: str, end: str, stops: bool) -> None:

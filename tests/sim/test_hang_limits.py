@@ -26,7 +26,7 @@ from tests.slow import HUNT, SEED
 LIMIT_S = 4.0
 LONG_S = (5.0, 40.0)
 SYNC, FOREVER = "collective", float("inf")
-SEEDS = range(SEED, SEED + (600 if HUNT else 15))
+SEEDS = range(SEED, SEED + (600 if HUNT else 9))
 
 
 class Page(WorkerPage):

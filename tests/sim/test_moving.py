@@ -14,12 +14,13 @@ from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.test_mutations import mutated
 from tests.sim.world import moving
 from tests.sim.world.plan import Fault, Wide
-from tests.slow import HUNT
+from tests.slow import HUNT, slow
 
 pytestmark = KILLS_PROCESSES
 
 SEEDS = int(os.environ.get("MOVING_SEEDS", "150" if HUNT else "3"))
 ARBITERS = pytest.mark.parametrize("arbiter", ["etcd", "folder"])
+EITHER_ARBITER = pytest.mark.parametrize("arbiter", [slow("etcd"), "folder"])  # for rules that no arbiter affects
 
 
 @ARBITERS
@@ -63,7 +64,7 @@ def test_no_worker_restarts_if_only_the_daemon_dies(arbiter, stop):
     assert not starts(history, 10.0)
 
 
-@ARBITERS
+@EITHER_ARBITER
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
     bug = (hand_over.is_cut_off, "2 * sum(map(hears, members)) < len(members)", "False")
@@ -72,7 +73,7 @@ def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
     assert len(starts(history, 10.0)) == (2 if has_rule else 0)
 
 
-@ARBITERS
+@EITHER_ARBITER
 @pytest.mark.parametrize("has_rule", [True, False])
 def test_of_two_nodes_the_leader_stays_and_the_other_stops_its_workers(arbiter, has_rule):
     with contextlib.nullcontext() if has_rule else mutated(left_out.note, "desired_state is None or", "True or"):

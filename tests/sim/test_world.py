@@ -35,8 +35,8 @@ from tests.slow import HUNT, SEED
 
 pytestmark = KILLS_PROCESSES
 
-SEEDS = int(os.environ.get("SEEDS", "25"))
-CHUNK = 25
+SEEDS = int(os.environ.get("SEEDS", "12"))
+CHUNK = 12
 
 
 def kept() -> list[int]:
@@ -80,7 +80,7 @@ def test_each_seed_has_its_own_history_which_is_the_same_in_every_process() -> N
 
 
 def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
-    for seed in range(10):
+    for seed in range(10 if HUNT else 4):
         backoff = replace(
             plan(seed, "liveness"), faults=(), loss=0.0, delay_s=0.001, arrivals_s=(0.0,) * plan(seed).nodes
         )

@@ -6,7 +6,9 @@ This halves the cost of a node.
 import os
 import sys
 
-if not any(word.endswith(("store_server.py", "zygote.py")) for word in sys.orig_argv):
+with open("/proc/self/cmdline") as file:  # a zygote has the sys.argv of its workers
+    is_zygote = "zygote.py" in file.read()
+if not is_zygote and not sys.argv[0].endswith("store_server.py"):
     # The importer may catch the error, so the harness looks for this file.
     with open(os.path.join(os.environ["HARNESS_DIR"], "needs-torch"), "a") as file:
         print(sys.argv, file=file)
