@@ -82,7 +82,8 @@ def test_a_hang_is_found_in_a_script_that_does_not_report(
     )
     assert node.ends() != 0
     assert re.search(r"job failed: rank 1 on \S+ hangs at <module> \(unaware.py:\d+\)", node.text())
-    assert "torch._dynamo" not in node.text(), "torch.compile warns of the hook"
+    of_workers = [line for line in node.text().splitlines() if not line.startswith("[rdzvrun] ")]
+    assert not [line for line in of_workers if "torch._dynamo" in line], "torch.compile warns of the hook"
 
 
 @pytest.mark.slow

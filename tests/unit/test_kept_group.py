@@ -18,6 +18,8 @@ from tests.e2e.inprocess_jobs import needs_reconfigure
 from tests.e2e.torch_version import TORCH
 from tests.unit.thread_ranks import Link
 
+pytestmark = pytest.mark.xdist_group("optimizers")
+
 mesh_has_groups = pytest.mark.skipif(TORCH < (2, 13), reason="older meshes may have only the names of their groups")
 
 

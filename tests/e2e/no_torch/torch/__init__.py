@@ -5,6 +5,7 @@ This halves the cost of a node.
 
 import os
 import sys
+from types import SimpleNamespace
 
 with open("/proc/self/cmdline") as file:  # a zygote has the sys.argv of its workers
     is_zygote = "zygote.py" in file.read()
@@ -13,3 +14,9 @@ if not is_zygote and not sys.argv[0].endswith("store_server.py"):
     with open(os.path.join(os.environ["HARNESS_DIR"], "needs-torch"), "a") as file:
         print(sys.argv, file=file)
     raise ImportError("this test is marked torch(False)")
+
+
+def __getattr__(name):
+    if name == "default_generator":  # each fork of a zygote seeds it
+        return SimpleNamespace(seed=lambda: 0)
+    raise AttributeError(f"{name}: this test is marked torch(False)")
