@@ -25,6 +25,7 @@ from rdzv.processes.spawner_process import SpawnError
 from rdzv.processes.stores import StoreServer, StoresUnavailable
 from rendezvousd import aio
 from tests import needs
+from tests.e2e import harness
 from tests.e2e.harness import JobHarness
 from tests.e2e.processes_harness import (
     LIMIT_S,
@@ -381,6 +382,30 @@ def test_a_store_server_without_torch_reports_it(tmp_path: Path, monkeypatch: py
             await until(lambda: not holder.running, "the wire's end is noticed")
             with pytest.raises(StoresUnavailable, match="No module named 'torch'"):
                 await holder.open("a")
+
+    asyncio.run(story())
+
+
+@pytest.mark.parametrize("first", ["open", "its end"])
+def test_a_paused_launcher_finds_the_error_of_its_store_server_and_offers_no_dead_store(monkeypatch, tmp_path, first):
+    """The event loop is the launcher. It sees the server's last message only after another event."""
+    go = tmp_path / "go"
+    waits = f"while [ ! -e {go} ]; do sleep 0.01; done"
+    bare = script(tmp_path / "python", ["#!/bin/sh", waits, f'exec {sys.executable} -S "$@"'])
+    bare.chmod(0o755)
+    monkeypatch.setenv("PYTHON_EXEC", str(bare))
+
+    async def story() -> None:
+        async with holder_node() as (n, holder):
+            await until(lambda: _holders(os.getpid()), "the store server has started")
+            go.touch()
+            harness.until(lambda: not proc_tree.children(n.supervisor.spawner_pid), "it has ended")
+            if first == "open":
+                await holder.open("a")
+            holder.notice_end()
+            assert holder.unusable
+            with pytest.raises(StoresUnavailable, match="No module named 'torch'"):
+                await holder.open("b")
 
     asyncio.run(story())
 

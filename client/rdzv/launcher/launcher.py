@@ -309,8 +309,8 @@ class Launcher(HostingNode):
                 reading.add_done_callback(self._reading.discard)
             case process_facts.HelperEnded():
                 self._health.helper_ended(fact)
-                if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
-                    self._helper_ended(fact.name)
+                if fact.name == StoreServer.NAME and isinstance(self._stores, StoreServer):
+                    self._store_server_ended(self._stores)
             case process_facts.LeftBehind():
                 self._inform(messages.left_behind(fact.names, fact.kill_s))
             case process_facts.SpawnerEnded():
@@ -319,10 +319,11 @@ class Launcher(HostingNode):
             case _:
                 self._startup.add(fact)
 
-    def _helper_ended(self, name: str) -> None:
-        if name == StoreServer.NAME:
-            text = self._stores.problem or "its process died"
-            self._apply(facts.StoreLost(offer_id="", text=text, unusable=self._stores.unusable))
+    def _store_server_ended(self, stores: StoreServer) -> None:
+        stores.notice_end()
+        if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
+            text = stores.problem or "its process died"
+            self._apply(facts.StoreLost(offer_id="", text=text, unusable=stores.unusable))
 
     async def _worker_ended(self, fact: process_facts.WorkerExited) -> None:
         assert self._workers is not None

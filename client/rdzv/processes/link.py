@@ -35,7 +35,7 @@ class Link:
         try:
             self._channel.post(body, fds)
         except Gone:
-            self._end()
+            self._loop.call_soon(self._end_after_last_messages)  # the caller does not expect `on_body` now
             return
         if self._channel.pending:
             self._loop.add_writer(self._fd, self._write)
@@ -55,6 +55,12 @@ class Link:
             self._on_body(body)
         return bool(frames)
 
+    def finish(self) -> None:
+        """Process the last messages of a process that has ended, and close the socket."""
+        while self.read():
+            pass
+        self.close()
+
     def close(self) -> None:
         """Close the socket. Idempotent."""
         if self._open:
@@ -67,10 +73,17 @@ class Link:
         try:
             self._channel.flush()
         except Gone:
-            self._end()
+            self._end_after_last_messages()
             return
         if not self._channel.pending:
             self._loop.remove_writer(self._fd)
+
+    def _end_after_last_messages(self) -> None:
+        """A write has failed. What the other side sent before may name the reason."""
+        while self.read():
+            pass
+        if self._open:
+            self._end()
 
     def _end(self) -> None:
         self.close()

@@ -54,9 +54,6 @@ class FreePorts:
     """Replaces StoreServer if there is no torch to serve a store. It reserves the port of an offer, on which rank 0 of
     the program then opens its own store."""
 
-    problem = ""
-    unusable = False
-
     def __init__(self) -> None:
         self._ports = Ports()
         self._kept: dict[str, socket.socket] = {}

@@ -169,9 +169,7 @@ class SpawnerProcess:
             self._loop.call_soon_threadsafe(self._died)
 
     def _died(self) -> None:
-        while self.link.read():  # read its last messages
-            pass
-        self.link.close()
+        self.link.finish()
         code = self._process.wait()
         _close(self._lease_fd)
         self._lease_fd = -1

@@ -108,6 +108,13 @@ class StoreServer:
             if self._link is not None:
                 self._link.post({"do": "drop", "offer_id": offer_id})
 
+    def notice_end(self) -> None:
+        """Record that the server's process has ended. Its last message and the end of its socket may still be unread,
+        and until then `open` would return ports that nothing serves."""
+        if (link := self._link) is not None:
+            link.finish()
+            self._gone(link)
+
     async def close(self) -> None:
         """End the server. Idempotent."""
         self._lose()

@@ -219,6 +219,9 @@ class SimStoreServer:
     def begin_round(self, offer_id: str) -> None:
         pass
 
+    def notice_end(self) -> None:
+        pass
+
     async def drop(self, offer_id: str) -> None:
         for port in [port for port, watermark in self._node.stores.items() if watermark == offer_id]:
             del self._node.stores[port]
