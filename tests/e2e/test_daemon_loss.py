@@ -133,7 +133,7 @@ def test_worker_lease_a_worker_that_waits_for_the_next_round_ends_with_the_lease
     both = jobs.world(2)
     stayer, victim = (nodes[name] for name in both.nodes)
     victim.kill()
-    stayer.prints("waiting: 1 of 2 nodes")
+    stayer.prints("(?s)round 1 is over.*waiting: 1 of 2 nodes")  # it may have waited before round 1 too
     assert any(process.pid == both.pids[0] for process in jobs.alive())
     served.process.kill()
     served.process.wait()

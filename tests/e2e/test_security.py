@@ -181,4 +181,4 @@ def test_the_demo_runs_over_mutual_tls_with_a_token(tmp_path: Path) -> None:
         timeout=600,
         check=False,
     )
-    assert (done.returncode, "finished: " in done.stdout) == (0, True), done.stdout[-5000:] + done.stderr
+    assert (done.returncode, "finished after " in done.stdout) == (0, True), done.stdout[-5000:] + done.stderr
