@@ -137,7 +137,7 @@ def test_survivors_of_a_killed_launcher_continue_and_below_min_nodes_they_wait_f
 
     second.kill()
     first.prints(rf"round \d+ is over: node {second.name} was lost")
-    left = first.prints(r"waiting: 1 of 2 nodes joined, (\d+) s left$")
+    left = first.prints(rf"(?s)node {second.name} was lost.*?waiting: 1 of 2 nodes joined, (\d+) s left$")
     assert 500 < int(left[1]) <= 600
     returned = jobs.launch(second.name, "2:3")
     again = jobs.world(2, after=two)
@@ -228,7 +228,7 @@ def test_root_cause_a_node_killed_in_a_collective_is_the_cause_and_uses_no_resta
     survivor, victim = (nodes[name] for name in before.nodes)
     victim.kill()
     jobs.until(lambda: jobs.progress(event="fails", node=survivor.name), "the survivor fails in its collective")
-    survivor.prints(r"waiting: 1 of 2 nodes joined, \d+ s left$")
+    survivor.prints(r"(?s)round 1 is over.*waiting: 1 of 2 nodes joined, \d+ s left$")
     causes = [line for line in survivor.lines() if line.startswith("round 1 is over")]
     assert causes == [f"round 1 is over: node {victim.name} was lost: its connection broke"]
     returned = jobs.launch(victim.name, "2", restarts=0, worker=HASTY)
