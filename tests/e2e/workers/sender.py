@@ -33,7 +33,8 @@ def receive(rank: int, path: str) -> None:
     if rank == 1:
         threading.Thread(target=die_at_change, args=(received,)).start()
     if sys.argv[1:] != ["one"]:
-        transfer.send_tensors(structure, {(): received}, route, keeps=True)
+        while True:
+            transfer.send_tensors(structure, {(): received}, route, keeps=True)
     elif rank == 1:
         dist.recv(received, 0)
 
@@ -69,7 +70,8 @@ def main() -> None:
         try:
             if sys.argv[1:] == ["one"]:
                 route.wait(transfer.Waiting([dist.isend(tensors[()], 1)]))
-            transfer.send_tensors(structure, tensors, route, keeps=False)
+            while True:  # on a busy machine, the death may come after a whole message
+                transfer.send_tensors(structure, tensors, route, keeps=False)
         except (RuntimeError, RoundBroken):
             print("the state is kept", flush=True)
         ended.set()
