@@ -71,7 +71,8 @@ def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: 
     jobs.world(2)
     start = jobs.progress(event="start")[0]
     assert start["env"]["MASTER_ADDR"] == "127.0.0.2"
-    assert "127.0.0.2" in jobs.listening_at() <= {"127.0.0.1", "127.0.0.2"}
+    jobs.until(lambda: "127.0.0.2" in jobs.listening_at(), "the store server has received the socket")
+    assert jobs.listening_at() <= {"127.0.0.1", "127.0.0.2"}
     jobs.order("finish")
     assert node.ends() == 0, node.text()
 
