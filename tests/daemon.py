@@ -12,14 +12,15 @@ from dataclasses import dataclass
 from multiprocessing.connection import Connection, Pipe
 from pathlib import Path
 
-from tests.forked_daemon import ForkedDaemon
+from tests.forked import Forked
+from tests.forked_daemon import fork_daemon
 from tests.ports import free_port
 from tests.slow import HUNT
 
 
 @dataclass
 class DaemonProcess:
-    process: subprocess.Popen[bytes] | ForkedDaemon
+    process: subprocess.Popen[bytes] | Forked
     endpoint: str
     log: Path
 
@@ -51,7 +52,7 @@ def daemon(directory: Path, *options: str, listen: str = "", forked: bool = not 
         arguments.append("--insecure")
     reader, writer = Pipe(duplex=False)
     with writer:
-        process = (ForkedDaemon if forked else _start)(arguments, log, writer)
+        process = (fork_daemon if forked else _start)(arguments, log, writer)
     try:
         with reader, open(reader.fileno(), closefd=False) as ready:
             endpoint = ready.readline().strip()

@@ -27,7 +27,9 @@ import psutil
 
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import DaemonProcess, daemon
+from tests.e2e.forked_launcher import can_fork, fork_launcher
 from tests.e2e.processes_harness import marked
+from tests.forked import Forked
 from tests.paths import ROOT, python_path
 
 T = TypeVar("T")
@@ -62,7 +64,7 @@ class TrainingRound:
 class LauncherProcess:
     """One `rdzvrun` process and its output."""
 
-    def __init__(self, name: str, process: subprocess.Popen[bytes], log: Path) -> None:
+    def __init__(self, name: str, process: subprocess.Popen[bytes] | Forked, log: Path) -> None:
         self.name = name
         self.process = process
         self.log = log
@@ -110,7 +112,7 @@ class JobHarness:
     """The scope of one test: a directory, processes, and the progress of the workers."""
 
     columns = 1000  # the launchers' lines are not wrapped
-    real_torch = True  # False: see no_torch/
+    real_torch = True  # False: see no_torch/ and forked_launcher.py
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -178,16 +180,21 @@ class JobHarness:
         Workers start without a zygote, which would import torch first, unless the arguments have --start-method=zygote.
         """
         log = self.directory / f"{name}-{len(self.launchers)}.log"
-        with log.open("wb") as out:
-            process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=out,
-                cwd=directory,
-                env=self.environment(name, {"PET_START_METHOD": "exec", **(env or {})}),
-                start_new_session=True,
-            )
+        env = {"PET_START_METHOD": "exec", **(env or {})}
+        environ = self.environment(name, env)
+        if not self.real_torch and command[0] == str(RDZVRUN) and can_fork(env):
+            process = fork_launcher(command, environ, directory, log)
+        else:
+            with log.open("wb") as out:
+                process = subprocess.Popen(
+                    command,
+                    stdin=subprocess.DEVNULL,
+                    stdout=out,
+                    stderr=out,
+                    cwd=directory,
+                    env=environ,
+                    start_new_session=True,
+                )
         launcher = LauncherProcess(name, process, log)
         self.launchers.append(launcher)
         return launcher
