@@ -57,8 +57,7 @@ class Link:
 
     def finish(self) -> None:
         """Process the last messages of a process that has ended, and close the socket."""
-        while self.read():
-            pass
+        self._read_all()
         self.close()
 
     def close(self) -> None:
@@ -80,10 +79,13 @@ class Link:
 
     def _end_after_last_messages(self) -> None:
         """A write has failed. What the other side sent before may name the reason."""
-        while self.read():
-            pass
+        self._read_all()
         if self._open:
             self._end()
+
+    def _read_all(self) -> None:
+        while self.read():
+            pass
 
     def _end(self) -> None:
         self.close()
