@@ -273,13 +273,17 @@ class JobHarness:
                     found.append(process)
         return found
 
-    def listening_at(self) -> set[str]:
-        """Return the addresses at which the processes of the launchers accept TCP connections."""
+    def listeners(self) -> list[Any]:
+        """Return where the processes of the launchers accept TCP connections. Each has an `ip` and a `port`."""
         connections = []
         for process in self.alive():
             with contextlib.suppress(psutil.NoSuchProcess):
                 connections += process.net_connections("tcp")
-        return {it.laddr.ip.removeprefix("::ffff:") for it in connections if it.status == psutil.CONN_LISTEN}
+        return [it.laddr for it in connections if it.status == psutil.CONN_LISTEN]
+
+    def listening_at(self) -> set[str]:
+        """Return the IP addresses of the listeners."""
+        return {it.ip.removeprefix("::ffff:") for it in self.listeners()}
 
     def _clear(self, *, strict: bool) -> None:
         """End all processes. A process that outlives its killed launcher fails the test."""

@@ -369,10 +369,15 @@ def test_a_dead_store_server_is_reported_and_a_new_one_serves() -> None:
     asyncio.run(story())
 
 
-def test_a_store_server_without_torch_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    bare = script(tmp_path / "python", ["#!/bin/sh", f'exec {sys.executable} -S "$@"'])
+def _use_python_without_torch(folder: Path, monkeypatch: pytest.MonkeyPatch, first: str = "") -> None:
+    """`first`: a shell command that runs before Python starts."""
+    bare = script(folder / "python", ["#!/bin/sh", first, f'exec {sys.executable} -S "$@"'])
     bare.chmod(0o755)
     monkeypatch.setenv("PYTHON_EXEC", str(bare))
+
+
+def test_a_store_server_without_torch_reports_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    _use_python_without_torch(tmp_path, monkeypatch)
 
     async def story() -> None:
         async with node() as n:
@@ -390,10 +395,7 @@ def test_a_store_server_without_torch_reports_it(tmp_path: Path, monkeypatch: py
 def test_a_paused_launcher_finds_the_error_of_its_store_server_and_offers_no_dead_store(monkeypatch, tmp_path, first):
     """The event loop is the launcher. It sees the server's last message only after another event."""
     go = tmp_path / "go"
-    waits = f"while [ ! -e {go} ]; do sleep 0.01; done"
-    bare = script(tmp_path / "python", ["#!/bin/sh", waits, f'exec {sys.executable} -S "$@"'])
-    bare.chmod(0o755)
-    monkeypatch.setenv("PYTHON_EXEC", str(bare))
+    _use_python_without_torch(tmp_path, monkeypatch, f"while [ ! -e {go} ]; do sleep 0.01; done")
 
     async def story() -> None:
         async with holder_node() as (n, holder):

@@ -159,7 +159,7 @@ def test_on_a_terminal_the_workers_have_a_terminal_too(jobs: JobHarness, workers
     assert launcher.ends() == 0
     screen.join()
     for rank in range(workers):
-        assert (streams(jobs, rank)["stdout"], streams(jobs, rank)["stderr"]) == (True, True)
+        assert [streams(jobs, rank)[it] for it in ("stdout", "stderr", "forked")] == [True, True, zygote]
 
 
 def test_a_worker_knows_the_width_that_a_prefix_leaves_even_if_it_asks_stdin(jobs: JobHarness) -> None:

@@ -1,6 +1,5 @@
 """With faults, a training has the same result as without."""
 
-import os
 import re
 import subprocess
 import sys
@@ -11,14 +10,15 @@ from tests.e2e.differential.recipe import draw
 from tests.e2e.harness import WORKERS
 from tests.e2e.inprocess_jobs import IN_PROCESS, ZYGOTE
 from tests.e2e.torch_version import TORCH
-from tests.slow import slow
+from tests.slow import SEED, slow
 
 pytestmark = pytest.mark.skipif(TORCH < (2, 7), reason="DDP has no init_sync, and dcp no process for saving")
 
 
 @pytest.mark.parametrize("seeds", [2, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])
 def test_random_loops_with_faults_give_the_bits_of_torch_alone(seeds):
-    command = [sys.executable, "-m", "tests.e2e.differential", f"--seeds={seeds}", f"--first={os.getenv('SEED') or 1}"]
+    first = SEED + 1  # 2 recovers inside the process, and 3 with new processes
+    command = [sys.executable, "-m", "tests.e2e.differential", f"--seeds={seeds}", f"--first={first}"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

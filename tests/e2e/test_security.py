@@ -16,7 +16,7 @@ from tests.certificates import make_certificates
 from tests.chaos import sandbox
 from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness
 from tests.e2e.named_hosts import NamedHost, named_hosts
-from tests.e2e.test_store import check_store_users
+from tests.e2e.store_users import check_store_users
 from tests.e2e.test_torchrun_plugin import torchrun
 from tests.paths import ROOT
 from tests.ports import free_port
@@ -58,16 +58,17 @@ def test_a_job_with_stores_runs_over_mutual_tls_with_a_token(jobs: JobHarness) -
     stranger.prints(r"the daemon at \S+ requires a certificate: set RENDEZVOUSD_CLIENT_CERT")
 
 
-@pytest.mark.parametrize("launcher", ["rdzvrun without a group", slow("rdzvrun"), slow("torchrun")])
-def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs: JobHarness, launcher: str) -> None:
+@pytest.mark.parametrize(
+    ("launch", "worker"),
+    [
+        (JobHarness.launch, STAND_IN),
+        slow(JobHarness.launch, ("--start-method=zygote", *TOGETHER)),
+        slow(torchrun, TOGETHER),
+    ],
+)
+def test_the_bootstrap_store_listens_only_at_the_address_that_workers_get(jobs, launch, worker):
     jobs.daemon()
-    options = ["--local-addr=127.0.0.2"]
-    if launcher == "rdzvrun without a group":
-        node = jobs.launch("a", "1:2", nproc=2, options=options)
-    elif launcher == "rdzvrun":
-        node = jobs.launch("a", "1:2", nproc=2, worker=TOGETHER, options=[*options, "--start-method=zygote"])
-    else:
-        node = torchrun(jobs, "a", "1:2", nproc=2, worker=TOGETHER, options=options)
+    node = launch(jobs, "a", "1:2", nproc=2, worker=worker, options=["--local-addr=127.0.0.2"])
     jobs.world(2)
     start = jobs.progress(event="start")[0]
     assert start["env"]["MASTER_ADDR"] == "127.0.0.2"

@@ -23,6 +23,8 @@ def test_it_is_closed_to_others_and_ignores_the_settings_of_another_daemon(jobs:
     node = jobs.run("node", "--standalone", *WITH_STORE, env=env)
     jobs.world(1)
     [start] = jobs.progress(event="start")
+    port = int(start["env"]["MASTER_PORT"])
+    jobs.until(lambda: any(at.port == port for at in jobs.listeners()), "the store server has received the socket")
     assert jobs.listening_at() == {"127.0.0.1"}, "other machines reach no port, also not the bootstrap store"
     stranger = Rdzvctl(start["env"]["RENDEZVOUSD_ENDPOINT"]).run("jobs")
     assert (stranger.code, "this daemon requires a token" in stranger.error) == (1, True)

@@ -69,6 +69,7 @@ binding._get_logical_cpu_indices_sharing_same_physical_core_as = lambda logical_
 
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two CPUs")
 @pytest.mark.parametrize("method", [slow("exec"), "zygote"])
+@pytest.mark.torch(False)  # only the query loads the real one
 def test_workers_run_on_the_cpus_that_torch_selects(jobs: JobHarness, method: str) -> None:
     (jobs.directory / "sitecustomize.py").write_text(TWO_GPUS)
     python = jobs.directory / "python"

@@ -212,7 +212,7 @@ fails_unchanged = functools.cache(fails)
 @pytest.mark.parametrize("name", BY_HISTORIES)
 def test_a_removed_guard_fails_some_history(name: str) -> None:
     with mutated(*BY_HISTORIES[name]):
-        found_by = next(filter(fails, (FIRST_SEED.get(name, SEEDS[0]), *SEEDS)), None)
+        found_by = next(filter(fails, sorted(SEEDS, key=lambda it: it != FIRST_SEED.get(name))), None)
     assert found_by is not None
     assert not fails_unchanged(found_by), "the histories fail with the guard too"
 

@@ -10,7 +10,6 @@ import pytest
 from rendezvousd.core.assignment import Wait, Waiting
 from rendezvousd.core.model import Grow, Outcome
 from tests.job_sim import FakeNode, JobSim, failure
-from tests.slow import slow
 
 KEEPS_FAILING = "its workers keep failing while those of the other nodes do not"
 
@@ -68,7 +67,7 @@ def test_suspects_the_cause_that_all_nodes_receive_names_the_node_and_the_reason
     assert sim.job.last_cause.note == f"node c sits out for 5 s: {KEEPS_FAILING}"
 
 
-@pytest.mark.parametrize("max_restarts", [1, slow(3), slow(10)])
+@pytest.mark.parametrize("max_restarts", [1, 3, 10])
 def test_suspects_a_job_survives_a_host_on_which_the_script_fails_at_every_start(max_restarts: int) -> None:
     sim, _a, _b, c = three(max_restarts=max_restarts)
     until = sim.now + 3600
@@ -79,7 +78,8 @@ def test_suspects_a_job_survives_a_host_on_which_the_script_fails_at_every_start
             failed += 1
         else:
             sim.wait(5)
-            sim.exchange()
+            if not sim.job.running:
+                sim.exchange()
     assert sim.job.running is not None
     assert sim.job.watermark.restarts_used == 1
     assert failed <= 14, "the pauses between its tries grow"

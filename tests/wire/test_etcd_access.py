@@ -55,6 +55,7 @@ def as_user(name: str, password: str, *endpoints: str) -> Access:
 
 
 @PROGRAMS
+@pytest.mark.xdist_group("waiting")
 def test_an_expired_token_is_renewed_for_calls_leases_and_watches(tmp_path: Path, program: Path | None) -> None:
     """etcd forgets a token that was not used for two seconds, and logs it; newer versions at debug level."""
 

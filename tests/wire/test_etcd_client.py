@@ -146,6 +146,7 @@ def test_the_client_changes_from_a_stopped_member_to_another_within_the_deadline
         aio.run(story(cluster))
 
 
+@pytest.mark.xdist_group("waiting")
 def test_a_watch_on_a_stopped_member_continues_on_another_one(tmp_path: Path) -> None:
     """Only a ping without a reply reveals it, because a watch sends nothing else."""
 

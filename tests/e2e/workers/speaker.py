@@ -15,6 +15,7 @@ Before it ends or waits, it creates $HARNESS_DIR/written-RANK.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -47,9 +48,8 @@ def torrent(lines: int) -> None:
 def streams() -> None:
     found = {name: os.isatty(fd) for fd, name in enumerate(("stdin", "stdout", "stderr"))}
     where = [os.readlink(f"/proc/self/fd/{fd}") for fd in (0, 1, 2)]
-    (HARNESS_DIR / f"streams-{RANK}").write_text(
-        json.dumps({**found, "where": where, "columns": os.environ.get("COLUMNS")})
-    )
+    more = {"where": where, "columns": os.environ.get("COLUMNS"), "forked": gc.get_freeze_count() > 0}
+    (HARNESS_DIR / f"streams-{RANK}").write_text(json.dumps(found | more))
 
 
 def both() -> None:
