@@ -104,10 +104,16 @@ def interpreter() -> dict[str, object]:
     }
 
 
+def is_standard(name: str) -> bool:
+    """Python's list lacks the module with its build settings. Cython's two modules belong to no package either."""
+    of_no_package = ("_sysconfigdata", "_cython_", "cython_runtime")
+    return name.partition(".")[0] in sys.stdlib_module_names or name.startswith(of_no_package)
+
+
 def main_module() -> dict[str, object]:
     main = sys.modules["__main__"]
     loader = vars(main)["__loader__"]
-    standard = {*sys.stdlib_module_names, "__mp_main__"}
+    standard = {name for name in MODULES_AT_START if is_standard(name) or name == "__mp_main__"}
     return {
         "__main__": sorted(name for name in vars(main) if name.startswith("__")),
         "__name__": __name__,
@@ -122,8 +128,8 @@ def main_module() -> dict[str, object]:
         "main is main": vars(main) is globals(),
         "source": inspect.getsource(Marker),
         "code": [main_module.__code__.co_filename, main_module.__code__.co_flags],
-        "sys.modules at the start, standard": sorted(m for m in MODULES_AT_START if m.partition(".")[0] in standard),
-        "sys.modules at the start, others": sorted(m for m in MODULES_AT_START if m.partition(".")[0] not in standard),
+        "sys.modules at the start, standard": sorted(standard),
+        "sys.modules at the start, others": sorted(MODULES_AT_START - standard),
     }
 
 
@@ -139,7 +145,7 @@ def libraries() -> dict[str, object]:
     import torch
 
     main = threading.main_thread()
-    others = {name for name in sys.modules if name.partition(".")[0] not in sys.stdlib_module_names}
+    others = {name for name in sys.modules if not is_standard(name)}
     return {
         **first,
         "torch": [torch.__file__, torch.__spec__.name, type(torch.__loader__).__name__, torch.get_num_threads()],
