@@ -132,7 +132,8 @@ def _first_order(nodes: Sequence[Node], size: int) -> list[Node]:
             places[wish] = node
         else:
             others.append(node)
-    others.sort(key=lambda n: (n.spec.node_rank is None, n.spec.node_rank or 0, *_place(n), n.arrival))
+    others.sort(key=lambda n: not n.hosts_daemon)  # a waiting node may reach a new daemon before its host does
+    others.sort(key=lambda n: (n.spec.node_rank is None, n.spec.node_rank or 0, *_place(n)))
     rest = iter(others)
     return [places[i] if i in places else next(rest) for i in range(size)]
 

@@ -39,7 +39,6 @@ def test_a_host_that_was_killed_returns_with_its_rank(jobs: JobHarness) -> None:
     port = free_port()
     host = launch(jobs, "host", port)
     host.prints("hosting the rendezvous here")
-    host.prints("^run id")  # it has joined, and ranks follow the order of arrival
     guest = launch(jobs, "guest", port)
     world = jobs.world(2)
     host.kill()

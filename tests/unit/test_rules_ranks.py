@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from tests.job_sim import JobSim
 
@@ -21,6 +22,20 @@ def kill(sim: JobSim, *names: str) -> None:
 
 def test_ranks_of_a_first_round_follow_the_order_of_arrival() -> None:
     assert group("c", "a", "b").roster() == ["c", "a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("of_guest", "roster"),
+    [({}, ["host", "guest"]), ({"node_rank": 0}, ["guest", "host"]), ({"topology": "r1"}, ["guest", "host"])],
+)
+def test_ranks_the_host_of_the_daemon_counts_as_the_first_to_arrive(of_guest, roster):
+    sim = JobSim("2")
+    sim.join("guest", **{"topology": "r2", **of_guest})
+    (host,) = sim.start("host", topology="r2")
+    for _ in range(2):
+        sim.deliver(replace(host.state(sim.now), hosts_daemon=True))
+        sim.send(host)
+    assert sim.roster() == roster
 
 
 def test_ranks_of_a_first_round_follow_the_requested_node_ranks() -> None:
