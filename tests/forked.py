@@ -18,7 +18,7 @@ class Server:
     def __init__(self, modules, **variables):
         self._server = forkserver.ForkServer()
         self._server.set_forkserver_preload([__name__, *modules])
-        self._variables = variables
+        self._environ = {**os.environ, **variables}  # without the changes of the test that happens to be first
 
     def fork(self, main, *arguments, environ, log):
         """Call `main` in a new process, whose output goes to the file `log`."""
@@ -26,8 +26,10 @@ class Server:
         process = context.Process(target=_run, args=(main, arguments, dict(environ), log))
         log.touch()
         with _one_at_a_time:
-            with mock.patch.dict(os.environ, self._variables):
-                self._server.ensure_running()
+            if self._environ is not None:
+                with mock.patch.dict(os.environ, self._environ, clear=True):
+                    self._server.ensure_running()
+                self._environ = None
             with mock.patch.object(forkserver, "connect_to_new_process", self._server.connect_to_new_process):
                 process.start()
         return Forked(process)
