@@ -97,7 +97,8 @@ def comm(pid: int) -> str:
 def cmdline(pid: int) -> bytes:
     """Return its command line; empty: there is no such process."""
     try:
-        return Path("/proc", str(pid), "cmdline").read_bytes()
+        with open(f"/proc/{pid}/cmdline", "rb", 0) as file:
+            return file.read(1 << 16)  # a second read could add the end of a new title
     except OSError:
         return b""
 
