@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -58,19 +58,23 @@ test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers te
 	$(MAKE) chaos MINUTES=10
 
 # Beside the usual torch, with the other packages of the usual environment. Only imported modules are compiled.
-NEW_TORCH = build/torch-2.14
+NEW_TORCH := build/torch-$(shell sed -n 's/^torch==//p' requirements-newest-torch.txt)
+WITH_NEW_TORCH = PYTHONPATH='$(abspath $(NEW_TORCH))'
 $(NEW_TORCH)/.installed: | $(BIN)/pip
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(NEW_TORCH) torch==2.14.1
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(NEW_TORCH) \
+	  --requirement requirements-newest-torch.txt
 	PYTHONPATH=$(NEW_TORCH) $(BIN)/python -S -W ignore -c 'import torch._dynamo, torch.distributed.fsdp'
 	@touch $@
 
-test-kept-wrappers: $(VENV)/.installed $(NEW_TORCH)/.installed  ## test DDP wrappers that outlive a round, which need torch 2.14 (5 GB)
-	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
+newest-torch: $(NEW_TORCH)/.installed  ## install the newest torch and its torchvision in build/ (5 GB)
+
+test-kept-wrappers: $(VENV)/.installed newest-torch  ## test DDP wrappers that outlive a round, which need torch 2.14 or newer (5 GB)
+	$(WITH_NEW_TORCH) $(PYTEST) --no-skips -k kept $(KEPT_TESTS)
 KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
 test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
 
-test-cuda: $(VENV)/.installed $(NEW_TORCH)/.installed  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
-	PYTHONPATH='$(abspath $(NEW_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
+test-cuda: $(VENV)/.installed newest-torch  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
+	$(WITH_NEW_TORCH) $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
 CUDA_CASES = not slow
 test-all: CUDA_CASES =
 
@@ -111,8 +115,8 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 	$(INSTALL) --quiet --editable '.[packages]'
 	@touch $@
 
-test-packages: $(VENV)/.installed-packages  ## compare common packages in forked workers and in new Pythons
-	$(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
+test-packages: $(VENV)/.installed-packages newest-torch  ## compare common packages in forked workers and in new Pythons
+	$(WITH_NEW_TORCH) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
