@@ -34,6 +34,12 @@ _VICTIM = re.compile(
             r"dump signal (?:due to|from)",
             r"ProcessGroupNCCL's watchdog",
             r"HeartbeatMonitor",
+            # the backend of torch 2.15 and newer
+            r"\[TC\].* (?:Operation timed out after|Aborting process on rank \d+ due to timeout)",
+            r"NCCL operation timed out",
+            r"Work timed out during finalize",
+            r"nccl hit async error",
+            r"NCCL Async Error",
             # monitored_barrier
             r"failed to pass monitoredBarrier",
             # TCPStore

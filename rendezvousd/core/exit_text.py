@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 
 from rendezvousd.core.model import Failure
@@ -49,12 +50,16 @@ PRELOAD = "preload"
 HUNG = "hung"
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
+_NCCL_TIMEOUT = re.compile(
+    r"Watchdog caught collective operation timeout|NCCL operation timed out|Work timed out during finalize"
+    r"|\] Operation timed out after \d+ ms|Aborting process on rank \d+ due to timeout"
+)
 
 
 @lru_cache(maxsize=64)  # the causes of a round are sorted again for each new one
 def timeout_in(text: str) -> str:
     """Return which wait for other workers has timed out, by the text of a failure. Empty: none."""
-    if "Watchdog caught collective operation timeout" in text:
+    if _NCCL_TIMEOUT.search(text):
         return "NCCL's timeout"
     if "Timed out waiting " in text and ("for recv operation" in text or "for send operation" in text):
         return "gloo's timeout"

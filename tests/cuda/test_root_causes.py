@@ -4,12 +4,13 @@ import re
 
 import pytest
 
-from tests.cuda.conftest import WORKERS
+from tests.cuda.conftest import IS_NCCL2, WORKERS
 from tests.slow import slow
 
 TRAINS = str(WORKERS / "trains.py")
 # torch waits a minute for all ranks to dump their Flight Recorders, and takes seconds to find the names in a stack.
 QUICK = {"TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "500", "TORCH_DISABLE_ADDR2LINE": "1"}
+TIMEOUT = "NCCL's timeout" if IS_NCCL2 else "NCCL's timeout in allreduce 7"
 
 
 def run(jobs, environments, *arguments, options=(), restarts=0):
@@ -36,9 +37,9 @@ def each_node(gpus, names):
 @pytest.mark.parametrize("names", [slow("a"), "ab"])
 def test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named(jobs, gpus, names):
     for node in run(jobs, each_node(gpus, names), "loader", "--timeout=3", "--silent", "--logs"):
+        why = "others waited in a collective" if IS_NCCL2 else "3 others had entered it"
         assert re.fullmatch(
-            rf"job failed: rank 3 on {names[-1]} hangs at load_batch \(trains.py:\d+\): NCCL's timeout in allreduce 7; "
-            "3 others had entered it",
+            rf"job failed: rank 3 on {names[-1]} hangs at load_batch \(trains.py:\d+\): {TIMEOUT}; {why}",
             node.summary()[0],
         )
 
@@ -46,8 +47,10 @@ def test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named
 def test_after_a_timeout_of_all_ranks_none_is_blamed_and_the_watchdogs_line_is_shown(jobs, stand_ins):
     (node,) = run(jobs, {"a": stand_ins().env}, "kernel", "--timeout=3", "--silent")
     summary = "\n".join(node.summary())
-    assert "NCCL's timeout in allreduce 7; it is not known which worker is the reason" in summary
-    assert "Watchdog caught collective operation timeout" in summary
+    assert f"{TIMEOUT}; it is not known which worker is the reason" in summary
+    assert (
+        "Operation timed out" in node.text() if IS_NCCL2 else "Watchdog caught collective operation timeout" in summary
+    )
     assert "frame #" not in summary
 
 

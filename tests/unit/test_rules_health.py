@@ -186,6 +186,8 @@ def test_after_a_timeout_no_worker_is_blamed_without_evidence(workers):
 
 GLOO = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting 3000ms for recv operation to complete"
 STORE = 'File "torch/distributed/distributed_c10d.py", line 9\nDistStoreError: wait timeout after 3000ms, keys: /0'
+NCCL2 = "[E1226 20:24:30.5 WorkNCCL.cpp:379] [TC][rank=0][name=0] Operation timed out after 3979 ms"
+ENTERED = {"collectives": (Collective(group="", number=0, name="", pending=True),)}
 LOADS, SAVES = {"stack": ("load (data.py:12)",)}, {"stack": ("save (train.py:7)",)}
 REDUCES = {"stack": ("all_reduce (torch/distributed/distributed_c10d.py:9)",)}
 
@@ -196,6 +198,7 @@ REDUCES = {"stack": ("all_reduce (torch/distributed/distributed_c10d.py:9)",)}
         (GLOO, (None, LOADS, None), "rank 1 on b hangs at load (data.py:12): gloo's timeout"),
         (GLOO, (None, LOADS, LOADS), "rank 1 on b and rank 2 on c hang at load"),
         (GLOO, (None, {}), "rank 1 on b hangs: gloo's timeout"),
+        (NCCL2, (ENTERED, ENTERED, LOADS), "rank 2 on c hangs at load (data.py:12): NCCL's timeout"),
         (STORE, (None, REDUCES, LOADS), "rank 2 on c hangs at load (data.py:12): the timeout of the process group"),
     ],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import copy
 import ctypes
 import logging
 import math
@@ -116,6 +117,9 @@ class Groups:
         if options.get(kept_group.OPTION):
             self.kept = self.kept or kept_group.KeptGroup()
             self.kept.form(options)
+        elif survives and _is_nccl(backend) and (lazy := _lazy_options(options.get("pg_options"))) is not None:
+            # The backend of torch 2.15 and newer makes its communicator in this call otherwise: see `connect`.
+            dist.init_process_group(backend, **{**options, "pg_options": lazy})
         elif survives and (gpu := _named_gpu(backend, options)) is not None:
             # With `device_id`, torch makes the communicator in this call, and nothing ends that: see `connect`.
             dist.init_process_group(backend or "nccl", **{**options, "device_id": None})
@@ -319,10 +323,25 @@ def default_device() -> torch.device:
     return gpu or torch.device(kind, getattr(torch, kind).current_device())
 
 
+def _is_nccl(backend: str | None) -> bool:
+    return "nccl" in (backend or "nccl").lower() and torch.cuda.is_available() and dist.is_nccl_available()
+
+
+def _lazy_options(given: Any) -> Any:
+    """Return the script's options for NCCL, changed so that the first collective connects. None: this torch has no
+    option for that."""
+    options = dist.ProcessGroupNCCL.Options() if given is None else given
+    if not hasattr(options, "lazy_init"):
+        return None
+    options = copy.copy(options)  # the script may use them for other groups
+    options.lazy_init = True
+    return options
+
+
 def _named_gpu(backend: str | None, options: dict[str, Any]) -> torch.device | None:
     """Return the GPU that the options name for NCCL."""
     named = options.get("device_id")
-    if named is None or "nccl" not in (backend or "nccl") or not torch.cuda.is_available():
+    if named is None or not _is_nccl(backend):
         return None
     device = torch.device("cuda", named) if isinstance(named, int) else torch.device(named)
     return device if device.type == "cuda" and device.index is not None else None

@@ -34,8 +34,13 @@ POLL_S = 0.01
 FRAMES_MAX = 12
 NAME_CHARS, PATH_CHARS = 60, 140
 GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
-# torch has one Flight Recorder for NCCL, and one for the other backends. A build without CUDA lacks the first.
-RECORDERS = ("dump_nccl_trace_json", "fr_trace_json")
+# torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
+# 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's again.
+RECORDERS = (
+    "dump_nccl_trace_json",
+    "fr_trace_json",
+    *(f"fr_trace_json?backend={name}" for name in ("nccl", "nccl2", "nccl-lazy")),
+)
 P2P = "send or receive"
 ON_GPU = " nccl"  # after the name of a process group
 _NO_FRAMES: tuple[str, ...] = ()
@@ -259,7 +264,7 @@ def last_collectives(*traces: dict[str, Any]) -> tuple[Collective, ...]:
                 if pending:
                     last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)
                 continue
-            group += ON_GPU if backend == "nccl" else ""
+            group += ON_GPU if backend.startswith("nccl") else ""
             if group not in last or entry["collective_seq_id"] >= last[group].number:
                 last[group] = Collective(
                     group=group, number=entry["collective_seq_id"], name=_name(entry), pending=pending

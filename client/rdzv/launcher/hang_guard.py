@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from rdzv.launcher.workers import Workers  # it imports grpc, which takes long
 
 COLLECT_S = 2.5  # for the evidence of one worker. It takes half a second; the daemon waits 3 s
+# The watchdog of nccl2 looks once a second for the start of a collective, and for its timeout. Ranks that have entered
+# it together print their lines up to this far apart.
+WATCHDOGS_S = 2.0
 BUSY_FACTOR = 3  # the daemon gives a worker that moves data this many times its limit
 
 
@@ -120,6 +123,8 @@ class HangGuard:
         is_nccl = timeouts.of_nccl(texts)
         if group is None or not (is_nccl or timeouts.was_raised(texts)):
             return
+        if timeouts.of_nccl2(texts):
+            await asyncio.sleep(WATCHDOGS_S)
         first_rank, pids, outputs = group.assignment.first_rank, self._pids(), await self._workers.last_errors()
 
         async def about(rank: int) -> WorkerEvidence | None:

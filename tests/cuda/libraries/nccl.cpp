@@ -285,6 +285,14 @@ ncclResult_t ncclCommUserRank(const ncclComm_t comm, int *rank) {
   return ncclSuccess;
 }
 
+// Registered buffers only make operations faster (usage/bufferreg.rst).
+ncclResult_t ncclCommRegister(const ncclComm_t, void *buffer, size_t, void **handle) {
+  *handle = buffer;
+  return ncclSuccess;
+}
+
+ncclResult_t ncclCommDeregister(const ncclComm_t, void *) { return ncclSuccess; }
+
 const char *ncclGetLastError(ncclComm_t) { return ""; }
 
 // ---------------------------------------------------------------------------------------------- groups
