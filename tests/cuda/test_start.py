@@ -12,6 +12,7 @@ from tests.e2e.harness import ask
 from tests.paths import python_path
 
 SYSTEM_NOT_READY = 802  # of cuInit, while the fabric manager is not running
+NVML_UNINITIALIZED = 1
 
 
 def script(jobs, text, name="train.py"):
@@ -110,3 +111,18 @@ def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, optio
     jobs.order("finish")
     assert node.ends() == 0
     assert "sum 2.0" in node.text()
+
+
+def test_the_zygote_does_not_keep_nvml_initialised(jobs, stand_ins):
+    """It would block the reset of a GPU. A worker inherits the count of initialisations."""
+    (site := jobs.directory / "site-packages").mkdir()
+    (site / "asks.py").write_text("import os, torch\nPID, HAS_GPU = os.getpid(), torch.cuda.is_available()\n")
+    worker = script(
+        jobs,
+        "import asks, ctypes, os, torch\nerror = ctypes.CDLL('libnvidia-ml.so.1').nvmlShutdown()\n"
+        "print('preloaded', asks.PID != os.getpid(), asks.HAS_GPU, 'error', error, 'GPUs', torch.cuda.device_count())",
+    )
+    env = {**stand_ins().env, "PYTHONPATH": python_path(site)}
+    node = jobs.run("a", "--start-method=zygote", "--preload=asks", "--preload-later=", worker, env=env)
+    assert node.ends() == 0
+    assert f"preloaded True True error {NVML_UNINITIALIZED} GPUs 8" in node.text()

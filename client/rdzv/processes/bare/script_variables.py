@@ -32,7 +32,7 @@ def variables_set_by(command: Command, environ: Mapping[str, str]) -> dict[str, 
     """Return the variables that the script seems to set, with their values; empty: unknown. Those that already have the
     same or an unknown value in `environ` are left out."""
     found: dict[str, str] = {}
-    for text in _sources(command):
+    for text in sources(command):
         for match in _SETS.finditer(text):
             start, (name, sign, value) = match.start(), match.groups("")
             line = text[text.rfind("\n", 0, start) + 1 : start]
@@ -43,7 +43,7 @@ def variables_set_by(command: Command, environ: Mapping[str, str]) -> dict[str, 
     return found
 
 
-def _sources(command: Command) -> Iterator[str]:
+def sources(command: Command) -> Iterator[str]:
     """Yield the text of the script, and of the modules beside it that it imports."""
     folder = command.path0 or os.getcwd()
     if command.module is not None:

@@ -102,6 +102,7 @@ class Importer(Observer):
             raise Unfit("")
 
     def hide(self) -> None:
+        process_state.release_nvml()
         self._recorder.record_late_attributes()
         self.hidden = HiddenModules(self._journal, self.environment, [*self._expected, *self._named])
 

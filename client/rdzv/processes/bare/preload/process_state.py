@@ -101,6 +101,18 @@ def open_files() -> dict[str, str]:
     return {fd: path for fd, path in found.items() if not path.startswith("/dev/nvidia")}
 
 
+def release_nvml() -> None:
+    """Shut NVML down, because a GPU cannot be reset while a process uses it. torch initialises it for each query, and
+    never shuts it down. It stays if a module has initialised it through pynvml, because that module relies on it."""
+    if getattr(sys.modules.get("pynvml"), "_nvmlLib_refcount", 0):
+        return
+    with contextlib.suppress(OSError, AttributeError):  # it is not loaded
+        nvml = ctypes.CDLL("libnvidia-ml.so.1", os.RTLD_NOLOAD)
+        for _ in range(10_000):  # it counts its initialisations, and returns an error when none is left
+            if nvml.nvmlShutdown():
+                return
+
+
 def has_child() -> bool:
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
