@@ -1,6 +1,7 @@
 """rdzvrun --self-test, on gloo."""
 
 import re
+import signal
 import subprocess
 
 import pytest
@@ -91,3 +92,23 @@ def test_a_pair_without_a_link_is_named(jobs, tmp_path, cut_off, nnodes, text):
         for node in nodes:
             assert node.ends() == 1
             assert re.match(f"FAILED {text}", results(node)["ports"])
+
+
+@pytest.mark.slow
+def test_a_node_that_falls_silent_is_named_although_the_others_can_go_on(jobs):
+    jobs.daemon()
+    nodes = [jobs.launch(it, "2:3", options=OPTIONS, worker=(), conf={"lease": "3"}) for it in "abc"]
+    nodes[2].prints("round 1")
+    nodes[2].send(signal.SIGSTOP)
+    for node in nodes[:2]:
+        assert node.ends() == 1
+        assert re.search(r"^self-test failed: node c ", node.text(), re.MULTILINE)
+    nodes[2].send(signal.SIGKILL)
+
+
+@pytest.mark.slow
+def test_a_test_with_fewer_nodes_than_the_maximum_names_those_that_it_had(jobs):
+    jobs.daemon()
+    node = jobs.launch("a", "1:4", options=OPTIONS, worker=(), conf={"last_call_timeout": "0.1"})
+    assert node.ends() == 0
+    assert "self-test passed on only 1 of up to 4 nodes: a" in node.text()

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 
 from rdzv.agent.text import cut
 from rdzv.output.failure_report import last_output
@@ -18,6 +17,7 @@ from rendezvousd import aio
 HELPER = "health command"
 END_S = 1.0  # for the end of a killed command, which may hang in the driver
 TAIL_BYTES = 4096
+PIPE_BYTES = 1 << 20  # the most that a pipe holds
 TEXT_BYTES = 200
 
 
@@ -36,10 +36,8 @@ class HealthCommand:
     async def run(self) -> str:
         """Return why the command has failed. Empty: it has passed. If the call is cancelled, the command is killed."""
         try:
-            with tempfile.TemporaryFile() as output:
-                end = await self._run(output.fileno())
-                size = os.fstat(output.fileno()).st_size
-                tail = os.pread(output.fileno(), TAIL_BYTES, max(0, size - TAIL_BYTES))
+            with _output() as (output, tail):
+                end = await self._run(output)
         except TimeoutError:
             return f"--health-command takes longer than {self._limit_s:g} s"
         except (OSError, SpawnError) as error:
@@ -47,7 +45,7 @@ class HealthCommand:
         if not end.exit_code and not end.signal:
             return ""
         how = f"was killed by signal {end.signal}" if end.signal else f"exited with code {end.exit_code}"
-        line = cut(last_output(tail).rpartition("\n")[2].strip(), TEXT_BYTES).replace("\n", " ")
+        line = cut(last_output(bytes(tail)).rpartition("\n")[2].strip(), TEXT_BYTES).replace("\n", " ")
         return f"--health-command {how}" + (f": {line}" if line else "")
 
     async def _run(self, output: int) -> HelperEnded:
@@ -62,3 +60,24 @@ class HealthCommand:
             with contextlib.suppress(TimeoutError):
                 async with aio.timeout(END_S):
                     await self._supervisor.stop_helper(HELPER)
+
+
+@contextlib.contextmanager
+def _output() -> Iterator[tuple[int, bytearray]]:
+    """Yield a descriptor, and the last bytes that were written to it. It is a pipe, because a host may have no writable
+    folder. Raises OSError."""
+    loop, tail, (reader, writer) = asyncio.get_running_loop(), bytearray(), os.pipe()
+
+    def read() -> None:
+        with contextlib.suppress(BlockingIOError):
+            tail[:] = (tail + os.read(reader, PIPE_BYTES))[-TAIL_BYTES:]
+
+    os.set_blocking(reader, False)
+    loop.add_reader(reader, read)
+    try:
+        yield writer, tail
+        read()
+    finally:
+        loop.remove_reader(reader)
+        os.close(reader)
+        os.close(writer)

@@ -6,13 +6,15 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-FOLDER = "RENDEZVOUSD_SELF_TEST"  # the variable with the folder that the launcher shares with its workers
+FILES = "RENDEZVOUSD_SELF_TEST"  # the variable with the paths of the files that the launcher shares with its workers
+FILE_NAMES = ("node", "rows", "killed")
 FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
 STEP_S = 20.0  # the limit for one step
 
 HEALTH, PORTS, ALL_REDUCE, RESTART, IN_PROCESS = STEPS = ("health", "ports", "all-reduce", "restart", "in-process")
 OK, FAILED, SKIPPED = "ok", "FAILED", "skipped"
 VERSIONS = "versions"
+TESTED = "tested"  # the nodes of the test, if the job may have more
 NAMES_MAX = 3
 
 
@@ -53,7 +55,8 @@ def table(rows: Sequence[Row], problem: str, own_versions: str) -> tuple[str, bo
         for row in steps
     ]
     faults = [row.text for row in steps if row.result == FAILED] or ([problem] if problem else [])
-    verdict = f"self-test failed: {faults[0]}" if faults else "self-test passed"
+    passed = f"self-test passed on {found[TESTED].text}" if TESTED in found else "self-test passed"
+    verdict = f"self-test failed: {faults[0]}" if faults else passed
     heading = f"{'STEP':<10}  {'RESULT':<7}  {'TIME':>7}  DETAILS"
     known = found[VERSIONS].text if VERSIONS in found else own_versions
     return "\n".join(line.rstrip() for line in (heading, *lines, known, verdict)) + "\n", not faults

@@ -32,7 +32,7 @@ import rdzv
 from rdzv.launcher.self_test.report import (
     ALL_REDUCE,
     FAILED,
-    FOLDER,
+    FILES,
     FOUND_FAULT,
     HEALTH,
     IN_PROCESS,
@@ -41,6 +41,7 @@ from rdzv.launcher.self_test.report import (
     RESTART,
     SKIPPED,
     STEP_S,
+    TESTED,
     VERSIONS,
     Row,
     listed,
@@ -56,8 +57,8 @@ class Test:
     """One worker's part of the test."""
 
     def __init__(self) -> None:
-        self._folder = Path(os.environ[FOLDER])
-        self._node = json.loads((self._folder / "node").read_text())
+        self._files = {name: Path(path) for name, path in json.loads(os.environ[FILES]).items()}
+        self._node = json.loads(self._files["node"].read_text())
         self._store = rdzv.Store(scope="job")
         self._store.set_timeout(timedelta(seconds=2 * STEP_S))
         self._local_rank = int(os.environ["LOCAL_RANK"])
@@ -97,6 +98,9 @@ class Test:
             workers = self._share("node", {**mine, "problem": self._problem})
             nodes = [it for it in workers if it["local_rank"] == 0]
             self._record(Row(VERSIONS, OK, None, versions({it["name"]: it["versions"] for it in nodes})))
+            if len(nodes) < mine["max_nodes"]:  # a node that cannot reach the daemon is unknown to all others
+                names = ", ".join(sorted(it["name"] for it in nodes))
+                self._record(Row(TESTED, OK, None, f"only {len(nodes)} of up to {mine['max_nodes']} nodes: {names}"))
             health = self._record(_health(workers, nodes))
             began_at, at = time.monotonic(), int(os.environ["GROUP_RANK"])
             peers = (nodes[at + 1 :] + nodes[:at])[:PEERS_MAX] if self._local_rank == 0 else []
@@ -131,13 +135,13 @@ class Test:
         self._share("before the kill", {})
         if self._rank == self._size - 1:
             self._store.add("kills", 1)
-            (self._folder / "killed").write_text(repr(time.monotonic()))
+            self._files["killed"].write_text(repr(time.monotonic()))
             os.kill(os.getpid(), signal.SIGKILL)
 
     def _recovered(self, step: str, *, has_survived: bool) -> None:
         """Record a recovery. Only the node of the killed worker can measure it, because clocks differ."""
-        killed = self._folder / "killed"
-        seconds = time.monotonic() - float(killed.read_text()) if killed.exists() else None
+        killed = self._files["killed"].read_text()
+        seconds = time.monotonic() - float(killed) if killed else None
         workers = self._share(step, {"name": self._node["name"], "survived": has_survived, "seconds": seconds})
         text = f"rank {self._size - 1} on {workers[-1]['name']} was killed; "
         lost = [f"rank {rank} on {it['name']}" for rank, it in enumerate(workers[:-1]) if not it["survived"]]
@@ -162,7 +166,7 @@ class Test:
 
     def _record(self, row: Row) -> Row:
         if self._local_rank == 0:
-            with (self._folder / "rows").open("a") as file:
+            with self._files["rows"].open("a") as file:
                 file.write(json.dumps(astuple(row)) + "\n")
         return row
 
