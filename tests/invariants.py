@@ -235,6 +235,8 @@ class InvariantChecker(ReportRecords):
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
             if excused or uid in self.cut_off or self._is_unfit(uid):
                 continue
+            if (health := self.words[uid].health) is not None and health.is_degraded:
+                continue
             assert before.spec.unit > 1, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-# The checks of a launcher itself. A platform that they misread fails them on all its nodes.
+# The checks of a launcher itself. A platform that they misread fails them on all its nodes. Launchers after 0.3
+# report only "gpu" as a finding.
 BUILT_IN = frozenset(("gpu", "nvlink", "infiniband", "memory"))
 # A node fails these because its workers have failed, not the other way round.
 CONSEQUENCES = frozenset(("memory", "exit"))
@@ -27,6 +28,7 @@ class Health(Struct, frozen=True, kw_only=True):
     event: str = ""  # what has happened to its hardware in the round of its worker group, for people
     is_fault: bool = False  # the event proves a fault of the hardware
     domain: str = ""  # its NVLink domain, if the user has given it no label
+    is_degraded: bool = False  # it can train, and a spare that is not degraded is preferred
 
 
 def unfit(health: Health | None, distrusted: frozenset[str]) -> str:

@@ -23,6 +23,7 @@ def read_health(health: pb.Health) -> Health:
         event=_line(health.event),
         is_fault=health.fault,
         domain=_line(health.domain),
+        is_degraded=health.degraded,
     )
 
 

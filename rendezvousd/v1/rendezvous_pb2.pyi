@@ -572,6 +572,7 @@ class Health(google.protobuf.message.Message):
     EVENT_FIELD_NUMBER: builtins.int
     FAULT_FIELD_NUMBER: builtins.int
     DOMAIN_FIELD_NUMBER: builtins.int
+    DEGRADED_FIELD_NUMBER: builtins.int
     warning: builtins.str
     """for people"""
     checking: builtins.bool
@@ -584,6 +585,8 @@ class Health(google.protobuf.message.Message):
     """the event proves a fault of the hardware"""
     domain: builtins.str
     """its NVLink domain. It takes the place of Spec.topology in the choice of spares and segments"""
+    degraded: builtins.bool
+    """it can train, but gets a seat only if the round would be smaller without it; `warning` says why"""
     @property
     def findings(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Finding]: ...
     def __init__(
@@ -596,8 +599,9 @@ class Health(google.protobuf.message.Message):
         event: builtins.str = ...,
         fault: builtins.bool = ...,
         domain: builtins.str = ...,
+        degraded: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["checking", b"checking", "domain", b"domain", "event", b"event", "fault", b"fault", "findings", b"findings", "limit_ms", b"limit_ms", "warning", b"warning"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["checking", b"checking", "degraded", b"degraded", "domain", b"domain", "event", b"event", "fault", b"fault", "findings", b"findings", "limit_ms", b"limit_ms", "warning", b"warning"]) -> None: ...
 
 global___Health = Health
 

@@ -12,8 +12,9 @@ import pytest
 
 from tests.chaos import sandbox
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
-from tests.e2e.harness import ALL_AT_FIRST, STAND_IN
+from tests.e2e.harness import STAND_IN
 from tests.ports import free_port
+from tests.slow import slow
 from tests.wire.test_http import get
 
 pytestmark = pytest.mark.torch(False)
@@ -119,37 +120,46 @@ def test_the_sites_own_check_keeps_a_node_out(jobs):
 
 @needs_nvml
 @pytest.mark.slow
-def test_the_next_round_waits_for_the_memory_of_the_old_workers(jobs):
+def test_memory_that_stays_in_use_is_only_a_warning(jobs):
     jobs.daemon()
     host = Host(jobs.directory)
     host.set(0, used_mib=9000)  # a desktop
-    node = jobs.launch("a", restarts=1, env=host.env, options=["--isolate=pid"] * (os.geteuid() == 0))
+    node = jobs.launch("a", restarts=1, env=host.env)
     first = jobs.world(1)
     host.set(0, used_mib=79000)
     jobs.order("rank-0", "exit 1")
-    node.prints("health check failed: GPU 0 .* still has 70000 MiB in use")
-    assert jobs.job().watermark.round == 1
-    host.set(0, used_mib=9000)
     assert jobs.world(1, after=first).restart == 1
+    assert node.printed("warning: GPU 0 .* has 70000 MiB more in use")
+
+
+@pytest.mark.system(sandbox.missing())
+@pytest.mark.parametrize("arguments", [["--health-command=seq 100000", "--no-python", "true"], slow(["--self-test"])])
+def test_the_checks_need_no_writable_folder(arguments):
+    remount = "! mountpoint -q $it || mount -o remount,bind,ro $it || exit"
+    shell = f'for it in / /tmp /var/tmp /dev/shm; do {remount}; done; cd /; exec "$@"'
+    command = ["unshare", "--mount", "sh", "-c", shell, "sh", Path(sys.executable).with_name("rdzvrun")]
+    subprocess.run([*command, "--rdzv-conf=join_timeout=20", "--nproc-per-node=2", *arguments], check=True)
 
 
 @pytest.mark.slow
 @pytest.mark.system(sandbox.missing())
-def test_a_port_that_goes_down_is_the_root_cause(jobs):
+def test_a_port_that_goes_down_stops_no_job_and_a_spare_is_preferred(jobs):
     jobs.daemon()
     state = jobs.directory / "class/infiniband/mlx5_0/ports/1/state"
     state.parent.mkdir(parents=True)
     state.write_text("4: ACTIVE\n")
     mounted = ["unshare", "--mount", "sh", "-c", f'mount --bind {jobs.directory}/class /sys/class && exec "$@"', "sh"]
-    jobs.launch("a", "1:2", options=["--node-rank=0"], conf=ALL_AT_FIRST)
-    jobs.launch("b", "1:2", before=mounted, conf=ALL_AT_FIRST)
+    jobs.launch("a", "2", restarts=2, options=["--node-rank=0"])
+    b = jobs.launch("b", "2", restarts=2, before=mounted)
     first = jobs.world(2)
     state.write_text("1: DOWN\n")
     jobs.order("rank-1", "exit 1")
-    jobs.until(lambda: jobs.job().break_cause.final, "the cause is known")
-    assert jobs.job().break_cause.text.startswith("node b has a hardware fault: port mlx5_0:1 is down")
-    state.write_text("4: ACTIVE\n")
-    assert jobs.world(2, after=first).restart == 0
+    second = jobs.world(2, after=first)
+    assert (second.nodes, jobs.job().break_cause.text) == (("a", "b"), "rank 1 on b exited with code 1")
+    assert b.printed("warning: port mlx5_0:1 is down")
+    jobs.launch("c", "2", restarts=2).prints("spare")
+    jobs.order("rank-0", "exit 1")
+    assert jobs.world(2, after=second).nodes == ("a", "c")
 
 
 @pytest.mark.slow

@@ -1,5 +1,7 @@
 """Health gate: when a node checks itself, and what it reports meanwhile."""
 
+import pytest
+
 from rdzv.agent import gate
 from rdzv.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped
 from rdzv.agent.hardware import GpuReading, Reading
@@ -10,7 +12,7 @@ from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 
 def gpu(xids=(), **state):
-    return Reading(gpus={0: GpuReading(name="GPU 0", **{"used_bytes": 0, "processes": 0, **state})}, xids=xids)
+    return Reading(gpus={0: GpuReading(name="GPU 0", **{"used_bytes": 0, "total_bytes": 80 << 30, **state})}, xids=xids)
 
 
 class Node(AgentSim):
@@ -93,20 +95,39 @@ def test_a_spare_checks_again_and_a_seat_ends_its_check():
     assert node.findings == []
 
 
-def test_memory_is_waited_for_then_costs_the_seat_and_at_last_counts_as_that_of_others():
-    node, full = Node().failed(), gpu(used_bytes=1 << 30)
-    node.read(full)
-    while report(node.agent).health.is_checking:
+def test_a_little_memory_that_stays_in_use_is_normal():
+    node = Node().failed()
+    assert none(node.read(gpu(used_bytes=3 << 30)), LogLine)
+    assert report(node.agent).offer is not None
+
+
+def test_memory_is_waited_for_only_while_its_use_falls():
+    node = Node().failed()
+    began_at = node.now
+    for gib in (70, 40):
+        node.read(gpu(used_bytes=gib << 30))
+        assert report(node.agent).health.is_checking
         node.wake()
-        node.read(full)
-    assert (round(node.now - 100), node.findings) == (gate.MEMORY_WAIT_S, ["GPU 0 still has 1024 MiB in use"])
-    while node.findings:
-        node.wake()
-        node.read(full)
-    assert gate.MEMORY_GIVE_UP_S <= node.now - 100 < gate.MEMORY_GIVE_UP_S + 3
-    node.wake()
-    node.read(full)
-    assert (node.findings, report(node.agent).health.warning) == ([], "")
+    warning = only(node.read(gpu(used_bytes=40 << 30)), LogLine).text
+    assert warning == "GPU 0 has 40960 MiB more in use than before the first round"
+    assert node.now - began_at < 3 * gate.MEMORY_POLL_S
+    assert (node.findings, report(node.agent).offer is not None) == ([], True)
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["it was stopped", "its worker has failed"])
+def test_a_port_that_goes_down_degrades_the_node_and_explains_no_failure_of_its_own(fails):
+    node = Node()
+    node.read(Reading(ports={"mlx5_0:1": True}))
+    node.running()
+    if fails:
+        node.ended(0, 1)
+    node.desired_state(GATHERING, watermark=1)
+    node.gone()
+    node.opened()
+    node.read(Reading(ports={"mlx5_0:1": False}))
+    health = report(node.agent).health
+    assert (health.findings, health.is_degraded, health.warning) == ((), True, "port mlx5_0:1 is down")
+    assert (health.is_fault, report(node.agent).offer is not None) == (not fails, True)
 
 
 def test_there_is_no_offer_until_killed_workers_are_reaped_even_without_checks():

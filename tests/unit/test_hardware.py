@@ -6,14 +6,20 @@ import os
 import pytest
 
 from rdzv.agent import hardware
-from rdzv.agent.hardware import Baseline, GpuReading, Reading
+from rdzv.agent.hardware import Baseline, Reading
+from rdzv.cli.options import parse
 from rdzv.launcher.health import gpus as gpus_module
+from rdzv.launcher.health import infiniband
 from rdzv.launcher.health.gpus import Gpus
 from rdzv.launcher.health.infiniband import Ports, is_selected
+from rdzv.launcher.health.script_choice import script_choice
 from rdzv.processes.supervisor import Supervisor
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
 
 needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)
+TRACEBACK = 'Traceback (most recent call last):\n  File "train.py", line 9, in <module>\n'
+CRASHED = hardware.failed([f"{TRACEBACK}torch.AcceleratorError: CUDA error: uncorrectable NVLink error detected"])
+BAD_SAMPLE = hardware.failed([f"{TRACEBACK}ValueError: a bad sample\n[W ProcessGroupNCCL.cpp:1] WARNING: not called"])
 
 
 class Checked:
@@ -29,15 +35,16 @@ class Checked:
         """Make the first reading, and return its findings."""
         self.release()
         environ = {**os.environ, **self.host.env, **env}
-        self._gpus, self.baseline = Gpus(environ, count, self._supervisor, self._tasks), Baseline()
+        visible = environ.get("CUDA_VISIBLE_DEVICES")
+        self._gpus, self.baseline = Gpus(environ, visible, count, self._supervisor, self._tasks), Baseline()
         return self.check()
 
-    def check(self):
+    def check(self, how=CRASHED):
         """Return the texts of the findings."""
         self.reading = self._run(self._gpus.read())
-        self.event = hardware.events(self.baseline, self.reading)
+        self.event = hardware.events(self.baseline, self.reading, (), how)
         self.warnings = list(hardware.warnings(self.reading))
-        found = hardware.findings(self.baseline, self.reading)
+        found, self.doubts = hardware.findings(self.reading), hardware.doubts(self.baseline, self.reading)
         self.baseline = self.baseline.after(self.reading, resets_memory=not self.baseline.memory)
         return [it.text for it in found]
 
@@ -74,12 +81,54 @@ def test_each_fault_makes_a_node_unfit_until_it_is_gone(node):
         ("recovery_action", 2, "needs a reboot"),
         ("recovery_action", 4, "needs a reset"),
         ("remap_failed", 1, "has failed to remap a row of its memory"),
-        ("links_down", 2, "has lost NVLink 0, 1"),
+        ("error", NvmlError.UNKNOWN, "does not answer (Unknown Error)"),
     ]:
         node.host.set(3, **{setting: value})
         assert node.check() == [f"{node.name(3)} {why}"]
         node.host.set(3, **{setting: 0})
         assert node.check() == []
+    node.host.set(3, links_down=2)
+    assert (node.check(), node.doubts) == ([], (f"{node.name(3)} has lost NVLink 0, 1",))
+
+
+@needs_nvml
+def test_a_gpu_that_is_dead_at_the_start_is_a_fault_if_another_one_answers(node):
+    node.host.set(1, error=NvmlError.UNKNOWN)
+    assert node.start(count=2) == ["GPU 1 does not answer (Unknown Error)"]
+    assert len(node.start(CUDA_VISIBLE_DEVICES=node.host.uuid(1))) == 1
+    assert node.start(count=1) == []
+    for gpu in range(8):
+        node.host.set(gpu, error=NvmlError.UNKNOWN)
+    assert (node.start(count=1), node.doubts) == ([], ("GPU 0 does not answer (Unknown Error)",))
+
+
+@needs_nvml
+def test_a_gpu_that_the_job_may_not_use_proves_nothing(node):
+    node.host.set(5, recovery_action=1)
+    assert (node.start(count=None), node.doubts) == ([], (f"{node.name(5)} needs a reset",))
+    for how, explains in ((BAD_SAMPLE, False), (CRASHED, True)):
+        node.host.xid(5, 48)
+        assert (node.check(how), node.event[1]) == ([], explains)
+
+
+@pytest.mark.parametrize(
+    ("text", "visible", "expected"),
+    [
+        ("import os", "4,5", ("4,5", True)),
+        ("'Run: CUDA_VISIBLE_DEVICES=0 python train.py'\nx.to('cuda:0')  # or 'cuda:1'", None, (None, True)),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = '2,3'", None, ("2,3", False)),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = '2,3'", "2,3", ("2,3", True)),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = args.gpus", "0,1", ("0,1", False)),
+        ("os.environ['CUDA_VISIBLE_DEVICES'] = ','.join(free)", None, (None, False)),
+        ("model.to('cuda:2')", None, (None, False)),
+        ("#!/bin/sh\nexport CUDA_VISIBLE_DEVICES=2,3\nexec python train.py", None, ("2,3", False)),
+        ('#!/bin/sh\nCUDA_VISIBLE_DEVICES="$((LOCAL_RANK + 2))" python train.py', None, (None, False)),
+    ],
+)
+def test_a_script_may_choose_its_gpus(tmp_path, text, visible, expected):
+    (tmp_path / "train").write_text(text)
+    argv = ["--no-python", "sh"] if text.startswith("#!") else []
+    assert script_choice(parse([*argv, str(tmp_path / "train")], {})).gpus(visible) == expected
 
 
 @needs_nvml
@@ -116,7 +165,7 @@ def test_healthy_hosts_raise_no_false_alarm(node):
     assert node.start() == []  # and this machine has none of NVIDIA's device files
     node.host.set(5, ecc_corrected=1000)
     assert (node.check(), node.warnings, node.event) == ([], [], ("", False))
-    assert hardware.held_memory(node.baseline, node.reading, frozenset()) is None
+    assert (hardware.held_memory(node.baseline, node.reading), node.doubts) == ({}, ())
     assert (len(node.reading.gpus), hardware.domain(node.reading)) == (7, "")
 
 
@@ -136,14 +185,16 @@ def test_an_xid_explains_a_failure_and_costs_no_seat(node):
     for xids, text, is_fault in [
         ([], "", False),
         ([31], "reported Xid 31, usually a fault of the program", False),
-        ([145], "reported Xid 145", False),  # fatal or not, by a sub-code
-        ([109], "reported Xid 109", False),
+        ([145], "reported Xid 145, NVLink error", True),
+        ([109], "reported Xid 109, context switch timeout", True),
         ([45] * 13_000, "", False),
         ([45, 79, 79, 13, 154], "reported Xid 79, fell off the bus", True),
         ([94], "reported Xid 94, contained ECC error", True),
     ]:
         node.host.xid(3, *xids)
         assert (node.check(), node.event) == ([], (text and f"{node.name(3)} {text}", is_fault))
+    node.host.xid(3, 149)  # fatal or not, by a sub-code
+    assert (node.check(BAD_SAMPLE), node.event) == ([], (f"{node.name(3)} reported Xid 149", False))
     node.host.set(3, ecc_uncorrected=1)
     assert (node.check(), node.event) == ([], (f"{node.name(3)} has new uncorrected ECC errors", True))
 
@@ -193,17 +244,6 @@ def test_the_nvlink_domain_is_named_as_kubernetes_does(node):
     assert hardware.domain(node.reading) == "00000000-0000-0000-0000-000000000007.3"
 
 
-@pytest.mark.parametrize(
-    ("others", "processes", "survivors", "is_held"),
-    [(0, 0, (), True), (0, 1, (), True), (1, 1, (), False), (0, 1, (0,), False), (0, 1, (1,), False)],
-    ids=["without a process", "by a new process", "a neighbour grew", "its survivor", "a survivor of another GPU"],
-)
-def test_memory_is_compared_with_that_before_the_first_round(others, processes, survivors, is_held):
-    reading = Reading(gpus={0: GpuReading(name="GPU 0", used_bytes=9 << 30, processes=processes)})
-    found = hardware.held_memory(Baseline(memory={0: (1 << 30, others)}), reading, frozenset(survivors))
-    assert (found and found.text) == ("GPU 0 still has 8192 MiB in use" if is_held else None)
-
-
 def set_ports(root, **states):
     for device, state in states.items():
         (root / device / "ports" / "1").mkdir(parents=True, exist_ok=True)
@@ -217,13 +257,13 @@ def test_only_a_port_that_was_active_and_that_nccl_uses_counts(tmp_path):
     baseline = Baseline().after(Reading(ports=ports.read()), resets_memory=True)
 
     def check():
-        return [it.text for it in hardware.findings(baseline, Reading(ports=ports.read()))]
+        return hardware.doubts(baseline, Reading(ports=ports.read()))
 
     set_ports(tmp_path, mlx5_2="1: DOWN")
-    assert check() == []
+    assert check() == ()
     set_ports(tmp_path, mlx5_0="2: INIT")
     (tmp_path / "mlx5_3").rename(tmp_path / ".gone")
-    assert check() == ["port mlx5_0:1 is down; port mlx5_3:1 is down"]
+    assert check() == ("port mlx5_0:1 is down", "port mlx5_3:1 is down")
     assert not Ports({"NCCL_IB_DISABLE": "1"}, str(tmp_path)).exist
     assert not Ports({}, str(tmp_path / "none")).exist
 
@@ -241,3 +281,20 @@ def test_only_a_port_that_was_active_and_that_nccl_uses_counts(tmp_path):
 def test_ports_are_selected_as_by_nccl(variable, selected):
     names = ("mlx5_1:1", "mlx5_1:2", "mlx5_10:1")
     assert [name for name in names if is_selected(variable, *name.split(":"))] == selected.split()
+
+
+def test_nccls_files_select_ports_and_it_skips_devices_that_it_cannot_open(tmp_path, monkeypatch):
+    set_ports(tmp_path, mlx5_0="4: ACTIVE", mlx5_1="4: ACTIVE", mlx5_2="4: ACTIVE")
+    (tmp_path / "site").write_text("NCCL_IB_HCA=^mlx5_0\n")
+    (tmp_path / "own").write_text("#NCCL_IB_DISABLE=1\nNCCL_IB_HCA==mlx5_0")
+    monkeypatch.setattr(infiniband, "SITE_CONF", str(tmp_path / "site"))
+
+    def used(conf, **environ):
+        return sorted(Ports({"NCCL_CONF_FILE": str(tmp_path / conf), **environ}, str(tmp_path), str(tmp_path)).read())
+
+    assert used("own") == ["mlx5_0:1"]
+    assert used("own", NCCL_IB_HCA="mlx5_2") == ["mlx5_2:1"]
+    for number in (1, 2):
+        (tmp_path / f"mlx5_{number}/device/infiniband_verbs/uverbs{number}").mkdir(parents=True)
+    (tmp_path / "uverbs1").touch()
+    assert used("none") == ["mlx5_1:1"]

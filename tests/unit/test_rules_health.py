@@ -12,6 +12,7 @@ from tests.job_sim import JobSim, failure
 
 LOST = Health(findings=(Finding("gpu", "GPU 3 is lost"),))
 PORT_DOWN = Health(findings=(Finding("infiniband", "port mlx5_0:1 is down"),))
+DEGRADED = Health(warning="port mlx5_0:1 is down", is_degraded=True)
 CHECKING = Health(is_checking=True, limit_s=100)
 
 
@@ -47,6 +48,18 @@ def test_a_spare_takes_the_seat_of_an_unfit_node_and_no_restart_is_used():
     )
     assert sim.desired_state(b).reason is Wait.COOLDOWN
     assert sim.explanation.endswith("b is unfit: GPU 3 is lost")
+
+
+@pytest.mark.parametrize(
+    ("nnodes", "names", "spare", "roster"),
+    [("2", "abc", Health(), "ac"), ("2", "abc", DEGRADED, "ab"), ("2", "ab", None, "ab"), ("1:3", "ab", None, "ab")],
+)
+def test_a_degraded_node_gives_its_seat_only_to_a_sound_spare(nnodes, names, spare, roster):
+    sim, _, b, *spares = started(nnodes, names, max_restarts=1)
+    for node in spares:
+        node.health = spare
+    fail(sim, b, DEGRADED)
+    assert (sim.roster(), sim.round.number, sim.job.last_cause.kind) == (list(roster), 2, CauseKind.WORKER_FAILED)
 
 
 def test_an_unfit_node_returns_by_itself():

@@ -7,22 +7,22 @@ see that most nodes fail the same check. The one exception is a killed worker th
 
 from __future__ import annotations
 
+import math
+
 from msgspec.structs import replace
 
 from rdzv.agent import hardware
 from rdzv.agent.facts import CommandChecked, HardwareRead, Unreaped
 from rdzv.agent.gate_state import Gate, unreaped
-from rdzv.agent.hardware import COMMAND, MEMORY, Finding
+from rdzv.agent.hardware import COMMAND, Finding
 from rdzv.agent.model import LoopPhase
 from rdzv.agent.orders import EndChecks, LogLine, Order, ReadHardware, RunHealthCommand, Topic
 from rdzv.agent.state import Agent
 
 UNFIT_AGAIN_S = 10.0  # between two checks of an unfit node
 SPARE_AGAIN_S = 30.0  # and of a fit one that has no seat
-# The driver frees memory within moments after the end of a process. The node keeps its seat meanwhile.
+# The driver frees memory within moments after the end of a process. The node waits as long as the use falls.
 MEMORY_POLL_S, MEMORY_WAIT_S = 0.05, 5.0
-MEMORY_AGAIN_S = 2.0  # after that
-MEMORY_GIVE_UP_S = 50.0  # after this, it belongs to another program; as in nvidia-resiliency-ext
 
 Step = tuple[Agent, list[Order]]
 
@@ -35,7 +35,7 @@ def check(agent: Agent, now: float) -> Step:
     if not _is_free(agent):
         if gate.is_seated:
             return agent, []
-        seated = replace(gate, is_seated=True, is_running=False, event="", is_fault=False, memory_since=None)
+        seated = replace(gate, is_seated=True, is_running=False, event="", is_fault=False, freeing=None)
         return replace(agent, gate=seated), [EndChecks(listens=not agent.leaving_for_good)]
     after = group.round_uid if group is not None else ""
     if gate.is_seated or gate.after != after:
@@ -78,26 +78,28 @@ def apply(agent: Agent, fact: HardwareRead | CommandChecked | Unreaped, now: flo
 
 def _read(agent: Agent, reading: hardware.Reading, now: float) -> Step:
     gate, warnings = agent.gate, list(hardware.warnings(reading))
-    if not gate.is_known and gate.after and not gate.is_fault:
-        event, is_fault = hardware.events(gate.baseline, reading)
+    found, doubts = hardware.findings(reading), hardware.doubts(gate.baseline, reading)
+    follows_round = not gate.is_known and bool(gate.after)
+    if follows_round and not gate.is_fault:
+        failures = agent.worker_group.failures if agent.worker_group is not None else ()
+        how = hardware.failed(it.text for it in failures if not it.victim)
+        event, is_fault = hardware.events(gate.baseline, reading, (it for it in doubts if it not in gate.doubts), how)
         gate = replace(gate, event=event or gate.event, is_fault=is_fault)
-    found = hardware.findings(gate.baseline, reading)
-    survivors = frozenset(rank for rank, phase in agent.loops.items() if phase is LoopPhase.OUT)
-    held = hardware.held_memory(gate.baseline, reading, survivors) if gate.after else None
-    since = None if held is None else now if gate.memory_since is None else gate.memory_since
-    gives_up = since is not None and now >= since + MEMORY_GIVE_UP_S
+    has_survivors = LoopPhase.OUT in agent.loops.values()  # each may use any GPU
+    held = hardware.held_memory(gate.baseline, reading) if follows_round and not has_survivors else {}
+    since, before = gate.freeing or (now, math.inf)
     gate = replace(
         gate,
-        baseline=gate.baseline.after(reading, resets_memory=not gate.after or gives_up),
+        baseline=gate.baseline.after(reading, resets_memory=not gate.after),
         domain=hardware.domain(reading) or gate.domain,
-        memory_since=None if gives_up else since,
+        freeing=None,
     )
-    if held is not None and since is not None:
-        waits = not found and not gate.unreaped and MEMORY in agent.config.enforced_checks
-        if waits and now < since + MEMORY_WAIT_S:
-            return replace(agent, gate=replace(gate, is_running=False, again_at=now + MEMORY_POLL_S)), []
-        found, warnings = (found, [*warnings, held.text]) if gives_up else ((*found, held), warnings)
-    gate = replace(gate, pending=found, pending_warnings=tuple(warnings))
+    if 0 < (size := sum(held.values())) < before and not found and now < since + MEMORY_WAIT_S:
+        gate = replace(gate, is_running=False, again_at=now + MEMORY_POLL_S, freeing=(since, size))
+        return replace(agent, gate=gate), []
+    more = (f"{name} has {size >> 20} MiB more in use than before the first round" for name, size in held.items())
+    warnings += filter(None, (hardware.listed(doubts), hardware.listed(more)))
+    gate = replace(gate, doubts=doubts, pending=found, pending_warnings=tuple(warnings))
     if agent.config.has_health_command:
         return _run_command(agent, gate)
     return _conclude(agent, gate, now)
@@ -116,9 +118,8 @@ def _conclude(agent: Agent, gate: Gate, now: float) -> Step:
     orders: list[Order] = [LogLine(Topic.WARN, text) for text in (*texts, *(it for it in warnings if it not in known))]
     if gate.findings and not findings:
         orders.append(LogLine(Topic.NEWS, "this node passes its health checks again"))
-    if gate.pending:
+    if gate.pending or gate.doubts:
         orders.append(EndChecks(listens=False))
-    pause_s = MEMORY_AGAIN_S if gate.memory_since is not None else UNFIT_AGAIN_S
-    again_at = now + (pause_s if findings else SPARE_AGAIN_S)
+    again_at = now + (UNFIT_AGAIN_S if findings else SPARE_AGAIN_S)
     gate = replace(gate, failed=gate.pending, findings=findings, warnings=warnings, pending=(), pending_warnings=())
     return replace(agent, gate=replace(gate, is_known=True, is_running=False, again_at=again_at)), orders

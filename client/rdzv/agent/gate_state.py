@@ -15,6 +15,7 @@ class Gate(Struct, frozen=True, kw_only=True):
     baseline: Baseline = field(default_factory=Baseline)
     failed: tuple[Finding, ...] = ()
     findings: tuple[Finding, ...] = ()  # those of them that make the node unfit
+    doubts: tuple[str, ...] = ()  # what makes the node degraded
     warnings: tuple[str, ...] = ()
     event: str = ""  # as in Health
     is_fault: bool = False
@@ -27,7 +28,7 @@ class Gate(Struct, frozen=True, kw_only=True):
     pending: tuple[Finding, ...] = ()  # of the check that runs
     pending_warnings: tuple[str, ...] = ()
     again_at: float = 0.0
-    memory_since: float | None = None  # since when memory of old workers is seen in use
+    freeing: tuple[float, int] | None = None  # since when it waits for memory of old workers, and the bytes left
     unreaped: int = 0  # processes that were killed, and have not ended
 
 
@@ -41,6 +42,7 @@ class Health(Struct, frozen=True, kw_only=True):
     event: str = ""  # what has happened to the hardware in the last round
     is_fault: bool = False  # the event proves a fault of the hardware
     domain: str = ""
+    is_degraded: bool = False
 
 
 def unreaped(count: int) -> Finding:

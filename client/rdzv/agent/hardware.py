@@ -1,19 +1,23 @@
 """What the readings of a node's GPUs and InfiniBand ports mean. Pure.
 
-Only the present state makes a node unfit, and only if it is known. An Xid explains a failure, and never costs a seat.
+Only a proven fault of a GPU that the job uses makes a node unfit. Other findings make it degraded: it keeps its seat
+unless a spare can take it. An Xid explains a failure, and never costs a seat.
 Links and ports are compared with earlier readings, because healthy hosts have some that are always down.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 
-# The built-in checks, and the site's own, as the protocol spells them.
-GPU, NVLINK, INFINIBAND, MEMORY, COMMAND = "gpu", "nvlink", "infiniband", "memory", "command"
+# The built-in check that can make a node unfit, and the site's own, as the protocol spells them.
+GPU, COMMAND = "gpu", "command"
 
-MEMORY_SLACK = 512 << 20  # bytes; as in nvidia-resiliency-ext
+# The share of a GPU's memory that may stay in use without a remark. Where GPUs are NUMA nodes, as on GH200 and GB200,
+# the kernel keeps pages there after a process has ended (nvmlDeviceGetMemoryInfo in nvml.h).
+MEMORY_SLACK = 0.1
 NAMES_MAX = 3  # GPUs or ports that one finding names
 
 # NVML's nvmlDeviceGpuRecoveryAction_t. Other values, like "drain peer traffic", are only warnings.
@@ -31,9 +35,12 @@ HARDWARE_XIDS = {
     140: "unrecovered ECC error",
     **dict.fromkeys((46, 62, 110, 136, 143, 155, 156, 158), "needs a reset"),
 }
+# A sub-code, which NVML does not report, decides whether one of 144 to 150 is fatal. A program can cause 109.
+LIKELY_XIDS = {109: "context switch timeout", **dict.fromkeys(range(144, 151), "NVLink error")}
 APPLICATION_XIDS = frozenset((13, 31, 43, 68))
 # Consequences of other events, and notices. 45 follows every kill of a worker, sometimes thousands of times.
 SILENT_XIDS = frozenset((45, 63, 92, 121, 154))
+_GPU_ERROR = re.compile(r"(?:CUDA|NCCL) error(?!: out of memory)|AcceleratorError|CU(?:BLAS|DNN)_STATUS_")
 
 
 class GpuReading(Struct, frozen=True, kw_only=True):
@@ -41,6 +48,7 @@ class GpuReading(Struct, frozen=True, kw_only=True):
 
     name: str  # for people: "GPU 3 (GPU-6f1c2a9e)"
     trouble: str = ""  # why NVML cannot use it, if this shows a fault: "is lost"
+    is_proof: bool = True  # False: the job may not use this GPU, or NVML itself may be at fault
     recovery_action: int | None = None
     remap_failed: bool | None = None
     remap_pending: bool | None = None
@@ -48,7 +56,7 @@ class GpuReading(Struct, frozen=True, kw_only=True):
     links_up: frozenset[int] = frozenset()
     links_down: frozenset[int] = frozenset()
     used_bytes: int | None = None
-    processes: int | None = None  # with a CUDA context
+    total_bytes: int = 0
     domain: str = ""  # its NVLink clique
 
 
@@ -74,12 +82,12 @@ class Baseline(Struct, frozen=True, kw_only=True):
     links: frozenset[tuple[int, int]] = frozenset()  # GPUs and their NVLinks that were ever up
     ports: frozenset[str] = frozenset()  # that were ever active
     ecc_errors: Mapping[int, int] = field(default_factory=dict)  # in the last reading
-    memory: Mapping[int, tuple[int, int]] = field(default_factory=dict)  # bytes and processes without our workers
+    memory: Mapping[int, int] = field(default_factory=dict)  # bytes in use before the first round
 
     def after(self, reading: Reading, *, resets_memory: bool) -> Baseline:
         """Return the baseline with this reading. `resets_memory`: no memory in use belongs to this job."""
         gpus = reading.gpus.items()
-        memory = {at: (it.used_bytes, it.processes or 0) for at, it in gpus if it.used_bytes is not None}
+        memory = {at: it.used_bytes for at, it in gpus if it.used_bytes is not None}
         return Baseline(
             links=self.links | {(at, link) for at, it in gpus for link in it.links_up},
             ports=self.ports | {name for name, is_active in reading.ports.items() if is_active},
@@ -88,16 +96,34 @@ class Baseline(Struct, frozen=True, kw_only=True):
         )
 
 
-def findings(baseline: Baseline, reading: Reading) -> tuple[Finding, ...]:
-    """Return what makes the node unfit, at most once for each check."""
+class Failed(Struct, frozen=True, kw_only=True):
+    """How the workers of this node have failed in its last round. Secondary failures do not count."""
+
+    by_itself: bool = False
+    by_its_script: bool = False  # with an exception that is no error of CUDA or NCCL
+
+
+def failed(texts: Iterable[str]) -> Failed:
+    """Classify the texts of failures that are not secondary."""
+    own = ["Traceback (most recent call last)" in text and not _GPU_ERROR.search(text) for text in texts]
+    return Failed(by_itself=bool(own), by_its_script=bool(own) and all(own))
+
+
+def findings(reading: Reading) -> tuple[Finding, ...]:
+    """Return what makes the node unfit."""
+    texts = [f"{it.name} {why}" for it in reading.gpus.values() if it.is_proof and (why := _broken(it))]
+    return (Finding(check=GPU, text=listed(texts)),) if texts else ()
+
+
+def doubts(baseline: Baseline, reading: Reading) -> tuple[str, ...]:
+    """Return what makes the node degraded. NCCL may not use a link or a port, or may do without it."""
     gpus = reading.gpus.items()
     down = {it.name: sorted(link for link in it.links_down if (at, link) in baseline.links) for at, it in gpus}
-    texts = {
-        GPU: [f"{it.name} {why}" for _, it in gpus if (why := _broken(it))],
-        NVLINK: [f"{name} has lost NVLink {', '.join(map(str, links))}" for name, links in down.items() if links],
-        INFINIBAND: [f"port {name} is down" for name in sorted(baseline.ports) if reading.ports.get(name) is False],
-    }
-    return tuple(Finding(check=check, text=listed(found)) for check, found in texts.items() if found)
+    return (
+        *(f"{it.name} {why}" for _, it in gpus if not it.is_proof and (why := _broken(it))),
+        *(f"{name} has lost NVLink {', '.join(map(str, links))}" for name, links in down.items() if links),
+        *(f"port {name} is down" for name in sorted(baseline.ports) if reading.ports.get(name) is False),
+    )
 
 
 def _broken(gpu: GpuReading) -> str:
@@ -119,34 +145,38 @@ def warnings(reading: Reading) -> Iterator[str]:
             yield f"{gpu.name} remaps a row of its memory at its next reset"
 
 
-def held_memory(baseline: Baseline, reading: Reading, survivors: frozenset[int]) -> Finding | None:
-    """Return the memory that workers may have left in use. `survivors`: the local ranks whose processes live on."""
-    texts = []
-    for at, gpu in reading.gpus.items():
-        if gpu.used_bytes is None or at not in baseline.memory or at in survivors:
-            continue
-        before, others = baseline.memory[at]
-        # A survivor may use any GPU, and a program that was there before the job may have grown.
-        is_explained = bool(gpu.processes) and (bool(survivors) or (gpu.processes or 0) <= others)
-        if gpu.used_bytes > before + MEMORY_SLACK and not is_explained:
-            texts.append(f"{gpu.name} still has {(gpu.used_bytes - before) >> 20} MiB in use")
-    return Finding(check=MEMORY, text=listed(texts)) if texts else None
+def held_memory(baseline: Baseline, reading: Reading) -> dict[str, int]:
+    """Return by how many bytes the use has grown since before the first round, for each GPU on which that is much."""
+    gpus = ((it, baseline.memory[at]) for at, it in reading.gpus.items() if at in baseline.memory)
+    more = ((it, (it.used_bytes or 0) - before) for it, before in gpus)
+    return {it.name: size for it, size in more if size > MEMORY_SLACK * it.total_bytes}
 
 
-def events(baseline: Baseline, reading: Reading) -> tuple[str, bool]:
-    """Return what has happened to the GPUs since the last reading, and whether it proves a fault of the hardware."""
+def events(baseline: Baseline, reading: Reading, new_doubts: Iterable[str], how: Failed) -> tuple[str, bool]:
+    """Return what has happened to the hardware since the last reading, and whether it explains the failure of the
+    round. An event that may be harmless does not explain a failure that has another explanation."""
     xids = [(name, xid) for name, xid in dict.fromkeys(reading.xids) if xid not in SILENT_XIDS]
-    proofs = [f"{name} reported Xid {xid}, {HARDWARE_XIDS[xid]}" for name, xid in xids if xid in HARDWARE_XIDS]
-    if not proofs:
-        proofs = [
-            f"{gpu.name} has new uncorrected ECC errors"
+    unsure = {it.name for it in reading.gpus.values() if not it.is_proof}
+    known = {**HARDWARE_XIDS, **LIKELY_XIDS}
+    faults = [
+        (f"{name} reported Xid {xid}, {known[xid]}", xid in HARDWARE_XIDS and name not in unsure)
+        for name, xid in xids
+        if xid in known
+    ]
+    if not any(is_proof for _, is_proof in faults):
+        faults += [
+            (f"{gpu.name} has new uncorrected ECC errors", gpu.is_proof)
             for at, gpu in reading.gpus.items()
             if at in baseline.ecc_errors and (gpu.ecc_errors or 0) > baseline.ecc_errors[at]
         ]
-    if proofs:
+    if proofs := [text for text, is_proof in faults if is_proof or not how.by_its_script]:
         return listed(proofs), True
+    links = list(new_doubts)
+    if links and not how.by_itself:
+        return listed(links), True
     hint = ", usually a fault of the program"
-    return listed(f"{name} reported Xid {xid}{hint if xid in APPLICATION_XIDS else ''}" for name, xid in xids), False
+    others = (f"{name} reported Xid {xid}{hint if xid in APPLICATION_XIDS else ''}" for name, xid in xids)
+    return listed(others), False
 
 
 def domain(reading: Reading) -> str:

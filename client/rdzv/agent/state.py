@@ -238,6 +238,7 @@ def _health(agent: Agent) -> Health:
         event=gate.event,
         is_fault=gate.is_fault and GPU in agent.config.enforced_checks,
         domain=gate.domain if agent.config.reports_domain else "",
+        is_degraded=bool(gate.doubts) and GPU in agent.config.enforced_checks,
     )
 
 

@@ -20,7 +20,7 @@ class HealthOptions:
     @property
     def enforced(self) -> frozenset[str]:
         """Return the checks that make a node unfit. The site's own was asked for, so it counts in each mode."""
-        built_in = (hardware.GPU, hardware.NVLINK, hardware.INFINIBAND, hardware.MEMORY) if self.mode == "on" else ()
+        built_in = (hardware.GPU,) if self.mode == "on" else ()
         return frozenset(() if self.only_records else (*built_in, hardware.COMMAND))
 
 

@@ -195,7 +195,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "health-checks",
             "on|warn|off",
-            "check GPUs and InfiniBand ports before each round; on: a node that fails sits out (on)",
+            "check GPUs and InfiniBand ports before each round; on: a node with a broken GPU sits out (on)",
             ours=True,
         ),
         Argument(

@@ -350,6 +350,7 @@ def _health_pb(health: Health) -> pb.Health:
         event=health.event,
         fault=health.is_fault,
         domain=health.domain,
+        degraded=health.is_degraded,
     )
 
 

@@ -94,7 +94,10 @@ REMEDIES = {
     Topic.SHORT: "The workers end soon after each start. Read the output of rdzvrun, and fix the script.",
     Topic.STORE: "Read the output of rdzvrun on {node}. If memory was short there, use less of it.",
     Topic.SITS_OUT: "Look at this host, and at rdzvctl events {job}. Its node returns by itself.",
-    Topic.UNFIT: "Repair {node}, or start another node. An unfit node returns by itself when it passes its checks.",
+    Topic.UNFIT: (
+        "Repair {node}, or start another node. An unfit node returns by itself when it passes its checks. If the job "
+        "does not use this GPU, set CUDA_VISIBLE_DEVICES for rdzvrun."
+    ),
     Topic.JOINS: "Nothing: they join by themselves, and all workers start again then.",
     Topic.STOPPING: (
         "Wait: they are killed after --shutdown-timeout (30 s). A process in state D outlives that, and its node loses "

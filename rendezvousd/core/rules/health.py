@@ -1,4 +1,4 @@
-"""A node that fails a health check gets no seat (Health gate, Distrust, Hardware).
+"""A node that fails a health check gets no seat (Health gate, Degraded, Distrust, Hardware).
 
 An unfit node keeps its offer and its findings in each report, so it returns with the first report without them. Whether
 it is unfit is derived in `counts`, like its offer state.
@@ -6,8 +6,10 @@ it is unfit is derived in `counts`, like its offer state.
 
 from __future__ import annotations
 
+from collections import Counter
 from heapq import nsmallest
 
+from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core.counts import update_node
@@ -30,6 +32,29 @@ def distrust(job: Job, now: float) -> Job:
         if node.health is not None and node.health.findings:
             job = update_node(job, node, now)
     return job
+
+
+def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
+    """Return the nodes for a round of this size, without the degraded ones that it does not need. Newcomers go first,
+    then high ranks. A member whose workers hold the state of the training stays."""
+    if len(able) <= size:
+        return able
+    degraded = [it for it in able if it.health is not None and it.health.is_degraded]
+    degraded = [it for it in degraded if not (it.member and it.work is not None and it.work.holds_state)]
+    if not degraded:
+        return able
+    ranks = job.round.index if job.round is not None else Map()
+    degraded.sort(key=lambda it: (it.member, -ranks.get(it.uid, 0), -it.arrival))
+    unit = job.spec.segment_size or 1
+    domains = Counter(it.domain for it in able)
+    seats, out = sum(count - count % unit for count in domains.values()), set()
+    for node in degraded:
+        fewer = seats if domains[node.domain] % unit else seats - unit
+        if fewer >= size:
+            seats = fewer
+            domains[node.domain] -= 1
+            out.add(node.uid)
+    return [it for it in able if it.uid not in out]
 
 
 def awaits_check(job: Job, node: Node) -> bool:

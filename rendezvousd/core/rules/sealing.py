@@ -113,6 +113,7 @@ def _members(job: Job) -> list[Node]:
     become spares."""
     last, size = job.round, ready(job)
     able = [n for n in job.nodes.values() if n.offer_state is OfferState.READY and n.usable]
+    able = health.without_degraded(job, able, size)
     survivors, candidates = [n for n in able if n.member], [n for n in able if not n.member]
     if job.spec.segment_size:
         return segments.arrange(last, survivors, candidates, job.spec.segment_size, size)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 from collections.abc import Callable, Mapping
 
@@ -16,7 +17,8 @@ from rdzv.cli.devices import has_nvidia_driver
 from rdzv.cli.options import Options
 from rdzv.launcher.health.command import END_S, HealthCommand
 from rdzv.launcher.health.gpus import QUERY_S, START_S, Gpus
-from rdzv.launcher.health.infiniband import Ports
+from rdzv.launcher.health.infiniband import ROOT, Ports
+from rdzv.launcher.health.script_choice import VISIBLE, ScriptChoice, script_choice
 from rdzv.net.run_blocking import run_blocking
 from rdzv.processes.facts import HelperEnded
 from rdzv.processes.supervisor import Supervisor
@@ -36,10 +38,15 @@ class HealthChecks:
     ) -> None:
         self._supervisor, self._tasks, self._apply = supervisor, tasks, apply
         health = options.health
-        has_gpus = health.mode != "off" and environ.get("CUDA_VISIBLE_DEVICES") != "" and has_nvidia_driver(environ)
-        self._gpus = Gpus(environ, options.nproc_per_node, supervisor, tasks) if has_gpus else None
+        has_gpus = health.mode != "off" and environ.get(VISIBLE) != "" and has_nvidia_driver(environ)
         # One node alone does not use its network.
-        ports = Ports(environ) if health.mode != "off" and options.max_nodes > 1 else None
+        has_ports = health.mode != "off" and options.max_nodes > 1 and os.path.isdir(ROOT)
+        choice = script_choice(options) if has_gpus or has_ports else ScriptChoice()
+        visible, are_used = choice.gpus(environ.get(VISIBLE))
+        count = options.nproc_per_node if are_used else None
+        self._gpus = Gpus(environ, visible, count, supervisor, tasks) if has_gpus else None
+        chosen = {name: value for name, value in choice.variables.items() if value}
+        ports = Ports({**environ, **chosen}) if has_ports else None
         self._ports = ports if ports is not None and ports.exist else None
         self._command = HealthCommand(health.command, health.command_s, environ, supervisor) if health.command else None
         self._running_command: asyncio.Task[None] | None = None

@@ -24,16 +24,17 @@ _NO_DRIVER = (9, 12)  # NVML's errors on a host that only has the library: DRIVE
 
 
 class Gpus:
-    """The first `count` GPUs that the workers see. All calls belong to the event loop of the launcher."""
+    """The first `count` GPUs of `visible`, a value of CUDA_VISIBLE_DEVICES. Without a count it is unknown which of them
+    the job uses, and all are read. All calls belong to the event loop of the launcher."""
 
     def __init__(
         self,
         environ: Mapping[str, str],
-        count: int,
+        visible: str | None,
+        count: int | None,
         supervisor: Supervisor,
         tasks: aio.TaskGroup,
     ) -> None:
-        visible = environ.get("CUDA_VISIBLE_DEVICES")
         self._wanted = None if visible is None else [entry.strip() for entry in visible.split(",")]
         self._environ, self._count = environ, count
         self._supervisor, self._tasks = supervisor, tasks
@@ -108,8 +109,8 @@ class Gpus:
         found = {}
         for at, reply in enumerate(states):
             # After its next start, NVML may only report an unknown error for a GPU that is still lost.
-            state = reply or self._troubles.get(at)
-            self._troubles.pop(at, None)
+            earlier, is_silent = self._troubles.pop(at, None), reply is None or reply.pop("is_silent", False)
+            state = (earlier if earlier and earlier.get("is_proof", True) else reply) if is_silent else reply
             if state is None or ("trouble" in state and at not in self._names and "disappeared" in state["trouble"]):
                 continue  # a wrong entry of CUDA_VISIBLE_DEVICES is no fault of the host
             if "trouble" in state:
@@ -119,7 +120,8 @@ class Gpus:
                 wanted[at] = uuid
                 self._names.setdefault(at, f"GPU {at if index is None else index} ({uuid[:12]})")
             state.update({name: frozenset(state.get(name, ())) for name in ("links_up", "links_down")})
-            found[at] = GpuReading(name=self._name(at), **state)
+            is_proof = state.get("is_proof", True) and self._count is not None
+            found[at] = GpuReading(name=self._name(at), **{**state, "is_proof": is_proof})
         self._wanted = wanted if states else self._wanted
         return found
 

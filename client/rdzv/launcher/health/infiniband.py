@@ -5,19 +5,24 @@ Only `state` is read. Reading the counters of a restricted ConnectX-7 function f
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
+import pwd
 from collections.abc import Mapping
 
 ROOT = "/sys/class/infiniband"
+DEVICES = "/dev/infiniband"
+SITE_CONF = "/etc/nccl.conf"
 _ACTIVE = ("4", "5")  # ACTIVE and ACTIVE_DEFER, which is a short error that the port recovers from
 
 
 class Ports:
     """The ports of this host, by names like "mlx5_0:1"."""
 
-    def __init__(self, environ: Mapping[str, str], root: str = ROOT) -> None:
-        self._root = root
+    def __init__(self, environ: Mapping[str, str], root: str = ROOT, devices: str = DEVICES) -> None:
+        self._root, self._devices = root, devices
+        environ = with_nccl_conf(environ)
         self._filter = environ.get("NCCL_IB_HCA", "")
         self._seen: set[str] = set()
         self.exist = environ.get("NCCL_IB_DISABLE", "0") in ("", "0") and bool(self._names())
@@ -39,7 +44,26 @@ class Ports:
 
     def _names(self) -> list[str]:
         paths = (path.split(os.sep) for path in glob.glob("*/ports/*", root_dir=self._root))
-        return [f"{device}:{port}" for device, _, port in paths if is_selected(self._filter, device, port)]
+        selected = ((device, port) for device, _, port in paths if is_selected(self._filter, device, port))
+        return [f"{device}:{port}" for device, port in selected if self._can_open(device)]
+
+    def _can_open(self, device: str) -> bool:
+        """NCCL skips devices that it cannot open. A container sees those of other containers in /sys."""
+        files = glob.glob("uverbs*", root_dir=os.path.join(self._root, device, "device", "infiniband_verbs"))
+        return not files or any(os.access(os.path.join(self._devices, it), os.R_OK | os.W_OK) for it in files)
+
+
+def with_nccl_conf(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables as NCCL sees them. The environment comes first, then the user's file, then the site's."""
+    found, own = dict(environ), environ.get("NCCL_CONF_FILE", "")
+    with contextlib.suppress(KeyError):  # a user without a name
+        own = own or os.path.join(pwd.getpwuid(os.getuid()).pw_dir, ".nccl.conf")
+    for path in filter(os.path.isfile, (own, SITE_CONF)):
+        with contextlib.suppress(OSError), open(path, errors="replace") as file:
+            for name, equals, value in (line.rstrip("\n").partition("=") for line in file):
+                if equals:
+                    found.setdefault(name, value)
+    return found
 
 
 def is_selected(nccl_ib_hca: str, device: str, port: str) -> bool:

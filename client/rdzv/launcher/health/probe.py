@@ -1,8 +1,8 @@
 """The program that queries NVML. It is a process of its own, because a query may hang and NVML does not survive a fork.
 
-It runs by path, with a socket as descriptor 3. Each message is one line of JSON. A request is {"gpus": [...]}: the
-job's GPUs by index or UUID, as in CUDA_VISIBLE_DEVICES, where null means all. The first reply is {"xids": [...]}, so
-that the Xids arrive even if a query hangs. The second has "gpus", with the fields of `GpuReading`, or "error".
+It runs by path, with a socket as descriptor 3. Each message is one line of JSON. A request has "gpus", by index or UUID
+as in CUDA_VISIBLE_DEVICES, and the "count" of them to read, where null means all. The first reply is {"xids": [...]},
+so that the Xids arrive even if a query hangs. The second has "gpus", with the fields of `GpuReading`, or "error".
 """
 
 from __future__ import annotations
@@ -30,6 +30,10 @@ class Trouble(Exception):
     """NVML cannot use a GPU, and this shows a fault. The text is the end of a sentence about the GPU."""
 
 
+class Silent(Exception):
+    """NVML reports an unknown error for the handle or the UUID of a GPU, as for one that has fallen off the bus."""
+
+
 class FabricInfo(ctypes.Structure):
     """nvmlGpuFabricInfo_v2_t. In nvidia-ml-py 12.560 its UUID has a wrong length."""
 
@@ -43,13 +47,15 @@ class FabricInfo(ctypes.Structure):
     )
 
 
-def ask(function: Callable[..., T], *arguments: object) -> T | None:
-    """Return the result of a query. None: it is unknown. Raises Trouble."""
+def ask(function: Callable[..., T], *arguments: object, must_answer: bool = False) -> T | None:
+    """Return the result of a query. None: it is unknown. Raises Trouble, and Silent if each working GPU answers it."""
     try:
         return function(*arguments)
     except nvml.NVMLError as error:
         if error.value in TROUBLES:
             raise Trouble(TROUBLES[error.value]) from None
+        if must_answer and error.value == nvml.NVML_ERROR_UNKNOWN:
+            raise Silent from None
         return None
 
 
@@ -77,7 +83,7 @@ class Probe:
         xids, self._xids = list(self._xids), {}
         return xids
 
-    def read(self, wanted: list[str] | None, count: int) -> list[dict[str, Any] | None]:
+    def read(self, wanted: list[str] | None, count: int | None) -> list[dict[str, Any] | None]:
         """Return the state of the first `count` of these GPUs. None: it is unknown which GPU an entry means."""
         present = nvml.nvmlDeviceGetCount()
         entries = [str(index) for index in range(present)] if wanted is None else wanted
@@ -98,6 +104,9 @@ class Probe:
             state = _state(handle)
         except Trouble as trouble:
             return {"trouble": str(trouble)}
+        except Silent:  # if no GPU answers, NVML itself may be at fault
+            others = any(_of_each(present, nvml.nvmlDeviceGetUUID))
+            return {"trouble": "does not answer (Unknown Error)", "is_silent": True, "is_proof": others}
         self._handles.setdefault(state["uuid"] or entry, handle)  # the next request names it by its UUID
         return state
 
@@ -118,9 +127,9 @@ def _of_each(present: int, query: Callable[[Any], T]) -> Iterator[T]:
 
 def _find(entry: str, present: int) -> Any:
     """Return the handle for an index, a UUID or its beginning. None: unknown, as for an instance of MIG. Raises
-    Trouble."""
+    Trouble and Silent."""
     if entry.isdecimal():
-        return ask(nvml.nvmlDeviceGetHandleByIndex, int(entry))
+        return ask(nvml.nvmlDeviceGetHandleByIndex, int(entry), must_answer=True)
     if not entry.startswith("GPU-"):
         return None
     # NVML's own search fails if any GPU of the host is lost, so it only explains why this one does not answer.
@@ -133,19 +142,21 @@ def _find(entry: str, present: int) -> Any:
     except nvml.NVMLError as error:
         if why := {**TROUBLES, nvml.NVML_ERROR_NOT_FOUND: "has disappeared"}.get(error.value):
             raise Trouble(why) from None
+        if error.value == nvml.NVML_ERROR_UNKNOWN:
+            raise Silent from None
         return None
 
 
 def _state(handle: Any) -> dict[str, Any]:
-    """Raises Trouble."""
+    """Raises Trouble and Silent."""
+    uuid = ask(nvml.nvmlDeviceGetUUID, handle, must_answer=True)
     fields = ask(nvml.nvmlDeviceGetFieldValues, handle, [RECOVERY_ACTION])
     rows = ask(nvml.nvmlDeviceGetRemappedRows, handle)
     memory = ask(nvml.nvmlDeviceGetMemoryInfo, handle, nvml.nvmlMemory_v2)
-    processes = ask(nvml.nvmlDeviceGetComputeRunningProcesses, handle)
     uncorrected = (nvml.NVML_MEMORY_ERROR_TYPE_UNCORRECTED, nvml.NVML_VOLATILE_ECC)
     links = {link: ask(nvml.nvmlDeviceGetNvLinkState, handle, link) for link in range(nvml.NVML_NVLINK_MAX_LINKS)}
     return {
-        "uuid": ask(nvml.nvmlDeviceGetUUID, handle),
+        "uuid": uuid,
         "index": ask(nvml.nvmlDeviceGetIndex, handle),
         "recovery_action": fields[0].value.uiVal if fields and fields[0].nvmlReturn == nvml.NVML_SUCCESS else None,
         "remap_pending": None if rows is None else bool(rows[2]),
@@ -154,7 +165,7 @@ def _state(handle: Any) -> dict[str, Any]:
         "links_up": [link for link, state in links.items() if state == nvml.NVML_FEATURE_ENABLED],
         "links_down": [link for link, state in links.items() if state == nvml.NVML_FEATURE_DISABLED],
         "used_bytes": None if memory is None else memory.used,
-        "processes": None if processes is None else len(processes),
+        "total_bytes": 0 if memory is None else memory.total,
         "domain": _domain(handle),
     }
 
