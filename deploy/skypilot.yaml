@@ -1,9 +1,10 @@
 # Train on two hosts that SkyPilot rents. In the root of a checkout:
 #
-#     sky jobs launch deploy/skypilot.yaml --secret RENDEZVOUSD_TOKEN=$(openssl rand -hex 16)
+#     sky jobs launch deploy/skypilot.yaml --env BUCKET=NAME --secret RENDEZVOUSD_TOKEN=$(openssl rand -hex 16)
 #
 # Change the resources, and the script in the last line. SkyPilot ends all nodes if one fails, and starts the job again if
-# a host is lost, or the exit code says that this helps.
+# a host is lost, or the exit code says that this helps. The disks of the hosts are gone then, so the checkpoint is in a
+# bucket. SkyPilot creates it, and its name must be unique in the cloud. The task id stays the same after a recovery.
 
 name: train
 num_nodes: 2
@@ -15,12 +16,20 @@ resources:
   job_recovery:
     recover_on_exit_codes: [91, 93]
 
+envs:
+  BUCKET: null
+
+file_mounts:
+  /checkpoints:
+    name: ${BUCKET}
+    mode: MOUNT
+
 secrets:
   RENDEZVOUSD_TOKEN: null
 
-setup: pip install '.[torch]'
+setup: pip install '.[torch,demo]'
 
 run: |
   rdzvrun --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
     --node-rank=$SKYPILOT_NODE_RANK --master-addr="$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
-    examples/stop_and_resume.py --checkpoint=line.pt
+    examples/digits_ddp.py --checkpoint="/checkpoints/$SKYPILOT_TASK_ID.pt"
