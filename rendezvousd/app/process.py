@@ -8,6 +8,7 @@ import errno
 import logging
 import os
 import resource
+import shlex
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -227,7 +228,8 @@ def _print_state(state: str, config: Config, addresses: list[Address]) -> None:
     where = ", ".join(str(address) for address in addresses)
     print(f"rendezvousd {rendezvousd.__version__} {state} on {where} ({config.backend})", flush=True)  # noqa: T201
     if config.secure:
-        print(f"clients need the token: export RENDEZVOUSD_TOKEN_FILE={config.token_file}", flush=True)  # noqa: T201
+        path = shlex.quote(str(config.token_file))
+        print(f"clients need the token: export RENDEZVOUSD_TOKEN_FILE={path}", flush=True)  # noqa: T201
     elif not (config.listen or config.is_protected or config.insecure):
         print("only this machine can connect; --secure lets others in, with a token", flush=True)  # noqa: T201
 

@@ -18,7 +18,7 @@ from rdzv.operator.command_line import parse
 from rdzv.operator.durations import duration, parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
-from rdzv.operator.topics import CAUSES, REMEDIES, Topic
+from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.paths import ROOT
 
@@ -48,6 +48,12 @@ def test_each_cause_of_a_break_has_a_section_and_a_remedy() -> None:
     assert set(CAUSES.values()) <= REMEDIES.keys()
     manual = (ROOT / "docs/operations.md").read_text()
     assert [kind for kind in CAUSES if f"`{kind}`" not in manual] == []
+
+
+@pytest.mark.parametrize("topic", [topic for topic, text in REMEDIES.items() if "{job}" in text])
+def test_a_run_id_in_a_remedy_is_quoted_for_the_shell(topic: Topic) -> None:
+    text = remedy(topic, job="$(touch x) y", node="n")
+    assert text.count("'$(touch x) y'") == REMEDIES[topic].count("{job}")
 
 
 def test_each_exit_code_is_documented() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import re
+import shlex
 
 from rdzv.operator.safe_text import argument
 
@@ -112,9 +113,10 @@ REMEDIES = {
 
 
 def remedy(topic: Topic, **names: str) -> str:
-    """Return the remedy with these names. A name that follows a command of rdzvctl is quoted for the shell."""
-    return re.sub(
-        r"(rdzvctl \w+ )?\{(\w+)\}",
-        lambda found: found[1] + argument(names[found[2]]) if found[1] else names[found[2]],
-        REMEDIES.get(topic, ""),
-    )
+    """Return the remedy with these names. A name in a command or an option is quoted for the shell."""
+
+    def filled(found: re.Match[str]) -> str:
+        before, name = found[1] or "", names[found[2]]
+        return before + (shlex.quote(name) if before == "=" else argument(name) if before else name)
+
+    return re.sub(r"(rdzvctl \w+ |=)?\{(\w+)\}", filled, REMEDIES.get(topic, ""))
