@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from tests.e2e.harness import JobHarness
+from tests.paths import python_path
 from tests.slow import slow
 
 TIMED = """
@@ -61,8 +62,8 @@ def test_a_worker_in_uninterruptible_sleep_is_named_and_restarted(jobs: JobHarne
 TWO_GPUS = """
 import torch.numa.binding as binding
 
-binding._get_gpu_count = lambda: 2
-binding._get_numa_node_index_for_gpu_index = lambda gpu_index: 0
+binding._get_gpu_count = binding._get_device_count = lambda: 2  # the names up to torch 2.13, and the later ones
+binding._get_numa_node_index_for_gpu_index = binding._get_numa_node_index_for_device_index = lambda **_: 0
 binding._get_logical_cpu_indices_sharing_same_physical_core_as = lambda logical_cpu_index: {logical_cpu_index}
 """
 
@@ -74,7 +75,8 @@ def test_workers_run_on_the_cpus_that_torch_selects(jobs: JobHarness, method: st
     (jobs.directory / "sitecustomize.py").write_text(TWO_GPUS)
     python = jobs.directory / "python"
     python.write_text(
-        f'#!/bin/sh\ncase "$*" in *torch.numa*) export PYTHONPATH={jobs.directory};; esac\nexec {sys.executable} "$@"\n'
+        f'#!/bin/sh\ncase "$*" in *torch.numa*) export PYTHONPATH={python_path(jobs.directory)};; esac\n'
+        f'exec {sys.executable} "$@"\n'
     )
     python.chmod(0o755)
     script = jobs.directory / "where.py"
@@ -142,3 +144,19 @@ def test_an_unknown_handler_is_named(jobs: JobHarness) -> None:
     node = jobs.run("a", "--event-log-handler=mine", str(jobs.directory / "ends.py"))
     assert node.ends() == 0
     assert node.printed("--event-log-handler=mine has failed: KeyError: 'mine'")
+
+
+@pytest.mark.torch(False)
+def test_a_node_leaves_after_the_exit_barrier_timeout_and_the_job_succeeds(jobs: JobHarness) -> None:
+    jobs.daemon()
+    options = ["--exit-barrier-timeout=0", "--log-line-prefix-template=${hostname}/${rank}: ", "--tee=1", "--no-python"]
+    done = jobs.directory / "done"
+    a = jobs.launch("a", "2", options=[*options, "--node-rank=0"], worker=["echo", "hi"])
+    b = jobs.launch(
+        "b", "2", options=["--no-python"], worker=["sh", "-c", f"until test -e {done}; do sleep 0.05; done"]
+    )
+    assert a.ends() == 0
+    assert f"{os.uname().nodename}/0: hi" in a.text()
+    done.touch()
+    assert b.ends() == 0
+    assert not b.printed("round 1 is over")

@@ -419,6 +419,18 @@ def test_a_cause_with_more_details_is_printed_again() -> None:
     assert causes(node.desired_state(GATHERING, watermark=1, cause=more)) == []
 
 
+def test_a_node_that_has_succeeded_exits_with_0_after_the_exit_barrier_timeout() -> None:
+    node = AgentSim(exit_barrier_timeout_s=7.0).running()
+    node.ended(0)
+    node.ended(1)
+    node.gone()
+    assert (node.agent.exited, wakes_at(node.agent)) == (False, node.now + 7)
+    node.now += 7
+    (end,) = [order for order in node.receive(TimePassed()) if isinstance(order, Exit)]
+    assert (end.code, end.is_outcome) == (0, False)
+    assert end.text.endswith("others still run after 7 s (--exit-barrier-timeout)")
+
+
 def test_a_spare_leaves_when_no_seat_becomes_free_in_time() -> None:
     spare = Waiting(reason=WaitReason.SPARE)
     node = AgentSim()

@@ -1,12 +1,14 @@
 """The command line of rdzvrun: torchrun's options, our options, and one clear line for each mistake."""
 
 import os
+import re
 import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import torch.distributed.elastic.rendezvous
 from hypothesis import given
 from hypothesis import strategies as st
 from torch.distributed.argparse_util import check_env, env
@@ -85,7 +87,10 @@ SAMPLES: dict[str, tuple[str | None, Callable[[Options], object], object]] = {
     "signals_to_handle": ("SIGTERM,SIGUSR1", lambda o: o.signals_to_handle, ("SIGTERM", "SIGUSR1")),
     "shutdown_timeout": ("5", lambda o: o.shutdown_timeout_s, 5.0),
     "virtual_local_rank": (None, lambda o: o.virtual_local_rank, True),
+    "log_line_prefix_template": ("${rank}: ", lambda o: o.log_line_prefix_template, "${rank}: "),
+    "exit_barrier_timeout": ("0.5", lambda o: o.exit_barrier_timeout_s, 0.5),
 }
+SINCE_2_14 = {"log_line_prefix_template", "exit_barrier_timeout", "print_completion"}
 # These make a sample complete. The others name the daemon.
 COMPANIONS = {"master_port": ["--master-addr=head", "--nnodes=2"], "master_addr": ["--nnodes=2"]}
 WITHOUT_ENDPOINT = ("master_addr", "master_port", "rdzv_endpoint", "standalone")
@@ -110,11 +115,12 @@ def test_every_option_of_torchrun_is_known_in_every_spelling() -> None:
         assert (action.nargs == 0) == (ARGUMENTS[action.dest].value is None), action.dest
         assert isinstance(action, env | check_env) == ARGUMENTS[action.dest].variable, action.dest
     assert {action.dest for action in TORCHRUN} - set(ARGUMENTS) == {"training_script", "training_script_args"}
-    assert set(SAMPLES) == {action.dest for action in TORCHRUN_OPTIONS}
+    assert {*SAMPLES, *SINCE_2_14} == {*(action.dest for action in TORCHRUN_OPTIONS), *SINCE_2_14}
 
 
 @pytest.mark.parametrize(
-    ("dest", "spelling"), [(action.dest, spelling) for action in TORCHRUN_OPTIONS for spelling in action.option_strings]
+    ("dest", "spelling"),
+    [(dest, it) for dest in SAMPLES for it in (*ARGUMENTS[dest].spellings, ARGUMENTS[dest].short) if it],
 )
 def test_each_spelling_means_the_same(dest: str, spelling: str) -> None:
     text, field, expected = SAMPLES[dest]
@@ -378,7 +384,24 @@ def test_the_options_that_torchrun_does_not_have_are_known(capsys: pytest.Captur
     theirs = {option.strip("-").replace("-", "_") for a in get_args_parser()._actions for option in a.option_strings}
     newer = {"numa_binding", "shutdown_timeout", "signals_to_handle", "virtual_local_rank", "event_log_handler"}
     for dest, argument in ARGUMENTS.items():
-        assert argument.ours == (dest not in theirs) or dest in newer, dest
+        assert argument.ours == (dest not in theirs) or dest in newer | SINCE_2_14, dest
+
+
+def test_every_key_of_torchruns_rendezvous_is_known() -> None:
+    folder = Path(torch.distributed.elastic.rendezvous.__file__).parent
+    source = "".join(path.read_text() for path in folder.glob("*.py"))
+    keys = set(re.findall(r'params(?:\.config)?\.get\w*\(\s*"(\w+)"[,)]', source))
+    keys |= {f"{name}_timeout" for name in re.findall(r'_get_timeout\(params, "(\w+)"', source)}
+    assert {"join_timeout", "is_host"} <= keys <= set(known_keys())
+
+
+@pytest.mark.parametrize("shell", ["bash", "zsh", "tcsh"])
+def test_the_completion_script_needs_no_training_script(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as end:
+        parse([f"--print-completion={shell}"], {})
+    text = capsys.readouterr().out
+    assert (end.value.code, "rdzvrun" in text, "nproc-per-node" in text) == (None, True, True)
+    assert "expected bash" in refusal("--print-completion=cmd")
 
 
 def test_help_and_version_end_the_program(capsys: pytest.CaptureFixture[str]) -> None:

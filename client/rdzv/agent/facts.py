@@ -185,6 +185,7 @@ class LeaveRequested(Struct, frozen=True, kw_only=True):
     signal: int
     reason: str
     drained: bool = False  # after a DrainRequested, without an agreement
+    succeeded: bool = False  # its workers have, and it waits no longer for the others
 
 
 class DrainRequested(Struct, frozen=True, kw_only=True):

@@ -204,6 +204,10 @@ def daemon_given_up(endpoints: str, timeout_s: float, error: str) -> str:
     return f"no daemon at {endpoints} for {timeout_s:g} s (daemon_loss_timeout; last error: {error})"
 
 
+def barrier_given_up(timeout_s: float) -> str:
+    return f"all workers of this node succeeded, and others still run after {timeout_s:g} s (--exit-barrier-timeout)"
+
+
 def spare_given_up(timeout_s: float, explain: str) -> str:
     return f"no seat became free within {timeout_s:g} s (spare_timeout): {explain}"
 

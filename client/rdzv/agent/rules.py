@@ -57,6 +57,7 @@ def settle(agent: Agent, now: float) -> Step:
     for rule in (
         _give_up_daemon,
         _give_up_waiting,
+        _give_up_barrier,
         agreed_stop.adopt_drain,
         agreed_stop.open_gate,
         agreed_stop.give_up,
@@ -125,6 +126,22 @@ def _spare_until(agent: Agent) -> float | None:
     if agent.spare_since is None or agent.config.spare_timeout_s is None or agent.leaving_for_good:
         return None
     return agent.spare_since + agent.config.spare_timeout_s
+
+
+def _give_up_barrier(agent: Agent, now: float) -> Step:
+    """Leave the job `exit_barrier_timeout_s` after the success of this node. The daemon keeps the success."""
+    at = _barrier_until(agent)
+    if at is None or now < at:
+        return agent, []
+    reason = messages.barrier_given_up(at - agent.idle_at)
+    return replace(agent, leaving=LeaveRequested(signal=0, reason=reason, succeeded=True)), []
+
+
+def _barrier_until(agent: Agent) -> float | None:
+    timeout_s = agent.config.exit_barrier_timeout_s
+    if timeout_s is None or not agent.succeeded or not agent.no_processes or agent.leaving_for_good:
+        return None
+    return agent.idle_at + timeout_s
 
 
 def _stop_workers(agent: Agent, now: float) -> Step:
@@ -288,6 +305,7 @@ def _exit(agent: Agent, now: float) -> Exit | None:
         return Exit(code=USAGE, text=agent.refused)
     if agent.leaving is not None:
         code = 128 + agent.leaving.signal if agent.leaving.signal else DRAINED if agent.leaving.drained else RUN_AGAIN
+        code = 0 if agent.leaving.succeeded else code
         return Exit(code=code, text=messages.left(agent.leaving), flush_s=LAST_REPORT_S)
     if trouble is not None and agent.offer is None and now >= trouble.since + STORE_GIVE_UP_S:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)
@@ -331,6 +349,7 @@ def wakes_at(agent: Agent) -> float | None:
         survivors.due_at(agent),
         first_failure.due_at(agent),
         gate.due_at(agent),
+        _barrier_until(agent),
         work.phases_due_at(agent),
     )
     instants = [at for at in limits if at is not None]

@@ -45,6 +45,7 @@ class Config(Struct, frozen=True, kw_only=True):
     # leave after this long without the daemon, even if workers run; None: never
     daemon_loss_timeout_s: float | None = None
     spare_timeout_s: float | None = None  # a spare leaves after this time; None: never
+    exit_barrier_timeout_s: float | None = None  # a node that has succeeded leaves after this time; None: never
     no_progress_restarts: int = 0  # rounds in a row without a greater step, until the job fails; 0: no limit
     drain_signals: frozenset[int] = frozenset()
     drain_grace_s: float = 300.0

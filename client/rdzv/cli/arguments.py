@@ -47,10 +47,12 @@ class CommandLine:
 
 
 def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
-    """Separate options, script and the script's arguments. Raises UsageError, and SystemExit for --help and
-    --version."""
+    """Separate options, script and the script's arguments. Raises UsageError, and SystemExit for --help,
+    --version and --print-completion."""
     head, script, tail = _split(argv)
     parsed = vars(parser().parse_args(head))
+    if "print_completion" in parsed:
+        _print_completion(Given(parsed["print_completion"], "--print-completion"))
     if "self_test" in parsed:
         script = _self_test(parsed, script)
     if script is None:
@@ -61,6 +63,18 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
         if text and dest not in given:
             given[dest] = Given(text, argument.environment)
     return CommandLine(given, script, tuple(tail))
+
+
+def _print_completion(shell: Given) -> NoReturn:
+    import shtab
+
+    if shell.text not in shtab.SUPPORTED_SHELLS:
+        shell.refuse(f"expected {', '.join(shtab.SUPPORTED_SHELLS)}")
+    completed = parser()
+    script = completed.add_argument("script", nargs=argparse.REMAINDER, help="the script and its arguments")
+    script.complete = shtab.FILE  # type: ignore[attr-defined]  # shtab reads it
+    sys.stdout.write(shtab.complete(completed, shell.text) + "\n")
+    raise SystemExit
 
 
 def _self_test(parsed: dict[str, str], script: str | None) -> str:

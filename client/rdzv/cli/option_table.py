@@ -80,6 +80,11 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "start a daemon on this node if none answers; auto: if the endpoint is this host (auto)",
             ours=True,
         ),
+        Argument(
+            "exit-barrier-timeout",
+            "SECONDS",
+            "exit with 0 this long after the workers of this node have succeeded, even if others still run (never)",
+        ),
         Argument("local-addr", "HOST", "address at which other nodes reach this node (detected)"),
         Argument(
             "on-daemon-loss",
@@ -221,6 +226,11 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "rank0: show stdout of rank 0 only (auto)",
             ours=True,
         ),
+        Argument(
+            "log-line-prefix-template",
+            "TEXT",
+            "prefix of the workers' lines, with ${rank}, ${local_rank}, ${role_name} and ${hostname} ([NODE:RANK])",
+        ),
         Argument("log-time", None, "begin each line of rdzvrun with the date and time", ours=True),
         Argument(
             "logs-specs",
@@ -232,6 +242,9 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("local-ranks-filter", "RANK,...", "show the output of these local ranks only (all)"),
         Argument("duplicate-stdout-filters", "TEXT,...", "copy lines of stdout that contain TEXT to one file"),
         Argument("duplicate-stderr-filters", "TEXT,...", "copy lines of stderr that contain TEXT to one file"),
+        Argument(
+            "print-completion", "SHELL", "print the completion script for bash, zsh or tcsh, and exit", variable=False
+        ),
     ),
     "accepted for torchrun, without effect": (
         Argument("rdzv-backend", "NAME", "the backend is always rendezvousd"),

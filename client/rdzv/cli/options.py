@@ -105,6 +105,7 @@ class Options:
     training_script: str
     training_script_args: tuple[str, ...]
     shutdown_timeout_s: float
+    exit_barrier_timeout_s: float | None  # None: a node that has succeeded waits for the outcome of the job
     drain_grace_s: float = option(_DRAIN_GRACE_S, as_seconds)
     drain_signals: tuple[str, ...]
     drain_file: str | None = option(None, as_text)
@@ -114,6 +115,7 @@ class Options:
     no_retry_exit_codes: frozenset[int] = option(frozenset(), as_exit_codes)
     exit_codes: Literal["rdzvrun", "torchrun"] = option("rdzvrun", as_exit_code_style)
     console: Literal["auto", "all", "rank0"] = option("auto", as_console)
+    log_line_prefix_template: str = option("", lambda given: given.text)
     log_dir: str | None = option(None, as_text)
     logs_specs: str | None = option(None, as_logs_specs)  # the plug-in that places log files
     redirects: str = option("0", as_streams)
@@ -171,6 +173,8 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     min_nodes, max_nodes = shape.nodes(*rendezvous.nodes)
     # Slurm's label differs between all nodes, so it cannot name the domain of a segment.
     topology = conf.topology or ("" if shape.segment_size else scheduler_place(environ))
+    shutdown_s = _torchs_seconds("shutdown_timeout", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT", values, environ)
+    barrier_s = _torchs_seconds("exit_barrier_timeout", "TORCH_ELASTIC_EXIT_BARRIER_TIMEOUT", values, environ)
     options = Options(
         **values.take_fields(Options),
         min_nodes=min_nodes,
@@ -198,7 +202,8 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         run_path=how.run_path,
         training_script=line.script,
         training_script_args=line.script_args,
-        shutdown_timeout_s=_shutdown_timeout(values, environ),
+        shutdown_timeout_s=_SHUTDOWN_TIMEOUT_S if shutdown_s is None else shutdown_s,
+        exit_barrier_timeout_s=barrier_s,
         health_check_port=_health_check_port(environ),
         drain_signals=values.take("drain_signals", ("SIGTERM",) if "drain_grace" in values.given else (), as_signals),
         start_method=how.start_method,
@@ -304,11 +309,11 @@ def _host_daemon(values: Values, conf: RdzvConf) -> Literal["auto", "always", "n
     return meant
 
 
-def _shutdown_timeout(values: Values, environ: Mapping[str, str]) -> float:
-    torchs = "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"
-    if "shutdown_timeout" not in values.given and environ.get(torchs):
+def _torchs_seconds(dest: str, torchs: str, values: Values, environ: Mapping[str, str]) -> float | None:
+    """Return an option for which torchrun has a second variable, `torchs`. None: it is not given."""
+    if dest not in values.given and environ.get(torchs):
         return as_seconds(Given(environ[torchs], torchs))
-    return values.take("shutdown_timeout", _SHUTDOWN_TIMEOUT_S, as_seconds)
+    return values.take(dest, None, as_seconds)
 
 
 def _health_check_port(environ: Mapping[str, str]) -> int | None:

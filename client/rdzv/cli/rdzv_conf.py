@@ -306,6 +306,7 @@ _WITHOUT_EFFECT = {
     "read_timeout": "a node leaves a daemon that is silent for two heartbeats",
     "heartbeat_timeout": "a node leaves a daemon that is silent for two heartbeats",
     "close_timeout": "closing needs no agreement among the nodes",
+    "cas_backoff_max_seconds": "only the daemon writes the state of a job, so nodes have no conflicts to retry",
     "etcd_prefix": "nodes connect to the daemon, not to etcd",
     "protocol": "nodes use gRPC to reach the daemon",
     "ssl_cert": "nodes do not connect to etcd, and tls_ca, tls_cert and tls_key are for the daemon",

@@ -81,7 +81,7 @@ class Stdio:
         """`stderr`: the writer for descriptor 2."""
         self._options = options
         self._host = options.node_name
-        self._template = environ.get(PREFIX_TEMPLATE) or None
+        self._template = options.log_line_prefix_template or environ.get(PREFIX_TEMPLATE) or None
         self._merged = same_file(1, 2)
         self._writers = {OUT: stderr if self._merged else Writer(1, options.node_name), ERR: stderr}
         self._relay = Relay()
@@ -265,7 +265,7 @@ class Stdio:
             text = f"[{self._host}:{rank}] "
         else:
             words = {"role_name": self._options.role, "rank": rank, "local_rank": local_rank}
-            text = Template(self._template).safe_substitute(words)
+            text = Template(self._template).safe_substitute(words, hostname=os.uname().nodename)
         return text.encode("utf-8", "backslashreplace")
 
     def _make_copies(self, paths: Mapping[int, str]) -> dict[int, Copy]:
