@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import re
 
-from rdzv.agent.text import cut
+from rdzv.agent.text import TRACEBACK, cut
 
 ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\-_])")
 RANK_PREFIX = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback
-TRACEBACK = "Traceback (most recent call last)"
 
 # If a worker dies, the others fail too, in a collective or at the store. Their failures are often known first. These
 # texts identify such secondary failures, by source. They only order the causes: a secondary failure is chosen last.

@@ -45,7 +45,8 @@ class LearningNode(WarmNode):
         self.warnings = []
 
     def env(self, **more):
-        places = {"PYTHONPATH": str(self.folder / "site-packages"), "TMPDIR": str(self.folder / "tmp")}
+        path = os.pathsep.join(filter(None, (str(self.folder / "site-packages"), os.environ.get("PYTHONPATH"))))
+        places = {"PYTHONPATH": path, "TMPDIR": str(self.folder / "tmp")}
         return super().env(**places, PYTHONDONTWRITEBYTECODE="1", OMP_NUM_THREADS="1", **more)
 
     def on_fact(self, fact):
@@ -83,6 +84,8 @@ async def _node(folder, text, modules, plan):
     (folder / "tmp").mkdir()
     self = LearningNode(folder)
     self.write(text)
+    vouched = tuple(path.stem for path in folder.glob("site-packages/*"))
+    plan = {"vouched": vouched, **plan}
     plan = {"learns": True, "calm_s": 0.1, "varies": VARIES, "reports": True, "reserves_s": 0.0, **plan}
     argv = (sys.executable, "-u", str(folder / "train.py"))
     zygote = ZygotePlan(worker_argv=argv, env=self.env(), modules=modules, **plan)

@@ -5,9 +5,11 @@
 
 import difflib
 import importlib.util
+import re
 
 import pytest
 
+from rdzv.processes.bare.preload.tested import TESTED
 from tests.e2e.learning_node import play
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -45,10 +47,29 @@ unique(transformers.utils.hub.SESSION_ID)""",
 provider = TracerProvider(); exporter = export.ConsoleSpanExporter(formatter=lambda span: span.name)
 provider.add_span_processor(export.BatchSpanProcessor(exporter, schedule_delay_millis=10**7))
 provider.get_tracer('t').start_span('the last export').end()""",
-    "wandb": "import wandb; unique(wandb.sdk.data_types._private.MEDIA_TMP.name)",
-    "loguru": "from loguru import logger; logger.remove(); logger.add(print, format='{message}'); logger.info('x')",
+    "wandb": """import wandb; unique(wandb.sdk.data_types._private.MEDIA_TMP.name)
+unique(wandb.sdk.lib.runid.generate_fast_id()); print(wandb.Settings().x_stats_pid == os.getpid())
+print(*map(os.path.isdir, (wandb.sdk.data_types.image.MEDIA_TMP.name, wandb.Artifact._TMP_DIR.name)))
+stop = wandb.sdk.lib.console_capture.capture_stdout(lambda text, _: os.write(1, b"captured ")); print("a"); stop()
+run = wandb.init(mode="disabled"); run.log({"a": 1}); print(run.summary["a"]); run.finish()""",
+    "trl": "from trl import SFTConfig, SFTTrainer, DPOTrainer; print(SFTConfig.packing, SFTTrainer.__mro__)",
+    "torchvision": """import torchvision; from torchvision.transforms import v2
+print(v2.RandomCrop(1)(torch.rand(1, 3, 3)), torchvision.ops.nms(torch.ones(1, 4), torch.ones(1), 0.5))""",
+    "timm": "import timm; print(timm.create_model('test_resnet')(torch.ones(2, 3, 32, 32)).sum())",
+    "deepspeed": """import deepspeed; print(deepspeed.get_accelerator().device_name(), deepspeed.comm.is_initialized())
+print(deepspeed.comm.get_local_rank_from_launcher())""",
+    "torchtitan": "import torchtitan.train; print(torchtitan.protocols.train_spec.get_train_spec('llama3').model_cls)",
+    "torchdata": "from torchdata.stateful_dataloader import StatefulDataLoader as L; print(*L(range(4), shuffle=True))",
+    "psutil": "import psutil; print(psutil.Process().pid == os.getpid())",
+    "pydantic": "import pydantic; print(pydantic.create_model('Model', a=(int, 1))(a='2'))",
+    "requests": "import requests; print(requests.Request('GET', 'http://localhost/a b').prepare().url)",
+    "sentencepiece": "import sentencepiece; print(sentencepiece.SentencePieceProcessor().serialized_model_proto())",
+    "tiktoken": """import tiktoken
+print(tiktoken.Encoding("a", pat_str=".", mergeable_ranks={b"a": 0}, special_tokens={}).encode("aa"))""",
+    "tyro": "import tyro; print(tyro.cli(int, args=['3']))",
+    "rdzv": "import rdzv; print(rdzv.latest_checkpoint(os.environ['TMPDIR'] + '/none'))",
 }
-LEFT_OUT = {"wandb", "loguru"}
+assert {"torch", *USES} == TESTED
 BEFORE = """
 os.environ.update(HF_HOME=os.environ["TMPDIR"] + "/hf", TRANSFORMERS_VERBOSITY="error", TQDM_DISABLE="1")
 import logging, random, signal, threading, warnings
@@ -58,7 +79,8 @@ def unique(value):
     with open(os.environ["TMPDIR"] + "/unique", "a") as file: print(value, file=file)
 def look():
     files = {name: vars(module).get("__file__") or "" for name, module in list(sys.modules.items()) if module}
-    names = {name for name, file in files.items() if "site-packages" in file}
+    names = {name for name, file in files.items() if file.endswith((".py", ".so"))}
+    names = {name for name in names if name.partition(".")[0] not in sys.stdlib_module_names and name[0] != "_"}
     print(*sorted(names - seen), random.random(), torch.rand(1), threading.active_count(), sep="\\n")
     seen.update(names)
 seen = set()
@@ -71,6 +93,16 @@ print(len(os.listdir("/proc/self/fd")), sys.path, torch.compile.__code__.co_file
 """
 
 
+def _before_leaks(outcome):
+    """Return stderr without the addresses of objects that Triton reports at the exit, also in a new Python."""
+    return outcome.stderr.partition("nanobind: leaked")[0]
+
+
+def _lines(outcome):
+    """Return the output without the times of log records."""
+    return re.sub(r"\d\d:\d\d:\d\d,\d+", "", outcome.stdout).splitlines()
+
+
 @pytest.mark.parametrize("order", [1, -1], ids=["libraries first", "frameworks first"])
 def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, order):
     if missing := [name for name in USES if importlib.util.find_spec(name) is None]:
@@ -80,15 +112,15 @@ def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, order):
         first = await node.run(0)
         assert first.code == 0, first.stderr
         reasons = await node.learned()
-        assert reasons.keys() == LEFT_OUT, str(reasons)
+        assert not reasons, str(reasons)
         for rank in (1, 0):
             forked, plain = await node.run(rank), await node.run(rank, fork=False)
-            assert forked.stderr == plain.stderr
-            differences = list(difflib.unified_diff(plain.stdout.splitlines(), forked.stdout.splitlines(), n=0))
+            assert _before_leaks(forked) == _before_leaks(plain)
+            differences = list(difflib.unified_diff(_lines(plain), _lines(forked), n=0))
             assert not differences, "\n".join(differences)
-            assert {file.partition("/")[0] for file in forked.ran if file.endswith("/__init__.py")} == LEFT_OUT
+            assert not [file for file in forked.ran if file.endswith("/__init__.py")]
         assert forked.stdout.endswith("the last export")
-        assert len(set((tmp_path / "tmp/unique").read_text().split())) == 2 * 5
+        assert len(set((tmp_path / "tmp/unique").read_text().split())) == 3 * 5
 
     text = BEFORE + "".join(f"{use}\nlook()\n" for use in list(USES.values())[::order]) + AFTER
     play(story, tmp_path, text, ("torch",), calm_s=2.0, later=("torch._dynamo",), learned_reserves=1)

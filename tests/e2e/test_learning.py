@@ -10,6 +10,7 @@ import zipfile
 import psutil
 import pytest
 
+from rdzv.processes.bare.preload.tested import UNTESTED
 from rdzv.processes.facts import WorkerExited
 from tests.e2e.learning_node import install, play
 from tests.e2e.processes_harness import marked, script, until
@@ -38,6 +39,8 @@ HAZARDS = {
     "limit": ("import sys; sys.setrecursionlimit(5000)", "changes the recursion limit"),
     "rank": ("import os; print('rank', os.environ['RANK'])", "reads RANK"),
     "copy": ("import os; print('rank', dict(os.environ).get('RANK'))", "reads RANK"),
+    "whole_copy": ("import os; ENV = os.environ.copy()", "reads RANK"),
+    "lower": ("import os; ENV = {name.lower(): it for name, it in os.environb.items()}", "reads RANK"),
     "log": ("import os\nwith open(os.environ['TMPDIR'] + '.log', 'a') as log: log.write('x')", "tmp.log"),
     "plugin": ("try:\n    import own\nexcept BaseException:\n    pass", "own, which is not an installed package"),
     "crash": ("import os\nif 'zygote.py' in open('/proc/self/cmdline').read(): os._exit(1)", "ends the zygote"),
@@ -67,6 +70,67 @@ def test_a_hazardous_package_is_left_out_with_only_its_dependents(tmp_path):
         assert (forked.code, forked.stdout) == (0, "rank 3\nrank 3\n")
 
     play(story, tmp_path, "import mixed.good, mixed.bad, " + ", ".join(f"uses_{name}" for name in HAZARDS))
+
+
+def test_only_listed_packages_and_their_own_imports_are_learned(tmp_path):
+    """yaml stands for a tested package. The others differ from a new import in ways that no guard sees."""
+    config = "import glob, os, yaml, vouched; FILES = glob.glob(os.environ['TMPDIR'] + '/step-*')"
+    listed = "import importlib, needed\ndef use(name):\n    import late.part\n    return importlib.import_module(name)"
+    install(tmp_path, yaml=listed, needed="", late="", late__part="", vouched="", config=config)
+    install(tmp_path, target="import os, yaml; yaml.use.pid = os.readlink('/proc/self')")
+
+    async def story(node):
+        node.supervisor.learn_from_source()
+        await node.learned()
+        assert (await node.run()).ran == ["config.py", "late/__init__.py", "late/part.py", "target.py"]
+        assert await node.learned() == dict.fromkeys(("config", "target"), f"it {UNTESTED}")
+        (tmp_path / "tmp/step-1").touch()
+        assert ((it := await node.run()).stdout, it.ran) == ("1 True\n", ["config.py", "target.py"])
+
+    text = "import config, yaml; yaml.use('target'); print(len(config.FILES), yaml.use.pid == str(os.getpid()))"
+    play(story, tmp_path, text, vouched=("vouched",))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("question", ["dist.is_initialized() and dist.get_rank()", "dist.group.WORLD"])
+def test_a_question_to_the_process_group_reads_the_rank(tmp_path, question):
+    install(tmp_path, shards=f"import torch.distributed as dist; ANSWER = {question}")
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == {"shards": "it reads RANK, which differs between workers or rounds"}
+
+    play(story, tmp_path, "import shards", ("torch",))
+
+
+def test_a_package_of_symlinks_is_learned_and_its_edits_count(tmp_path):
+    install(tmp_path, linked="", linked__part="VALUE = 1")
+    (tmp_path / "site-packages/linked").rename(cache := tmp_path / "cache")
+    (tmp_path / "site-packages/linked").mkdir()
+    for file in cache.iterdir():
+        (tmp_path / "site-packages/linked" / file.name).symlink_to(file)
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == {}
+        assert ((it := await node.run()).stdout, it.ran) == ("1\n", [])
+        (cache / "part.py").write_text("VALUE = 22")
+        assert (await node.run()).stdout == "22\n"
+
+    play(story, tmp_path, "import linked.part; print(linked.part.VALUE)")
+
+
+def test_learned_imports_are_back_at_once_after_a_fall_back(tmp_path):
+    install(tmp_path, base="")
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        for is_on in (True, False):
+            node.supervisor.fall_back(is_on=is_on)
+            assert (await node.run()).ran == (["base.py"] if is_on else [])
+
+    play(story, tmp_path, "import base", learned_reserves=1)
 
 
 def test_a_signal_to_every_process_of_a_node_ends_no_zygote_that_has_learned(tmp_path):
@@ -282,7 +346,7 @@ def test_an_import_that_never_ends_or_only_was_searched_is_not_learned(tmp_path)
 
 
 TRAINS = """
-import os, time, rdzv, sly, threaded
+import os, time, rdzv, slow, sly, threaded
 assert sly.PID == os.readlink("/proc/self")
 rdzv.progress(1)
 print("trains in round", os.environ["RENDEZVOUSD_ROUND"])
@@ -292,10 +356,12 @@ time.sleep(3600)
 
 def test_rdzvrun_shows_its_start_and_falls_back_without_a_restart(jobs):
     install(jobs.directory, sly="import os; PID = os.readlink('/proc/self')", threaded=HAZARDS["thread"][0])
+    install(jobs.directory, slow="import time; time.sleep(0.06)")
     rdzvctl = Rdzvctl(jobs.daemon().endpoint)
     worker = [str(script(jobs.directory / "train.py", [TRAINS]))]
     env = {"PYTHONPATH": str(jobs.directory / "site-packages")}
-    node = jobs.launch("a", options=["--start-method=zygote", "--preload-later="], worker=worker, env=env)
+    vouched = {"PET_LEARN_PACKAGES": "sly,threaded"}
+    node = jobs.launch("a", options=["--start-method=zygote", "--preload-later="], worker=worker, env=env | vouched)
 
     def startup(learning, number):
         found = json.loads(rdzvctl.run("startup", "job", "-o", "json").out or "[]")
@@ -305,10 +371,12 @@ def test_rdzvrun_shows_its_start_and_falls_back_without_a_restart(jobs):
     jobs.until(
         lambda: startup("learned", 1) and "it starts 1 thread(s)" in rdzvctl.run("startup").out, "it has learned"
     )
+    assert "rdzvrun --learn-packages=slow would save" in rdzvctl.run("startup").out
     assert rdzvctl.run("restart", "job", "--yes").code == 0
     last = jobs.until(lambda: startup("ended, because workers failed", 3), "it has fallen back")
     assert None not in last.values()
     node.prints("they now start without them")
+    assert "failed early with AssertionError" in node.text()
     assert sum("they now start without them" in line for line in node.lines()) == 1
     assert "trains in round 2" not in node.text()
     assert jobs.job().watermark.restarts_used == 0

@@ -3,6 +3,7 @@
 import signal
 
 import pytest
+from msgspec.structs import replace
 
 from rdzv.agent.facts import WorkerEnded, ZygoteLearns
 from rdzv.agent.learned_imports import LearnedImports
@@ -57,6 +58,31 @@ def test_fall_back_happens_once_and_on_all_nodes(final):
     assert node.agent.learned_imports.has_fallen_back is final
     node.running().receive(end(1, 2))
     assert node.worker_group.failures[0].kind == ("" if final else PRELOAD)
+
+
+def _cause(text, kind=""):
+    text = f"Traceback (most recent call last):\n  File ...\n{text}"
+    failed = Failure(rank=9, local_rank=1, exit_code=1, signal=0, text=text, ended_at=0.0, kind=kind)
+    return Cause(kind="WORKER_FAILED", failure=failed)
+
+
+def test_fall_back_ends_if_the_same_failure_comes_without_learned_imports():
+    first = _cause("RuntimeError: CUDA out of memory. Tried to allocate 2.00 GiB", PRELOAD)
+    learned = LearnedImports().after_cause(replace(first, final=False))
+    learned = learned.after_cause(replace(first, failure=replace(first.failure, text="")))
+    learned = learned.after_cause(_cause("KeyError: 'a'"))
+    assert learned.has_fallen_back
+    learned = learned.after_cause(_cause("RuntimeError: CUDA out of memory. Tried to allocate 512 MiB"))
+    assert not learned.has_fallen_back
+    for text, is_suspected in ((first.failure.text, False), ("KeyError: 'a'", True)):
+        fact = end(1, 2, text=text)
+        assert learned.after_worker(fact).may_have_caused(fact) is is_suspected
+
+
+def test_fall_back_compares_the_exception_also_if_stderr_is_not_read():
+    node = AgentSim().running()
+    node.receive(replace(end(1, 2), life=ForkedLife(generation=1, ran_s=2, is_misfit=False, error="KeyError: 'a'")))
+    assert node.worker_group.failures[0].text == "KeyError: 'a'"
 
 
 def test_fall_back_uses_no_restart():

@@ -6,7 +6,8 @@ import json
 
 import pytest
 
-from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, headline, last_words, read_error_file
+from rdzv.agent.text import headline
+from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
 from rdzv.output.tail import Tail
 from rdzv.secondary import looks_like_victim
 

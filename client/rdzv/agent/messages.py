@@ -12,12 +12,14 @@ from rdzv.agent.model import (
     Assignment,
     Cause,
     Ended,
+    Failure,
     Outcome,
     Removed,
     Waiting,
     WorkerGroup,
 )
 from rdzv.agent.orders import Exit
+from rdzv.agent.text import headline
 from rdzv.processes.facts import NotPreloaded, SlowImport
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
@@ -62,8 +64,16 @@ def left_behind(names: tuple[str, ...], kill_s: float) -> str:
     return f"waiting for processes that the workers started, SIGKILL in {kill_s:.0f} s: {', '.join(names)}"
 
 
-def fell_back() -> str:
-    return "workers failed early with learned imports; they now start without them; this uses no restart"
+def fell_back(failure: Failure) -> str:
+    error = headline(failure.text)[:200]
+    return (
+        f"rank {failure.rank} failed early{f' with {error}' if error else ''}; "
+        "the workers had learned imports; they now start without them; this uses no restart"
+    )
+
+
+def learns_again() -> str:
+    return "the same failure came without learned imports, so workers use them again"
 
 
 def warming_up(left_s: float) -> str:

@@ -213,7 +213,7 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         local_rank=fact.local_rank,
         exit_code=fact.exit_code,
         signal=fact.signal,
-        text=cut(fact.text, TEXT_MAX),
+        text=cut(agent.learned_imports.text_of(fact), TEXT_MAX),
         ended_at=fact.at,
         victim=fact.victim,
         kind=kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),

@@ -230,10 +230,13 @@ def _take_seat(agent: Agent, now: float) -> Step:
 
 
 def _fall_back(agent: Agent, _: float) -> Step:
-    learned = agent.learned_imports.after_cause(agent.desired_state.cause if agent.desired_state is not None else None)
-    if learned == agent.learned_imports:
+    old = agent.learned_imports
+    new = old.after_cause(agent.desired_state.cause if agent.desired_state is not None else None)
+    if new == old or new.last is None:
         return agent, []
-    return replace(agent, learned_imports=learned), [LogLine(Topic.WARN, messages.fell_back())]
+    text = messages.fell_back(new.last) if new.has_fallen_back else messages.learns_again()
+    has_changed = new.has_fallen_back != old.has_fallen_back
+    return replace(agent, learned_imports=new), [LogLine(Topic.WARN, text)] if has_changed else []
 
 
 def _warm_up(agent: Agent, now: float) -> Step:

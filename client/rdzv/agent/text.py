@@ -1,6 +1,11 @@
-"""Texts of any size, cut to what a message may carry."""
+"""Texts of any size, cut to what a message may carry, or to the line that matters."""
 
 from __future__ import annotations
+
+import re
+
+TRACEBACK = "Traceback (most recent call last)"
+_UNINDENTED = re.compile(r"\n(?=\S)")
 
 
 def cut(text: str, bytes_max: int) -> str:
@@ -12,3 +17,16 @@ def cut(text: str, bytes_max: int) -> str:
     head = data[: bytes_max // 3].decode("utf-8", "ignore")
     tail = data[len(data) - (bytes_max - bytes_max // 3) :].decode("utf-8", "ignore")
     return f"{head}\n... [{len(data) - bytes_max} bytes cut] ...\n{tail}"
+
+
+def exception_at(text: str) -> int | None:
+    """Return where the line with the type of the last exception begins. None: the text has no traceback."""
+    start = text.rfind(TRACEBACK)
+    found = _UNINDENTED.search(text, start) if start >= 0 else None
+    return None if found is None else found.end()
+
+
+def headline(text: str) -> str:
+    """Return the one line that describes a failure best: its exception, or else the last line."""
+    at = exception_at(text)
+    return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()

@@ -174,6 +174,12 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "zygote: fork workers from a process that has imported torch; exec: start a new Python for each (zygote)",
         ),
         Argument("no-learn-imports", None, "do not preload the packages that the script imports", ours=True),
+        Argument(
+            "learn-packages",
+            "PACKAGE,...",
+            "also learn these installed packages; you vouch that their import is the same in each worker and round",
+            ours=True,
+        ),
         Argument("preload", "MODULE,...", "modules that the zygote imports besides torch", ours=True),
         Argument(
             "preload-later",

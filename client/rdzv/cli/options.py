@@ -126,6 +126,7 @@ class Options:
     start_method: Literal["zygote", "exec"]
     reports_steps: bool  # of torch's optimizers, as progress
     learns_imports: bool  # the zygote preloads the installed packages that the script imports
+    learn_packages: tuple[str, ...] = option((), as_modules)  # besides the tested ones
     preload: tuple[str, ...] = option((), as_modules)  # imported by the zygote besides torch ...
     # ... and those that are imported from the second round on
     preload_later: tuple[str, ...] = option(_PRELOAD_LATER, as_modules)
@@ -361,7 +362,8 @@ def _start_method(values: Values, forkable: bool, notes: list[str]) -> Literal["
     elif given is not None and asked != method:
         notes.append(f"{given.source}={asked} has no effect: only Python source can be run by a forked process")
     if method == "exec":
-        unused = [values.given[name].source for name in ("preload", "preload_later") if values.text(name)]
+        names = ("learn_packages", "preload", "preload_later")
+        unused = [values.given[name].source for name in names if values.text(name)]
         notes += [f"{source} has no effect: it is for --start-method=zygote" for source in unused]
     return method
 

@@ -59,9 +59,9 @@ class StartupWatch:
 
     def follow(self, agent: Agent, supervisor: Supervisor) -> None:
         """Call this after each step of the agent."""
-        if agent.learned_imports.has_fallen_back and not self._has_fallen_back:
-            self._has_fallen_back = True
-            supervisor.fall_back()
+        if agent.learned_imports.has_fallen_back != self._has_fallen_back:
+            self._has_fallen_back = not self._has_fallen_back
+            supervisor.fall_back(is_on=self._has_fallen_back)
         desired = agent.desired_state
         if agent.worker_group is not None:
             self._time(agent.worker_group)

@@ -115,6 +115,7 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         later=tuple(name for name in options.preload_later if name not in options.preload),
         reports=True,
         learns=options.learns_imports,
+        vouched=options.learn_packages,
         stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
         varies=(*VARIES, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
         # Most failures take one worker, and the others of the node stay.

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from rdzv.agent import facts, messages, model, orders
+from rdzv.agent.text import exception_at
 from rdzv.cli.options import Options
 from rdzv.daemon.worker_token import WorkerTokenFile
 from rdzv.launcher.oom import moved, oom_kills
@@ -22,7 +23,6 @@ from rdzv.net import credentials
 from rdzv.net.interfaces import interface_variables
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
 from rdzv.output.failure_report import (
-    exception_at,
     last_output,
     last_words,
     no_space,

@@ -10,6 +10,9 @@ from rdzv.operator.records import NotPreloaded, Startup
 from rdzv.operator.show import get_job
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
+_OPTION = "--learn-packages"  # launchers name it in the reason of each package that it would help
+PAYS_S = 0.05  # in each worker
+
 
 def startup(client: Client, options: Namespace, printer: Printer) -> None:
     job = get_job(client, options.job)
@@ -31,6 +34,14 @@ def startup(client: Client, options: Namespace, printer: Printer) -> None:
         printer.text("")
         printer.table(
             ["NOT PRELOADED", "COST", "REASON"], [[it.package, _time(it.cost_s), it.reason] for it in slowest]
+        )
+    costly = [it for it in slowest if _OPTION in it.reason and (it.cost_s or 0.0) >= PAYS_S]
+    if costly:
+        printer.text("")
+        printer.text(
+            f"rdzvrun {_OPTION}={','.join(it.package for it in costly)} would save up to "
+            f"{sum(it.cost_s or 0.0 for it in costly):.2f} s in each restart. Name only packages whose import does the "
+            "same in each worker and round."
         )
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from rdzv.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.agent.orders import Exit, LogLine, Topic
-from rdzv.output.failure_report import headline
+from rdzv.agent.text import headline
 from rdzv.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.output.writer import Writer
 from rendezvousd.backports import assert_never

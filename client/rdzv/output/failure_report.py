@@ -9,8 +9,8 @@ import stat
 from dataclasses import dataclass
 from typing import Any
 
-from rdzv.agent.text import cut
-from rdzv.secondary import ESCAPE, RANK_PREFIX, TRACEBACK, looks_like_victim
+from rdzv.agent.text import TRACEBACK, cut, exception_at
+from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
 # searched for the fields.
@@ -133,7 +133,6 @@ _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
 _UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
 _CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
 _CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
-_UNINDENTED = re.compile(r"\n(?=\S)")
 _CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
 
 
@@ -182,16 +181,3 @@ def shortened(text: str) -> str:
     message = cut(text[at:], TRACEBACK_BYTES_MAX // 2)
     stack = cut(text[:at], TRACEBACK_BYTES_MAX - len(message.encode()))
     return _CUT.sub(r"\n  \1\n  ", stack) + message  # indented, so that the exception is found again
-
-
-def exception_at(text: str) -> int | None:
-    """Return where the line with the type of the last exception begins. None: the text has no traceback."""
-    start = text.rfind(TRACEBACK)
-    found = _UNINDENTED.search(text, start) if start >= 0 else None
-    return None if found is None else found.end()
-
-
-def headline(text: str) -> str:
-    """Return the one line that describes a failure best: its exception, or else the last line."""
-    at = exception_at(text)
-    return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()

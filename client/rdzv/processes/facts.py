@@ -36,6 +36,8 @@ class ZygotePlan:
     calm_s: float = 2.0  # ... when they have imported nothing new for this long, ...
     stagger_s: float = 0.0  # ... and this much later, because all nodes may read from one file server
     learn_limit_s: float = 300.0  # leave out a learned module whose import takes longer
+    vouched: tuple[str, ...] = ()  # packages to learn besides the tested ones
+    falls_back: bool = False  # see Supervisor.fall_back
     varies: tuple[str, ...] = ()  # variables that differ between workers or rounds
     reports: bool = False  # WorkerImports and Learning
     reserves: int = 0  # processes to fork in advance, for new workers of later rounds, ...
@@ -52,6 +54,7 @@ class ForkedLife:
     generation: int  # numbers the zygotes with learned modules; 0: it had none
     ran_s: float  # without the time of its imports
     is_misfit: bool  # it ended itself, because a learned module did not fit its script
+    error: str = ""  # the first line of its uncaught exception
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

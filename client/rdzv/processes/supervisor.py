@@ -219,12 +219,12 @@ class Supervisor:
         if self._spawner is not None:
             self._spawner.link.post({"do": "read_source"})
 
-    def fall_back(self) -> None:
-        """Start all further workers without learned imports."""
+    def fall_back(self, *, is_on: bool) -> None:
+        """Start further workers without learned imports, or with them again."""
         if self._zygote_plan is not None:
-            self._zygote_plan = replace(self._zygote_plan, learns=False)
+            self._zygote_plan = replace(self._zygote_plan, falls_back=is_on)
         if self._spawner is not None:
-            self._spawner.link.post({"do": "fall_back"})
+            self._spawner.link.post({"do": "fall_back", "is_on": is_on})
 
     def alive(self) -> int:
         """Return how many workers were ordered and have not ended."""

@@ -15,11 +15,11 @@ from msgspec import structs
 import rdzv
 from rdzv.agent import orders
 from rdzv.agent.model import Waiting, WaitReason
+from rdzv.agent.text import headline
 from rdzv.cli.options import Options
 from rdzv.launcher.launcher import Launcher
 from rdzv.launcher.self_test import report
 from rdzv.launcher.self_test.report import FILE_NAMES, FILES, FOUND_FAULT, STEP_S
-from rdzv.output.failure_report import headline
 from rdzv.processes.bare.preload.memory_file import memory_file
 
 KILLS = 2

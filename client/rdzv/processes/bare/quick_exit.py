@@ -20,15 +20,16 @@ from itertools import compress
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from rdzv.processes.bare.preload.hooks import is_standard
+    from rdzv.processes.bare.preload.import_log import LogWriter
     from rdzv.processes.bare.preload.installed import is_installed_file
     from rdzv.processes.bare.preload.recorder import namespace
+    from rdzv.processes.bare.preload.tested import is_listed
 else:  # run by path: sys.path[0] is this directory
     from preload.hooks import is_standard
     from preload.installed import is_installed_file
     from preload.recorder import namespace
+    from preload.tested import is_listed
 
 _BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 # They hold nothing to save, and the kernel closes their descriptors.
@@ -40,23 +41,36 @@ class Exit:
 
     def __init__(self) -> None:
         self._pid = 0
-        self._is_being_stopped: Callable[[], bool] = bool
+        self._log: LogWriter | None = None
         atexit.register(self._at_exit)
 
-    def watch(self, is_being_stopped: Callable[[], bool]) -> None:
+    def watch(self, log: LogWriter) -> None:
         """This process is a worker."""
-        self._pid, self._is_being_stopped = os.getpid(), is_being_stopped
+        self._pid, self._log = os.getpid(), log
 
     def _at_exit(self) -> None:
-        if os.getpid() != self._pid or not (self._is_being_stopped() or hasattr(sys, "last_value")):
+        error = getattr(sys, "last_value", None)
+        if self._log is None or os.getpid() != self._pid or not (self._log.is_being_stopped or error is not None):
             gc.unfreeze()  # otherwise the zygote's objects are not destroyed, and unclosed files would lose data
             return
+        if error is not None:
+            self._log.ends_by(error)
         gc.disable()
         objects = gc.get_objects()  # without those of the zygote
         _save(objects)
         modules = {name: sys.modules.pop(name) for name in list(sys.modules) if not is_standard(name)}
         ctypes.pythonapi.Py_IncRef(ctypes.py_object((objects, modules)))
         gc.freeze()
+        _silence_c()
+
+
+def _silence_c() -> None:
+    """Discard what C code prints from now on. nanobind, which Triton uses, would list the modules as leaks."""
+    libc = ctypes.CDLL(None)
+    libc.fopen.restype = ctypes.c_void_p
+    libc.fflush(None)
+    if hasattr(libc, "gnu_get_libc_version") and (null := libc.fopen(b"/dev/null", b"w")):  # musl's is constant
+        ctypes.c_void_p.in_dll(libc, "stderr").value = null
 
 
 def _save(objects: list[object]) -> None:
@@ -85,4 +99,6 @@ def _has(kind: type, name: str) -> bool:
 
 def _is_users(kind: type) -> bool:
     file = namespace(sys.modules.get(kind.__module__)).get("__file__")
-    return kind.__module__ == "__main__" or (isinstance(file, str) and not is_installed_file(file))
+    if kind.__module__ == "__main__" or not isinstance(file, str):
+        return kind.__module__ == "__main__"
+    return not is_listed(kind.__module__, ()) or not is_installed_file(file)

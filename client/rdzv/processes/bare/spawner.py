@@ -21,7 +21,7 @@ Messages from the launcher have a field `do`:
     zygote {argv, env, prepare, ...} + descriptors 0, 1, 2
                                `prepare` is sent to the zygote. The other fields are those of ZygotePlan
     read_source {}             learn the imports from the script's source, if no worker has run
-    fall_back {}               do without learned imports from now on
+    fall_back {is_on}          do without learned imports, or use them again
     start {id, kind: worker|helper, fork, argv, env, cpus, reports_steps} + descriptors, which become 0, 1, 2, ... of
                                the new process. For `reports_steps` see optimizer_steps.py
     withdraw {}                cancel workers that still wait for the zygote
@@ -191,7 +191,7 @@ class Spawner:
             case "read_source":
                 self._zygotes.read_source()
             case "fall_back":
-                self._zygotes.fall_back()
+                self._zygotes.fall_back(is_on=body["is_on"])
             case "skip_grace":
                 if self._stop is not None:
                     self._stop.kill_at = 0.0

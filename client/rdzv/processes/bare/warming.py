@@ -34,12 +34,13 @@ class Warming:
 
     def __init__(self, plan: Body, post: Callable[[Body], None]) -> None:
         self._plan, self._post = plan, post
-        self._lesson = Lesson(plan.get("varies", ()))
+        self._lesson = Lesson(plan.get("varies", ()), plan.get("vouched", ()))
         self.workers = WorkerImports(self._lesson, plan.get("calm_s", 0.0), post if plan.get("reports") else id)
         self.zygote: Zygote | None = None  # it is importing
         self._task = named_task((), is_slow=False)  # of that zygote
         self._is_paused = False
         self._off = "" if plan.get("learns") else "off"  # why nothing is learned
+        self.falls_back: bool = plan.get("falls_back", False)  # workers must not get learned modules for now
         self._named: list[str] = list(plan.get("later", ()))  # without those that were refused
         self._has_named = False  # the zygote in use has them
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
@@ -70,6 +71,10 @@ class Warming:
         self._lesson.begin_again()
         if has_changed:
             self._lesson.left_out.clear()
+        self.change_zygote()
+
+    def change_zygote(self) -> None:
+        """Another zygote is in use, so the imports of a fork of the old one are of no use."""
         self._has_named = False
         if self.zygote is not None:
             self._kill(self.zygote)
@@ -128,7 +133,8 @@ class Warming:
         self._resume(zygote)
         self.zygote, self._failures = None, 0
         self._lesson.left_out.update(zygote.left_out)
-        self._lesson.done(self._task)
+        if zygote.generation:
+            self._lesson.done(self._task, zygote.untested)
         self._has_named |= bool(self._task["named"])
         if self._task["reads_source"]:
             self._has_guessed, self._source_at = True, NEVER
@@ -152,7 +158,7 @@ class Warming:
 
     def _learns_at(self) -> float:
         news_at = self.workers.calm_at + self._plan["stagger_s"] if self._lesson.has_news else NEVER
-        return NEVER if self._off else min(news_at, self._source_at)
+        return NEVER if self._off or self.falls_back else min(news_at, self._source_at)
 
     def _forks_at(self) -> float:
         return min(self._learns_at(), self._named_at if self._named and not self._has_named else NEVER)
@@ -184,7 +190,7 @@ class Warming:
             self._report(in_use)
 
     def _fork(self, in_use: Zygote, now: float) -> None:
-        reads_source = now >= self._source_at and not self._off
+        reads_source = now >= self._source_at and not self._off and not self.falls_back
         named = self._named if not self._has_named and (reads_source or now >= self._named_at) else []
         learns = self._learns_at() < NEVER or in_use.generation > 0
         task = self._lesson.task(named, self._named, reads_source=reads_source)
@@ -206,6 +212,8 @@ class Warming:
         generation = in_use.generation if in_use is not None else 0
         is_learning |= generation > 0 and self.workers.has_unread_ends
         state = "learning" if is_learning else "learned" if generation else "waiting"
+        if self.falls_back:
+            state = "ended, because workers failed with the learned imports"
         body = {"is": "learning", "state": (self._off or state) if in_use else "off", "generation": generation}
         if body != self._reported:
             self._reported = body

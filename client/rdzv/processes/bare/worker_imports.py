@@ -62,7 +62,7 @@ class WorkerImports:
                 worker.log.announce_stop()
 
     def close(self, ident: int) -> Body:
-        """Forget a worker. Return the generation of its zygote, and how long it has run besides its imports."""
+        """Forget a worker. Return the generation of its zygote, how long it has run, and how it has ended."""
         if (worker := self._workers.pop(ident, None)) is None:
             return {}
         it = worker.log.imported
@@ -70,7 +70,8 @@ class WorkerImports:
             self._ended = [*self._ended[-READS:], worker]  # a restart must not wait for the lesson
         worker.log.close()
         ran_s = time.monotonic() - it.began_at - sum(it.seconds.values()) if it.began_at else 0.0
-        return {"generation": worker.generation, "ran_s": max(0.0, ran_s), "is_misfit": "" in it.outdated}
+        is_misfit = "" in it.outdated
+        return {"generation": worker.generation, "ran_s": max(0.0, ran_s), "is_misfit": is_misfit, "error": it.error}
 
     def read(self, now: float, generation: int) -> bool:
         """Read the logs. Return whether the zygote of this generation has modules that do not fit the script."""

@@ -14,7 +14,7 @@ Their only other descriptor is their socket.
 
 Messages to the spawner have a field `is`: ready; failed {text, missing}, before the zygote exits, where `missing` means
 that torch is not installed; importing {name}, before each module; refused {text}, for a skipped module that the user
-has named; left_out {modules}, as in a task.
+has named; left_out {modules}, as in a task; untested {modules}, for skipped steps.
 
 An intermediate process forks the new ones and exits at once, so the spawner adopts them.
 """
@@ -351,7 +351,7 @@ def main() -> Command:
     # Its destruction would take longer than all of this.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(imports))
     if (log := forked.log) is not None:
-        imports.exit.watch(lambda: log.is_being_stopped)
+        imports.exit.watch(log)
         log.start(surroundings.SurroundingsReader(imports.environ).read_if_changed)
     return command
 

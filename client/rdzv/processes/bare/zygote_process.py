@@ -38,6 +38,7 @@ class Zygote:
         self.import_began = NEVER
         self.refused: list[str] = []  # reasons for skipped modules that are not reported yet
         self.left_out: dict[str, list[str]] = {}  # as in a task
+        self.untested: list[str] = []  # modules that it has skipped, because they are not listed
         self.problem: Body = {}
         self.generation = 0  # numbers the zygotes with learned modules; 0: it has none
 
@@ -119,6 +120,8 @@ class Zygote:
                     self.refused.append(body["text"])
                 case "left_out":
                     self.left_out.update(body["modules"])
+                case "untested":
+                    self.untested = body["modules"]
                 case _:
                     self.problem = body
 

@@ -83,7 +83,7 @@ class Zygotes:
 
     @property
     def _in_use(self) -> Zygote | None:
-        return self._learned or self._zygote
+        return self._zygote if self._warming.falls_back else self._learned or self._zygote
 
     def has_pending_forks(self) -> bool:
         return any(order.is_worker for order, _ in self._forking.values())
@@ -111,10 +111,11 @@ class Zygotes:
     def read_source(self) -> None:
         self._warming.read_source()
 
-    def fall_back(self) -> None:
-        """Do without learned modules from now on."""
-        self._warming.end_learning("ended, because workers failed with the learned imports")
-        self._drop_learned()
+    def fall_back(self, *, is_on: bool) -> None:
+        """Do without learned modules, or use them again. Their zygote waits meanwhile."""
+        self._warming.falls_back = is_on
+        self._warming.change_zygote()
+        self._reserves.renew(self._learned_reserves if self._learned is not None and not is_on else 0)
 
     def begin_stop(self, keep: set[int], *, next_round: bool) -> None:
         self._warming.workers.announce_stop(keep)
@@ -310,7 +311,7 @@ class Zygotes:
 
     def advance(self, now: float, *, is_round: bool) -> None:
         """Do what is due. `is_round`: workers run, and no stop is in progress."""
-        if self._warming.is_outdated(now, self._in_use):
+        if self._warming.is_outdated(now, self._learned or self._zygote):
             self._drop_learned()
         if not self._forking and (warm := self._warming.take_ready()) is not None:
             self._use(warm)

@@ -20,6 +20,7 @@ In a worker:
 In the spawner:
     lesson.py        decides what the next zygote imports
 Everywhere:
+    tested.py        the packages that are learned by default
     hooks.py         observes imports and calls
     memory_file.py   makes files in memory
 

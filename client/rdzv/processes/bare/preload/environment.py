@@ -7,9 +7,8 @@ module differs from the one that the script would have imported.
 from __future__ import annotations
 
 import os
-import sys
 
-from .hooks import is_ours, is_standard, package_of
+from .hooks import callers, lineage, package_of
 from .journal import ONLY_ONCE
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -18,6 +17,9 @@ if TYPE_CHECKING:
     from typing import Any
 
     from .hooks import Hooks
+
+# Modules and packages that go through all variables only to start a program, or to find those with their own prefix.
+_SCANNERS = ONLY_ONCE | {"ctypes", "platform", "subprocess", "urllib", "fsspec.config", "networkx", "tqdm.utils"}
 
 
 def raw_environment() -> dict[bytes, bytes]:
@@ -56,10 +58,11 @@ class ImportEnvironment:
             return environ.decodevalue(raw_environment()[name])
 
         def go_through(_: object) -> None:
-            for name in _names_in_caller() if package_of(importing()) not in ONLY_ONCE else ():
-                self._read(importing(), name)
-            self._listed[importing()] = _named_after(importing())
-            self._next = iter(list(raw_environment()))
+            if _keeps_no_variables(importing()):
+                self._listed[importing()] = _named_after(importing())
+                self._next = iter(list(raw_environment()))
+            else:  # also if it is not set, as in a zygote that has only read the script
+                self.read_rank(importing())
 
         hooks.spy_method(os._Environ, "__getitem__", lambda _, key: self._read(importing(), os.fsencode(key)))
         hooks.spy_method(os._Environ, "__setitem__", change)
@@ -67,9 +70,12 @@ class ImportEnvironment:
         hooks.spy_method(os._Environ, "setdefault", set_default)
         hooks.spy_method(os._Environ, "__iter__", go_through)
 
+    def read_rank(self, module: str) -> None:
+        """Record that a module has got the rank in another way than from its variable."""
+        self._values.setdefault(module, {}).setdefault(b"RANK", raw_environment().get(b"RANK"))
+
     def _read(self, module: str, name: bytes) -> None:
-        # A copy of the whole environment does not count as a read of each variable.
-        if next(self._next, None) == name:
+        if next(self._next, None) == name:  # a part of a harmless copy
             return
         self._next = iter(())
         if name not in self._changed and name not in self._ignored:
@@ -127,12 +133,9 @@ class ImportEnvironment:
                 os.environb[name] = value
 
 
-def _names_in_caller() -> list[bytes]:
-    """Return the variables that the calling code may look up in its copy of the environment."""
-    frame = sys._getframe()
-    while frame.f_back is not None and (is_ours(frame) or is_standard(str(frame.f_globals.get("__name__")))):
-        frame = frame.f_back
-    return [it.encode() for it in frame.f_code.co_consts if isinstance(it, str) and it.isidentifier() and it.isupper()]
+def _keeps_no_variables(importing: str) -> bool:
+    """Return whether the code that goes through the environment now is known not to keep the rank from it."""
+    return package_of(importing) in ONLY_ONCE or any(not _SCANNERS.isdisjoint(lineage(it)) for it in callers())
 
 
 def _named_after(module: str) -> dict[bytes, bytes]:

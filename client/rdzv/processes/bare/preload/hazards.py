@@ -161,7 +161,7 @@ class Hazards(Observer):
             return
         self._is_checking = True
         try:
-            is_known = known.record_statement(self._recorder, name) or known.is_harmless(name) or is_standard(name)
+            is_known = known.repair(self._recorder, name) or known.is_harmless(name) or is_standard(name)
             reason = self._left_behind(start) or self._varying(name)
             if self._recorder.is_learning and not reason:
                 reason = _changed_setting(start) or ("" if is_known else _remembered(start, name))

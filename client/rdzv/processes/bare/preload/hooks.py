@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import gc
 import importlib.util
+import opcode
 import sys
 from functools import partial
 
@@ -50,6 +51,23 @@ def callers() -> list[str]:
                 break
         frame = frame.f_back
     return found
+
+
+def importer_of(name: str) -> str:
+    """Return the module whose own source names this import; empty: none, or a standard one.
+
+    A call of `import_module` counts only within a package. Hydra, for one, imports whatever a user's file names.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and (is_ours(frame) or frame.f_code.co_filename.startswith(IMPORT_SYSTEM)):
+        frame = frame.f_back
+    if frame is None or frame.f_code.co_filename.startswith("<"):
+        return ""
+    is_statement = frame.f_code.co_code[frame.f_lasti] == opcode.opmap["IMPORT_NAME"]
+    if frame.f_globals.get("__name__") == "importlib":
+        frame = frame.f_back or frame
+    module = str(frame.f_globals.get("__name__"))
+    return module if (is_statement or package_of(module) == package_of(name)) and not is_standard(module) else ""
 
 
 class Spy:

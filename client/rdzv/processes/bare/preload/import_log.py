@@ -5,10 +5,11 @@ the text is a letter and its fields, separated by tabs:
 
     R instant            the script begins, by CLOCK_MONOTONIC
     S json               the surroundings of the imports that follow
-    B name               an import begins
+    B name importer      an import begins; see hooks.importer_of
     E name seconds       it has ended; the time is without that of the imports in it
     F name seconds       it has failed
     O json               learned modules that do not fit this worker, each with the reason
+    X json               the uncaught exception that ends the worker
 
 Threads and forked children of the worker write without a lock. A line that they damage is skipped.
 """
@@ -23,7 +24,7 @@ import os
 from json import dumps, loads  # by name, because the script may patch these modules
 from time import monotonic
 
-from .hooks import Hooks
+from .hooks import Hooks, importer_of
 from .memory_file import memory_file
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -64,7 +65,7 @@ class LogWriter:
             if name not in self._begun:  # a script may try a missing module in each step
                 if (surroundings := read_surroundings()) is not None:
                     self._write(f"S\t{dumps(surroundings)}")
-                self._write(f"B\t{name}")
+                self._write(f"B\t{name}\t{importer_of(name)}")
 
         def end(name: str, error: BaseException | None) -> None:
             stack = self._open[_thread.get_ident()]
@@ -82,6 +83,10 @@ class LogWriter:
     def outdated(self, reasons: Mapping[str, str]) -> None:
         self._write(f"O\t{dumps(reasons)}")
 
+    def ends_by(self, error: BaseException) -> None:
+        with contextlib.suppress(Exception):  # of the user's __str__
+            self._write(f"X\t{dumps(f'{type(error).__name__}: {error}'.splitlines()[0][:300])}")
+
     def _write(self, line: str) -> None:
         data = line.encode(errors="replace") + b"\n"
         start = _TEXT + self._end[0]
@@ -96,9 +101,11 @@ class Imported:
     def __init__(self) -> None:
         self.began_at = 0.0  # of the script; 0: not yet
         self.names: dict[str, Surroundings] = {}  # in the order in which the imports began
+        self.importers: dict[str, str] = {}
         self.seconds: dict[str, float] = {}  # of those that have ended
         self.failed: set[str] = set()
         self.outdated: dict[str, str] = {}
+        self.error = ""
         self._surroundings: Surroundings = {}
 
     @property
@@ -108,7 +115,8 @@ class Imported:
     def add(self, line: str) -> None:
         """Raises ValueError for a damaged line."""
         match line.split("\t"):
-            case ["B", name]:
+            case ["B", name, importer]:
+                self.importers.setdefault(name, importer)
                 self.names.setdefault(name, self._surroundings)
             case ["E" | "F" as kind, name, seconds] if name in self.names:
                 self.seconds.setdefault(name, float(seconds))
@@ -117,6 +125,8 @@ class Imported:
                 self._surroundings = loads(text)
             case ["O", text] if text.startswith("{"):
                 self.outdated.update(loads(text))
+            case ["X", text] if text.startswith('"'):
+                self.error = loads(text)
             case ["R", instant]:
                 self.began_at = float(instant)
             case _:

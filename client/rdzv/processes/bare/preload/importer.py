@@ -20,6 +20,7 @@ from .journal import ONLY_ONCE
 from .patches import Patches
 from .recorder import Observer, Recorder, namespace
 from .surroundings import Stage
+from .tested import is_listed
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -61,6 +62,7 @@ class Importer(Observer):
         self._expected: list[str] = []  # the imports of the script
         self._named: list[str] = []
         self._left_out: dict[str, list[str]] = {}  # as in Task
+        self._untested: set[str] = set()  # steps that were skipped
         self._varies: dict[str, list[str]] = {}
         self._knows_variables = False
         self._is_spoilt = False  # a module that is left out has run in this process
@@ -85,19 +87,22 @@ class Importer(Observer):
         self._knows_variables = bool(task["surroundings"])
         self._rested_at = time.thread_time() if task["is_slow"] else None
         stage, patches = Stage(self.environment.before), Patches(self._journal)
-        steps: list[Step] = [*task["steps"], *((name, len(task["surroundings"]) - 1, []) for name in task["named"])]
-        self._expected += [name for name, _, _ in task["steps"]]
+        vouched, last = {*task["vouched"], *self._recorder.trusted}, len(task["surroundings"]) - 1
+        steps: list[Step] = [*task["steps"], *((name, last, [], "") for name in task["named"])]
+        self._expected += [name for name, *_ in task["steps"]]
         self._named += task["named"]
         if task["steps"]:
             self.stamps.add_sites()
         with contextlib.closing(stage), self._recording(checks=True) as hooks, self._checking(hooks, stage):
             self._recorder.observers.append(patches)
-            for name, surroundings, attributes in steps:
+            for name, surroundings, attributes, importer in steps:
                 with contextlib.suppress(OSError):
                     stage.set_up(task["surroundings"][surroundings] if surroundings >= 0 else {})
                 self._recorder.learns = name not in self._recorder.trusted
-                self._take_step(name, attributes, patches, option if name in task["named"] else "")
+                if self._may_learn(name, importer, vouched):
+                    self._take_step(name, attributes, patches, option if name in task["named"] else "")
         self._report_left_out()
+        self.report({"is": "untested", "modules": sorted(self._untested.difference(self._journal.records))})
         if self._is_spoilt:
             raise Unfit("")
 
@@ -144,12 +149,21 @@ class Importer(Observer):
 
     # ------------------------------------------------------------------------------------------------ steps
 
+    def _may_learn(self, name: str, importer: str, vouched: set[str]) -> bool:
+        """Return whether a module is listed, or one that the zygote has learned imports it."""
+        package = package_of(name)
+        is_new = package not in sys.modules and package not in self._left_out and package not in self._untested
+        if is_new and self._recorder.is_learning and is_users(package):
+            self._left_out[package] = [package, NOT_INSTALLED]
+        if is_listed(name, vouched) or importer in self._journal.records or package in self._left_out:
+            return True
+        self._untested.add(name)
+        return False
+
     def _take_step(self, name: str, attributes: list[str], patches: Patches, option: str) -> None:
         """Import a module, and then take attributes from it, which may import more."""
         for part in lineage(name):
             self._forget_if_outdated(part)
-            if self._recorder.is_learning and "." not in part and part not in sys.modules and is_users(part):
-                self._left_out[part] = [part, NOT_INSTALLED]
             if part in self._left_out and not option:
                 return
             if part not in sys.modules:

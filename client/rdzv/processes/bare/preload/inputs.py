@@ -8,6 +8,7 @@ import types
 from functools import partial
 
 from .hooks import MISSING, Spy, callers, package_of
+from .journal import ONLY_ONCE
 from .recorder import Observer, namespace
 from .surroundings import has_log_handlers, working_directory
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
     from .surroundings import Stage
 
 _IS_FUNCTION = 1  # inspect.CO_OPTIMIZED
+_C10D = "torch.distributed.distributed_c10d"
 PLAIN = (str, int, float, bool, type(None))
 
 
@@ -30,7 +32,7 @@ class Inputs(Observer):
     def __init__(self, recorder: Recorder, hooks: Hooks, stage: Stage, stamps: Stamps) -> None:
         import logging
 
-        self._recorder, self._stage, self._stamps = recorder, stage, stamps
+        self._recorder, self._stage, self._stamps, self._hooks = recorder, stage, stamps, hooks
         self._code: dict[str, types.CodeType] = {}  # of the imports in progress
         self._streams = {"stdout": sys.stdout, "stderr": sys.stderr}
         self._references: dict[str, int] = {}
@@ -44,6 +46,18 @@ class Inputs(Observer):
         hooks.spy_method(logging.Logger, "hasHandlers", self._reads_handlers)
         hooks.replace(sys, "argv", MISSING)
         hooks.replace(sys, "__getattr__", self._reads_arguments)
+        self._watch_process_group()
+
+    def _watch_process_group(self) -> None:
+        """All of torch's questions to the default group, such as `get_rank`, read this property."""
+        world = namespace(sys.modules.get(_C10D)).get("_World")
+        if world is not None and isinstance(plain := vars(world).get("default_pg"), property):
+            self._hooks.replace(world, "default_pg", plain.getter(partial(self._asks_group, plain)))
+
+    def _asks_group(self, plain: property, world: object) -> object:
+        if (record := self._recorder.current) is not None and package_of(record.name) not in ONLY_ONCE:
+            self._recorder.environment.read_rank(record.name)
+        return plain.__get__(world)
 
     def _require(self, what: str, read: Callable[[], object], value: object) -> None:
         if (record := self._recorder.current) is not None:
@@ -95,6 +109,8 @@ class Inputs(Observer):
         return {name: sys.getrefcount(stream) for name, stream in self._streams.items()}
 
     def end(self, name: str) -> None:
+        if name == _C10D:
+            self._watch_process_group()
         code, record = self._code.pop(name, None), self._recorder.current
         if code is not None and record is not None:
             _add_attributes(record, _names_in(code))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import importlib.util
 import os
@@ -11,6 +12,8 @@ import time
 from functools import cache
 
 _STANDARD = os.path.dirname(os.path.realpath(os.__file__))
+# torch imports our plugin for torchrun, and must stay preloaded also if rdzv is an editable install.
+_RDZV = os.path.realpath(__file__).rpartition(f"{os.sep}processes{os.sep}")[0]
 _SITES = ("site-packages", "dist-packages")
 # A local disk answers for all files of a large script in a tenth of this time. A file server may need seconds.
 CHECK_S = 0.1
@@ -19,14 +22,22 @@ _IN_CHANGES = 0x2 | 0x4 | 0x40 | 0x80 | 0x200 | 0x400 | 0x800  # inotify: a writ
 
 @cache
 def is_installed(folder: str) -> bool:
-    """Return whether this folder is in the standard library, or where installers copy packages. Editable installs point
-    to other places."""
-    real = os.path.realpath(folder)
-    return any(part in _SITES for part in real.split(os.sep)) or (real + os.sep).startswith(_STANDARD + os.sep)
+    """Return whether this folder is in the standard library, or where installers put packages, also with `pip install
+    --target`. Editable installs point to other places."""
+    parent, name = os.path.split(folder := os.path.abspath(folder))
+    if name in _SITES or os.path.realpath(folder) in (_STANDARD, _RDZV):
+        return True
+    if os.path.islink(folder) and is_installed(os.path.realpath(folder)):
+        return True
+    with contextlib.suppress(OSError):
+        if folder in sys.path[1:] and any(it.endswith(".dist-info") for it in os.listdir(folder)):
+            return True
+    return parent != folder and is_installed(parent)
 
 
 def is_installed_file(path: str) -> bool:
-    return is_installed(os.path.dirname(os.path.realpath(path) if os.path.islink(path) else path))
+    """Return whether the import system has found this file among installed ones. It may be a symlink, as uv makes."""
+    return is_installed(os.path.dirname(path))
 
 
 def is_users(package: str) -> bool:
@@ -72,7 +83,8 @@ class Stamps:
             return
         libc = ctypes.CDLL(None)
         self._events = libc.inotify_init1(os.O_CLOEXEC)
-        folders = set(map(os.path.dirname, self._rest))
+        targets = map(os.path.realpath, filter(os.path.islink, self._rest))
+        folders = set(map(os.path.dirname, (*self._rest, *targets)))
         if any(libc.inotify_add_watch(self._events, it, _IN_CHANGES) < 0 and os.path.isdir(it) for it in folders):
             self.close()
         self._main.update({path: stamp for path, stamp in self._rest.items() if _stamp(path) != stamp})

@@ -11,6 +11,7 @@ from .journal import ONLY_ONCE
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from types import CodeType
     from typing import Any
 
@@ -22,6 +23,7 @@ LOAD_VARIABLES = {"JE_ARROW_MALLOC_CONF": "background_thread:false"}
 
 # Modules and packages whose use of the pid, the time or random numbers at import does no harm.
 _HARMLESS = ONLY_ONCE | {
+    "deepspeed.ops.op_builder",  # creates the accelerator; that of the CPU asks how much memory the process has
     "filelock",  # compares the pid to notice a fork
     "fsspec.spec",  # likewise
     "joblib._multiprocessing_helpers",  # names a semaphore, and removes it
@@ -34,7 +36,7 @@ _RANKS = ("RANK", "LOCAL_RANK", "SLURM_PROCID", "JSM_NAMESPACE_RANK")
 # Module → the target of the one assignment that depends on the process, and the variables that it reads. Each worker
 # runs this statement again.
 _REPEATED: dict[str, tuple[str, tuple[str, ...]]] = {
-    "accelerate.commands.menu.helpers": ("(TERMINAL_WIDTH, _)", ("COLUMNS", "LINES")),
+    "accelerate.commands.menu.helpers": ("TERMINAL_WIDTH, _", ("COLUMNS", "LINES")),
     "lightning.fabric.utilities.rank_zero": ("rank_zero_only.rank", _RANKS),
     "lightning_fabric.utilities.rank_zero": ("rank_zero_only.rank", _RANKS),
     "rich.style": ("_id_generator", ()),
@@ -47,27 +49,79 @@ def is_harmless(module: str) -> bool:
     return not _HARMLESS.isdisjoint(lineage(module))
 
 
-def record_statement(recorder: Recorder, module: str) -> bool:
-    """Make the known statement of the running module an effect. Return False if this version has none."""
-    if module not in _REPEATED or module not in sys.modules:
+def repair(recorder: Recorder, module: str) -> bool:
+    """Make the running module independent of this process. Return False if its version is not the known one."""
+    if module not in sys.modules:
         return False
-    import ast
-
+    attributes = vars(sys.modules[module]) if module in _REPAIRS or module in _REPEATED else {}
+    if module in _REPAIRS:
+        with contextlib.suppress(AttributeError, KeyError, TypeError):
+            return _REPAIRS[module](recorder, attributes)
+    if module not in _REPEATED:
+        return False
     target, variables = _REPEATED[module]
-    attributes = vars(sys.modules[module])
-    body = ast.parse(attributes["__loader__"].get_source(module) or "").body
-    found: list[ast.stmt] = [it for it in body if isinstance(it, ast.Assign) and ast.unparse(it.targets[0]) == target]
-    if len(found) != 1:
+    if (assignment := _statement(attributes, f"{target} = ")) is None:
         return False
-    assignment = compile(ast.Module(found, []), attributes["__file__"], "exec")
     deletion = compile(f"del {target}", attributes["__file__"], "exec")
     recorder.environment.forget(module, variables)
     return recorder.add(lambda: exec(assignment, attributes), lambda: _delete(deletion, attributes))
 
 
+def _statement(attributes: dict[str, Any], start: str) -> CodeType | None:
+    """Return the only statement at the top level of a module that starts with this text."""
+    import ast
+
+    body = ast.parse(attributes["__loader__"].get_source(attributes["__name__"]) or "").body
+    # Python 3.10 puts a tuple of targets in parentheses.
+    found = [it for it in body if ast.unparse(it).lstrip("(").replace(") =", " =", 1).startswith(start)]
+    return compile(ast.Module(found, []), attributes["__file__"], "exec") if len(found) == 1 else None
+
+
 def _delete(deletion: CodeType, attributes: dict[str, Any]) -> None:
     with contextlib.suppress(AttributeError, NameError):  # two modules may set the same attribute
         exec(deletion, attributes)
+
+
+def _wandb_pid(_: Recorder, attributes: dict[str, Any]) -> bool:
+    """The default of one setting is the pid at the import."""
+    field = attributes["Settings"].model_fields["x_stats_pid"]
+    field.default = sys.modules["pydantic_core"].PydanticUndefined
+    field.default_factory = sys.modules["posix"].getpid
+    return bool(attributes["Settings"].model_rebuild(force=True))
+
+
+def _new_folder(recorder: Recorder, folder: Any, suffix: str) -> bool:
+    """Others keep the object of this temporary folder, so each worker gives the same object a new one."""
+    if type(folder) is not sys.modules["tempfile"].TemporaryDirectory or not folder.name.endswith(suffix):
+        return False
+    folder.cleanup()
+    recorder.environment.forget(recorder.stack[-1].name, ("TMPDIR", "TEMP", "TMP"))
+    return recorder.add(lambda: type(folder).__init__(folder, suffix))
+
+
+def _deepspeed_barrier(recorder: Recorder, attributes: dict[str, Any]) -> bool:
+    """The default group is the default argument of two methods. They ask for it again if it is None."""
+    recorder.environment.forget(attributes["__name__"], ("RANK",))
+    return True
+
+
+def _wandb_console(recorder: Recorder, attributes: dict[str, Any]) -> bool:
+    """It wraps `write` of both streams, which may be other objects in a worker."""
+    patch = _statement(attributes, "try:\n    _patch(sys.stdout, ")
+    if patch is None or recorder.current is None:
+        return False
+    del sys.stdout.write, sys.stderr.write
+    recorder.current.conditions.clear()
+    return recorder.add(lambda: exec(patch, attributes))
+
+
+_REPAIRS: dict[str, Callable[[Recorder, dict[str, Any]], bool]] = {
+    "deepspeed.comm.torch": _deepspeed_barrier,
+    "wandb.sdk.artifacts.artifact": lambda it, names: _new_folder(it, names["Artifact"]._TMP_DIR, "wandb-artifacts"),
+    "wandb.sdk.data_types._private": lambda it, names: _new_folder(it, names["MEDIA_TMP"], "wandb-media"),
+    "wandb.sdk.lib.console_capture": _wandb_console,
+    "wandb.sdk.wandb_settings": _wandb_pid,
+}
 
 
 def renew(modules: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from .hooks import is_standard, lineage, package_of
+from .tested import UNTESTED
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -12,7 +13,8 @@ if TYPE_CHECKING:
     from .import_log import Imported
     from .surroundings import Surroundings
 
-    Step: TypeAlias = tuple[str, int, list[str]]  # a module, the index of its surroundings, names to take from it
+    # A module, the index of its surroundings, names to take from it, and the module that has imported it.
+    Step: TypeAlias = tuple[str, int, list[str], str]
 
     class Task(TypedDict):
         steps: list[Step]
@@ -20,6 +22,7 @@ if TYPE_CHECKING:
         reads_source: bool  # the steps are those of the script's source
         named: list[str]  # modules that the user has named; they come after the steps
         trusted: list[str]  # the user has named these too, but they are only imported as steps
+        vouched: list[str]  # packages that the user has added to the tested ones
         is_slow: bool
         varies: dict[str, list[str]]  # module → variables that have no single value at its import; "": all modules
         left_out: dict[str, list[str]]  # module → the module that is the cause, and what that one does
@@ -33,6 +36,7 @@ def named_task(named: Sequence[str], *, is_slow: bool) -> Task:
         "reads_source": False,
         "named": list(named),
         "trusted": [],
+        "vouched": [],
         "is_slow": is_slow,
         "varies": {},
         "left_out": {},
@@ -40,15 +44,18 @@ def named_task(named: Sequence[str], *, is_slow: bool) -> Task:
 
 
 class Lesson:
-    """`varies`: the variables that the launcher sets for each worker and round."""
+    """`varies`: the variables that the launcher sets for each worker and round. `vouched`: as in Task."""
 
-    def __init__(self, varies: Iterable[str]) -> None:
+    def __init__(self, varies: Iterable[str], vouched: Iterable[str]) -> None:
+        self._vouched = list(vouched)
+        self._importers: dict[str, str] = {}
         self._names: dict[str, Surroundings] = {}
         self._seconds: dict[str, float] = {}
         self._varies: dict[str, set[str]] = {"": set(varies)}
         self._tried: set[str] = set()  # by the zygote in use
         self._was_outdated: set[str] = set()
         self.left_out: dict[str, list[str]] = {}
+        self._untested: set[str] = set()  # the zygote in use has skipped them
 
     @property
     def has_news(self) -> bool:
@@ -65,6 +72,7 @@ class Lesson:
             if name.endswith("__main__") or not unusable.isdisjoint(lineage(name)):
                 continue
             self._seconds[name] = imported.seconds[name]
+            self._importers.setdefault(name, imported.importers[name])
             first = self._names.setdefault(name, surroundings)
             if (pair := (id(first), id(surroundings))) not in differences:
                 changed = first.get("env", {}).items() ^ surroundings.get("env", {}).items()
@@ -91,19 +99,20 @@ class Lesson:
         surroundings = {id(it): it for it in self._names.values()}
         index = {key: number for number, key in enumerate(surroundings)}
         task = named_task(named, is_slow=not new and not reads_source)
-        task["steps"] = [(name, index[id(it)], []) for name, it in new.items()]
+        task["steps"] = [(name, index[id(it)], [], self._importers[name]) for name, it in new.items()]
         task["surroundings"] = list(surroundings.values())
-        task["reads_source"], task["trusted"] = reads_source, list(trusted)
+        task["reads_source"], task["trusted"], task["vouched"] = reads_source, list(trusted), self._vouched
         task["varies"] = {name: sorted(variables) for name, variables in self._varies.items()}
         task["left_out"] = dict(self.left_out)
         return task
 
-    def done(self, task: Task) -> None:
-        self._tried.update(name for name, _, _ in task["steps"])
+    def done(self, task: Task, untested: Iterable[str]) -> None:
+        self._tried.update(name for name, *_ in task["steps"])
+        self._untested = set(untested)
 
     def not_preloaded(self) -> list[tuple[str, str, float]]:
         """Return each package that workers import themselves, the reason, and the seconds. The slowest comes first."""
-        reasons: dict[str, str] = {}
+        reasons = {package_of(name): f"it {UNTESTED}" for name in self._untested}
         for name, (cause, does) in self.left_out.items():
             if name == cause:
                 reasons[package_of(name)] = f"it {does}" if "." not in name else f"{name} {does}"
@@ -111,7 +120,7 @@ class Lesson:
                 reasons.setdefault(package_of(name), f"it imports {cause}, which {does}")
         seconds = dict.fromkeys(reasons, 0.0)
         for name, took_s in self._seconds.items():
-            if package_of(name) in reasons and any(part in self.left_out for part in lineage(name)):
+            if name in self._untested or any(part in self.left_out for part in lineage(name)):
                 seconds[package_of(name)] += took_s
         found = [(name, reasons[name], seconds[name]) for name in reasons if seconds[name] or not is_standard(name)]
         return sorted(found, key=lambda it: (-it[2], it[0]))

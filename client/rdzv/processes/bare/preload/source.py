@@ -10,6 +10,7 @@ from importlib.machinery import PathFinder
 
 from .hooks import lineage, package_of
 from .installed import is_users
+from .tested import TESTED, is_listed
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ FILES_MAX = 2000
 
 
 def add_imports(task: Task, script: str, module: str | None) -> None:
-    """Add the imports of a script or of `-m module` to a task, with those of the user's modules that it imports."""
+    """Add the imports of a script or of `-m module` to a task, with those of its modules that are not learned."""
     reader = _Reader(task, module)
     if module is None:
         reader.read(os.path.join(script, "__main__.py") if os.path.isdir(script) else script, "")
@@ -36,7 +37,8 @@ def add_imports(task: Task, script: str, module: str | None) -> None:
 class _Reader(ast.NodeVisitor):
     def __init__(self, task: Task, main: str | None) -> None:
         self._task = task
-        self._main = package_of(main or "")
+        self._main = {package_of(main or "")} - TESTED  # its import may run the training
+        self._listed = {*task["vouched"], *task["trusted"]}
         self._files: set[str] = set()
         self._steps: set[tuple[str, ...]] = set()
         self.package = ""  # of the file that is being read
@@ -59,7 +61,7 @@ class _Reader(ast.NodeVisitor):
             self.package, self.aliases = outer
 
     def follow(self, module: str) -> None:
-        """Read a module of the user and its packages, as far as they exist."""
+        """Read a module and its packages, as far as they exist."""
         folders: Sequence[str] | None = None
         for name in lineage(module):
             if (spec := PathFinder.find_spec(name.rpartition(".")[2], folders) or _editable(name)) is None:
@@ -72,11 +74,11 @@ class _Reader(ast.NodeVisitor):
         if not module or "__main__" in (*module.split("."), *names) or (module, *names) in self._steps:
             return
         self._steps.add((module, *names))
-        if package_of(module) == self._main or is_users(package_of(module)):
+        if package_of(module) in self._main or not is_listed(module, self._listed) or is_users(package_of(module)):
             for name in (module, *(f"{module}.{name}" for name in names)):
                 self.follow(name)
         else:
-            self._task["steps"].append((module, len(self._task["surroundings"]) - 1, list(names)))
+            self._task["steps"].append((module, len(self._task["surroundings"]) - 1, list(names), ""))
 
     def _set(self, name: ast.expr | None, value: ast.expr, *, is_default: bool = False) -> None:
         if not isinstance(name, ast.Constant) or not isinstance(name.value, str):

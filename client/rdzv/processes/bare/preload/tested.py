@@ -1,0 +1,28 @@
+"""The packages that a zygote learns by default. Pure.
+
+No observer sees all that an import reads and does. So a package is learned only if `make test-packages` compares it in
+a forked worker and in a new Python, or if the user vouches for it.
+"""
+
+from __future__ import annotations
+
+from .hooks import is_standard, lineage
+
+TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+_PACKAGES = """
+    PIL accelerate datasets deepspeed einops h5py huggingface_hub hydra lightning matplotlib numpy omegaconf
+    opentelemetry pandas peft psutil pyarrow pydantic pytorch_lightning requests rich safetensors scipy sentencepiece
+    sklearn tensorboard tiktoken timm tokenizers torch torchdata torchmetrics torchtitan torchvision tqdm transformers
+    trl tyro wandb yaml rdzv"""
+TESTED = frozenset(_PACKAGES.split())
+# `rdzvctl startup` knows this reason by the name of the option.
+UNTESTED = "is neither tested nor in --learn-packages"
+
+
+def is_listed(module: str, vouched: Iterable[str]) -> bool:
+    """Return whether a module may be learned whatever imports it. `vouched`: the names that the user has given."""
+    names = set(lineage(module))
+    return is_standard(module) or not names.isdisjoint(TESTED) or not names.isdisjoint(vouched)
