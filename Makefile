@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -113,10 +113,14 @@ test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hu
 
 $(VENV)/.installed-packages: $(VENV)/.installed
 	$(INSTALL) --quiet --editable '.[packages]'
+	$(INSTALL) --quiet --no-deps --upgrade --target build/packages timm torchtitan==0.2.2
 	@touch $@
 
-test-packages: $(VENV)/.installed-packages newest-torch  ## compare common packages in forked workers and in new Pythons
-	$(WITH_NEW_TORCH) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
+# timm and torchtitan need torchvision and Triton, which only the newest torch has beside it.
+WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
+
+test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned packages in forked workers and in new Pythons
+	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
@@ -140,8 +144,11 @@ SEED ?=
 chaos: $(VENV)/.installed  ## cause random faults in a real job for MINUTES (60), from SEED; needs root
 	$(BIN)/python -m tests.chaos soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-bench: $(VENV)/.installed-packages  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
-	$(BIN)/python -m tests.bench all --plot docs/restarts.svg
+bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
+	$(BIN)/python -m tests.bench all
+
+bench-programs: $(VENV)/.installed-packages newest-torch  ## only the restarts of three public programs, and the plot (10 minutes)
+	$(WITH_PACKAGES) $(BIN)/python -m tests.bench sft torchtitan deepspeed --repeat 2 --plot docs/restarts.svg
 
 lease-schedules: $(VENV)/.installed  ## run 200,000 schedules of --on-daemon-loss=stop (15 minutes)
 	SCHEDULES=200000 $(BIN)/python -m pytest -s --timeout=0 -o faulthandler_timeout=0 tests/sim/test_worker_lease.py -k beside

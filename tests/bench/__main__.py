@@ -11,7 +11,20 @@ from pathlib import Path
 
 import rdzv
 import rendezvousd
-from tests.bench import ask, durable, gpu, host_loss, plot, real_scripts, scale, scenarios, siege, state_costs, watchers
+from tests.bench import (
+    ask,
+    durable,
+    gpu,
+    host_loss,
+    plot,
+    public_programs,
+    real_scripts,
+    scale,
+    scenarios,
+    siege,
+    state_costs,
+    watchers,
+)
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
 
@@ -26,6 +39,9 @@ OTHERS = {
 }
 HELP = """\
 benchmarks:
+  sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
+  torchtitan  the same for torchtitan's debug model
+  deepspeed   the same for TRL's DPO script with DeepSpeed
   real        worker SIGKILL -> first step of Trainer, DDP with scikit-learn, Lightning; time and memory of learning
   cold        the first start of Trainer, and a kill before anything is learned, with and without learning
   steps       the steps of Trainer while the zygote learns
@@ -50,7 +66,7 @@ benchmarks:
   state_step       what world.step() adds to a step, with a state of 500 MB
   state_transfer   this state to a new worker, against one tensor of its size; time and memory
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
-  all         each of them
+  all         each of them except the first three, which need the newest torch (make bench-programs)
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a
 quiet machine.
@@ -66,7 +82,10 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
-        "names", nargs="+", choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, "all"], metavar="NAME"
+        "names",
+        nargs="+",
+        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, *public_programs.BENCHES, "all"],
+        metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
     parser.add_argument(
@@ -88,7 +107,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--idle", type=float, default=20.0, metavar="S", help="scale, watch: seconds of idling (20)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything that was measured to FILE")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="real: draw the times as an SVG file")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw sft, torchtitan and deepspeed as an SVG file")
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
@@ -123,8 +142,8 @@ def main(arguments: list[str] | None = None) -> int:
                 tables["scale"] = measured
             elif name == "watch":
                 tables["watch"] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
-            elif name in OTHERS:
-                cases += OTHERS[name](options.repeat)
+            elif bench := OTHERS.get(name) or public_programs.BENCHES.get(name):
+                cases += bench(options.repeat)
             else:
                 cases += scenarios.run(name, options.repeat, options.peer_repeat, options.side)
         except BenchFailed as failure:
@@ -135,7 +154,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.json:
         write_json(options.json, cases, tables)
     if options.plot and not plot.draw(cases, options.plot):
-        print(f"{options.plot} is not drawn: it needs all results of the benchmark real", file=sys.stderr)
+        print(f"{options.plot} is not drawn: it needs all results of sft, torchtitan and deepspeed", file=sys.stderr)
         failed = True
     return int(failed)
 

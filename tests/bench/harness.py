@@ -85,6 +85,10 @@ class Scenario:
         self._logs[process.pid] = log
         return process
 
+    def log_of(self, process: subprocess.Popen[bytes]) -> Path:
+        """Return the file with the output of a process."""
+        return self._logs[process.pid]
+
     def events(self) -> list[FirstReduce]:
         """Return everything written so far, without an incomplete last line."""
         if not self.events_file.exists():

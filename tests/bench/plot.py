@@ -1,10 +1,12 @@
-"""Draw the restart times of real scripts as an SVG file, for the README."""
+"""Draw the restart times of public programs as an SVG file, for the README."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-TITLES = {"trainer": "Transformers Trainer", "sklearn": "DDP, scikit-learn, loader processes", "lightning": "Lightning"}
+from tests.bench.public_programs import OWN
+
+TITLES = {"sft": "TRL's SFT script", "torchtitan": "torchtitan's debug model", "deepspeed": "TRL's DPO with DeepSpeed"}
 SIDES = {"torchrun": ("torchrun", "#8c959f"), "ours": ("rdzvrun", "#2da44e")}
 
 
@@ -14,7 +16,7 @@ def draw(cases, path: Path) -> bool:
         title: case
         for name, title in TITLES.items()
         for case in cases
-        if case.title.startswith(f"real, {name}, ") and case.values.keys() >= SIDES.keys()
+        if case.title.startswith(f"public, {name}, ") and case.values.keys() >= SIDES.keys()
     }
     if len(rows) < len(TITLES):
         return False
@@ -29,13 +31,17 @@ def draw(cases, path: Path) -> bool:
                 spread = [[median - min(values)], [max(values) - median]]
                 axes.barh(at + offset, median, 0.38, xerr=spread, color=colour, label=label * (at == 0))
                 axes.annotate(
-                    f"{median:.2g} s", (max(values), at + offset), (5, 0), textcoords="offset points", va="center"
+                    f"{median:.1f} s", (max(values), at + offset), (5, 0), textcoords="offset points", va="center"
                 )
+        own = [
+            case.median(OWN) for name in TITLES for case in cases if f" {name}:" in case.title and OWN in case.values
+        ]
+        axes.barh([at + 0.2 for at in range(len(own))], own, 0.38, color="#0f5323", label=f"of which {OWN}")
         axes.set_yticks(range(len(rows)), list(rows))
         axes.set_xlabel("seconds from a killed worker to the next training step (median and range)")
         axes.invert_yaxis()
         axes.margins(x=0.08)
         axes.spines[["top", "right"]].set_visible(False)
-        plot.legend(loc="outside upper center", ncols=2, frameon=False)
+        plot.legend(loc="outside upper center", ncols=3, frameon=False)
         plot.savefig(path, metadata={"Date": None, "Creator": None})
     return True

@@ -28,31 +28,31 @@ def restarts(repeat):
     """Kill a worker of one job again and again. Ours has learned before the first kill."""
     cases = []
     for name, worker in WORKLOADS.items():
-        restart = _case(cases, f"real, {name}, 1 node x 2 workers: worker SIGKILL -> first step")
-        learning = _case(cases, f"real, {name}: first step -> learning is complete, without a free core")
-        memory = _case(cases, f"real, {name}: PSS of a worker of torchrun, and what learning adds to a node", "MB")
+        restart = new_case(cases, f"real, {name}, 1 node x 2 workers: worker SIGKILL -> first step")
+        learning = new_case(cases, f"real, {name}: first step -> learning is complete, without a free core")
+        memory = new_case(cases, f"real, {name}: PSS of a worker of torchrun, and what learning adds to a node", "MB")
         for side in (Torchrun(worker=worker), Ours(worker=worker)):
             with scenario() as scene:
                 first_step_at = _start(side, scene, workers=2)
-                before = _node_mb(scene)
+                before = node_mb(scene)
                 if isinstance(side, Ours):
-                    learning.add(side.name, _wait_for_state(side, "learned") - first_step_at)
+                    learning.add(side.name, wait_for_state(side, "learned") - first_step_at)
                 settle(side)
                 worker_mb = _mb(psutil.Process(scene.events()[-1].pid))
-                memory.add(side.name, _node_mb(scene) - before if isinstance(side, Ours) else worker_mb)
+                memory.add(side.name, node_mb(scene) - before if isinstance(side, Ours) else worker_mb)
                 for _ in range(max(repeat, KILLS)):
                     restart.add(side.name, _kill_worker(scene))
                     settle(side)
                 if isinstance(side, Ours):
-                    memory.add("ours, restarted", _node_mb(scene) - before)
+                    memory.add("ours, restarted", node_mb(scene) - before)
     return cases
 
 
 def cold(repeat):
     """Measure the first start, and a kill when the zygote has just begun to learn."""
     cases, worker = [], WORKLOADS["trainer"]
-    start = _case(cases, "cold, trainer: launch -> first step", peer=NO_LEARNING)
-    early = _case(cases, "cold, trainer: worker SIGKILL 3 s after the first step -> first step", peer=NO_LEARNING)
+    start = new_case(cases, "cold, trainer: launch -> first step", peer=NO_LEARNING)
+    early = new_case(cases, "cold, trainer: worker SIGKILL 3 s after the first step -> first step", peer=NO_LEARNING)
     for _ in range(repeat):
         for side in (Ours(name=NO_LEARNING, worker=worker, options=("--no-learn-imports",)), Ours(worker=worker)):
             with scenario() as scene:
@@ -68,11 +68,11 @@ def cold(repeat):
 def steps(repeat):
     """Compare the steps of one worker while the zygote learns on another core with those afterwards."""
     cases = []
-    case = _case(cases, "steps, trainer, 1 worker: mean time of a step", "ms", peer="afterwards")
+    case = new_case(cases, "steps, trainer, 1 worker: mean time of a step", "ms", peer="afterwards")
     for _ in range(repeat):
         with scenario() as scene:
             _start(side := Ours(worker=WORKLOADS["trainer"]), scene, workers=1)
-            began, ended = _wait_for_state(side, "learning"), _wait_for_state(side, "learned")
+            began, ended = wait_for_state(side, "learning"), wait_for_state(side, "learned")
             time.sleep(ended - began)
             instants = [float(line) for line in (scene.folder / "steps").read_text().splitlines()[:-1]]
             for name, since, until in (("while it learns", began, ended), ("afterwards", ended, time.time())):
@@ -83,7 +83,7 @@ def steps(repeat):
 def spare(repeat):
     """Kill all processes of one of two nodes. A third one has waited, and has never run the script."""
     cases, worker = [], WORKLOADS["trainer"]
-    case = _case(cases, "spare, trainer, 2 nodes x 1 worker: a node dies -> first step with the spare")
+    case = new_case(cases, "spare, trainer, 2 nodes x 1 worker: a node dies -> first step with the spare")
     for side in (Torchrun(worker=worker), Ours(worker=worker)):
         with scenario() as scene:
             _start(side, scene, workers=1, nodes=2)
@@ -102,7 +102,7 @@ def spare(repeat):
     return cases
 
 
-def _case(cases, title, unit="s", **more):
+def new_case(cases, title, unit="s", **more):
     cases.append(Case(title, unit, BOUND_S, **more))
     print(title, flush=True)
     return cases[-1]
@@ -125,11 +125,11 @@ def settle(side, nodes=1):
         time.sleep(nodes**2)  # a spare needs some seconds to start
         return
     time.sleep(CALM_S)
-    _wait_for_state(side, "learned", nodes)
+    wait_for_state(side, "learned", nodes)
     time.sleep(1.0)
 
 
-def _wait_for_state(side, state, nodes=1):
+def wait_for_state(side, state, nodes=1):
     give_up_at = time.time() + BOUND_S
     while time.time() < give_up_at:
         reply = ask(f"127.0.0.1:{side.port}", "GetStartups", pb.GetJobRequest(run_id="bench"), pb.GetStartupsReply)
@@ -139,7 +139,7 @@ def _wait_for_state(side, state, nodes=1):
     raise BenchFailed(f"the zygotes are not {state}: {reply}")
 
 
-def _node_mb(scene):
+def node_mb(scene):
     return _mb(psutil.Process(scene.launchers[0].pid))
 
 

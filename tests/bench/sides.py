@@ -35,6 +35,8 @@ class Torchrun:
     name: str = "torchrun"
     conf: str = ""  # additions to --rdzv-conf
     worker: tuple[str, ...] = (str(PROBE),)  # with its arguments, except the file of events
+    has_events: bool = True  # the worker takes this file as its last argument
+    env: dict[str, str] = field(default_factory=dict)
     orphans: bool = True
     port: int = field(default_factory=free_port)
 
@@ -64,8 +66,8 @@ class Torchrun:
         command = [command_path("torchrun"), *options, f"--max-restarts={MAX_RESTARTS}"]
         return scene.launch(
             f"torchrun-{index}",
-            [*command, *self.worker, str(scene.events_file)],
-            {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
+            [*command, *self.worker, *[str(scene.events_file)] * self.has_events],
+            {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1", **self.env},
         )
 
 
@@ -76,6 +78,8 @@ class Ours:
     name: str = "ours"
     conf: str = ""  # additions to --rdzv-conf
     worker: tuple[str, ...] = (str(PROBE),)  # with its arguments, except the file of events
+    has_events: bool = True  # the worker takes this file as its last argument
+    env: dict[str, str] = field(default_factory=dict)
     start_method: str = "zygote"
     options: tuple[str, ...] = ()
     orphans: bool = False
@@ -108,4 +112,6 @@ class Ours:
     def _start(self, scene: Scenario, index: int, *options: str) -> subprocess.Popen[bytes]:
         common = [f"--max-restarts={MAX_RESTARTS}", f"--start-method={self.start_method}", *self.options]
         command = [command_path("rdzvrun"), *options, *common]
-        return scene.launch(f"rdzvrun-{index}", [*command, *self.worker, str(scene.events_file)])
+        return scene.launch(
+            f"rdzvrun-{index}", [*command, *self.worker, *[str(scene.events_file)] * self.has_events], self.env
+        )
