@@ -237,7 +237,7 @@ class InvariantChecker(ReportRecords):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
                 continue
-            assert before.spec.unit > 1, f"live member {uid} lost its seat"
+            assert before.spec.unit > 1 or before.work.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:
                 rivals = {it for it in rivals if self.words[it].spec.topology == self.words[uid].spec.topology}
@@ -292,7 +292,8 @@ class InvariantChecker(ReportRecords):
                 f"blamed {blamed.kind} of {blamed.uid}: {record}"
             )
         fault = first.kind.is_failure
-        if cause is not None and cause.failure is not None and cause.failure.kind == "preload":
+        is_refused = fault and after.work.node_counts and len(record.seats) not in after.work.node_counts
+        if is_refused or (cause is not None and cause.failure is not None and cause.failure.kind == "preload"):
             fault = False
         elif first.uid in self._suspended(before, after, record, first, now):
             why = after.ending.cause if after.ending is not None else None

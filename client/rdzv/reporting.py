@@ -154,6 +154,12 @@ def note_state(step: int) -> None:
             _begin(page.words, step)
 
 
+def note_world_sizes(multiple_of: int, divisor_of: int) -> None:
+    """Ask for rounds of these world sizes only. The callbacks for trainers call this to keep the global batch."""
+    if (page := mine.page()) is not None:
+        page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF] = multiple_of, divisor_of
+
+
 def _begin(words: memoryview[int], after_step: int) -> None:
     after_step = max(0, after_step)
     words[Word.BEGAN] = after_step + 1

@@ -66,7 +66,7 @@ def explain_spare(job: Job, now: float) -> str:
         why = "and is full"
     elif len(round_.seats) >= job.spec.wanted_nodes:
         why = f"and has the {_nodes(job.spec.target_nodes)} that an operator wants"
-    elif job.spec.unit > 1 and not round_.done and not growth.joining(job):
+    elif shape.explain(job) and not round_.done and not growth.joining(job):
         why = f"and cannot grow yet, because {shape.explain(job)}"
     else:
         why = (

@@ -1,13 +1,15 @@
-"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments)."""
+"""How many nodes a round can have, if the model needs a certain shape (Node multiple, Segments, Global batch)."""
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Collection, Iterable
 
 from immutables import Map
 
-from rendezvousd.core.model import Domains, Job, Node, NodeUid, OfferState
+from rendezvousd.core.model import Domains, Job, Node, NodeUid, OfferState, Round
 
 _ABLE = (OfferState.READY, OfferState.RUNNING)
 
@@ -19,22 +21,43 @@ def seatable(job: Job) -> int:
     able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
     if job.spec.segment_size and job.domains.able < able:
         able = job.domains.able
-    return able - able % job.spec.unit
+    return fit(job, able)
+
+
+def fit(job: Job, nodes: int) -> int:
+    """Return the largest number of nodes up to `nodes` that a round of this job may have. 0: there is none."""
+    if not (counts := job.work.node_counts):
+        return nodes - nodes % job.spec.unit
+    return counts[at - 1] if (at := bisect_right(counts, nodes)) else 0
+
+
+def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> tuple[int, ...]:
+    """Return the numbers of nodes that give a world size at which the workers can train. Empty: the daemon cannot
+    help, so the workers fail at a wrong size. Either nodes have different numbers of workers, or `--nnodes` has no
+    such number."""
+    slots, options = round_.master.slots, job.agreed
+    if round_.world_size != slots * len(round_.seats) or divisor_of % slots:
+        return ()
+    most = divisor_of // slots
+    divisors = {it for low in range(1, math.isqrt(most) + 1) if not most % low for it in (low, most // low)}
+    counts = sorted(it for it in divisors if not it % options.unit and not it * slots % multiple_of)
+    return tuple(counts) if any(options.min_nodes <= it <= options.max_nodes for it in counts) else ()
 
 
 def usable(job: Job) -> int:
     """Return how many nodes can get a seat in the next round, when all are ready. Rests of segments do not count."""
-    return job.domains.usable if job.spec.segment_size else job.counts.usable
+    nodes = job.domains.usable if job.spec.segment_size else job.counts.usable
+    return fit(job, nodes) if job.work.node_counts else nodes
 
 
 def usable_without(job: Job, out: Collection[NodeUid]) -> int:
     """Return `usable` for the job without these nodes."""
     domains, nodes = job.domains, [job.nodes[uid] for uid in out if uid in job.nodes]
     if not job.spec.segment_size:
-        return job.counts.usable - sum(node.usable for node in nodes)
+        return fit(job, job.counts.usable - sum(node.usable for node in nodes))
     for node in nodes:
         domains = moved(domains, job.spec.segment_size, node, None)
-    return domains.usable
+    return fit(job, domains.usable)
 
 
 def moved(domains: Domains, size: int, before: Node | None, after: Node | None) -> Domains:
@@ -91,6 +114,9 @@ def _part(node: Node | None) -> tuple[str, bool] | None:
 def explain(job: Job) -> str:
     """Return what the shape demands, for people. Empty: nothing."""
     spec = job.spec
+    if counts := [str(it) for it in job.work.node_counts if spec.min_nodes <= it <= job.agreed.max_nodes]:
+        listed = " or ".join(filter(None, (", ".join(counts[:-1]), counts[-1])))
+        return f"the trainer can keep its global batch only with {listed} {'node' if counts == ['1'] else 'nodes'}"
     demands = [f"a multiple of {spec.node_multiple} nodes"] if spec.node_multiple > 1 else []
     demands += [f"whole segments of {spec.segment_size} nodes from one domain"] if spec.segment_size else []
     return f"a round needs {' and '.join(demands)}" if demands else ""
@@ -99,4 +125,6 @@ def explain(job: Job) -> str:
 def left_over(job: Job) -> str:
     """Return how many nodes do not count, as the end of a longer line. Empty: all do."""
     rest = job.counts.usable - usable(job)
+    if rest and job.work.node_counts:
+        return f"; further nodes do not count, because {explain(job) or 'the trainer must keep its global batch'}"
     return f"; {rest} more fill no segment of {job.spec.segment_size} nodes from one domain" if rest else ""

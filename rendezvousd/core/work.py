@@ -23,6 +23,7 @@ class Work(Struct, frozen=True, kw_only=True):
     holds_state: bool = False  # a worker waits for the next round with the whole state
     reached: Reached | None = None
     went_back: tuple[int, int] | None = None  # in its present round: from which step, and to which
+    world_sizes: tuple[int, int] | None = None  # its workers need a multiple of the first that divides the second
 
 
 class Change(Struct, frozen=True, kw_only=True):
@@ -44,3 +45,4 @@ class JobWork(Struct, frozen=True, kw_only=True):
     went_back: str = ""  # the last time that it did, for people
     went_back_round: int = 0
     went_back_steps: tuple[int, int] | None = None  # as in Work
+    node_counts: tuple[int, ...] = ()  # that give one of `Work.world_sizes`, sorted; empty: any

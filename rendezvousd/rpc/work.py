@@ -9,6 +9,7 @@ from rendezvousd.rpc.convert import NUMBER_MAX, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 BUSY_BYTES = 256
+DIVISOR_OF_MAX = 1 << 24  # the core lists its divisors
 _IDLE = Work()
 
 
@@ -18,6 +19,7 @@ def read_work(it: pb.Work) -> Work:
         return _IDLE
     reached = Reached(min(it.reached.round, NUMBER_MAX), True, min(it.reached.step, NUMBER_MAX))
     back = min(it.went_back.from_step, NUMBER_MAX), min(it.went_back.to_step, NUMBER_MAX)
+    sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of
     return Work(
         answers=it.answers,
         busy=cut(it.busy, BUSY_BYTES, one_line=True),
@@ -25,6 +27,7 @@ def read_work(it: pb.Work) -> Work:
         holds_state=it.holds_state,
         reached=reached if it.HasField("reached") else None,
         went_back=back if it.HasField("went_back") else None,
+        world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
     )
 
 

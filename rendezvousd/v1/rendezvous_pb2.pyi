@@ -790,6 +790,7 @@ class Work(google.protobuf.message.Message):
     HOLDS_STATE_FIELD_NUMBER: builtins.int
     REACHED_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
+    WORLD_SIZES_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -808,6 +809,10 @@ class Work(google.protobuf.message.Message):
     def went_back(self) -> global___WentBack:
         """the workers of `worker_group` began at an earlier step than the job had reached"""
 
+    @property
+    def world_sizes(self) -> global___WorldSizes:
+        """at which the workers of `worker_group` can continue their training; unset: all"""
+
     def __init__(
         self,
         *,
@@ -817,11 +822,32 @@ class Work(google.protobuf.message.Message):
         holds_state: builtins.bool = ...,
         reached: global___Reached | None = ...,
         went_back: global___WentBack | None = ...,
+        world_sizes: global___WorldSizes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "went_back", b"went_back"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "saves", b"saves", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "saves", b"saves", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class WorldSizes(google.protobuf.message.Message):
+    """A trainer keeps its global batch only at some world sizes. The daemon forms no round of another size."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MULTIPLE_OF_FIELD_NUMBER: builtins.int
+    DIVISOR_OF_FIELD_NUMBER: builtins.int
+    multiple_of: builtins.int
+    divisor_of: builtins.int
+    def __init__(
+        self,
+        *,
+        multiple_of: builtins.int = ...,
+        divisor_of: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["divisor_of", b"divisor_of", "multiple_of", b"multiple_of"]) -> None: ...
+
+global___WorldSizes = WorldSizes
 
 @typing.final
 class Reached(google.protobuf.message.Message):

@@ -6,6 +6,7 @@ import pytest
 
 from rendezvousd.core.assignment import urgent
 from rendezvousd.core.events import NodeLost, OptionsChanged
+from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.history import JobEventKind, what_happened
 from rendezvousd.core.model import CauseKind, Grow
 from rendezvousd.core.rules.resize import ANSWER_S
@@ -128,3 +129,49 @@ def test_going_back_counts_from_the_last_round_with_steps():
     sim.exchange()
     reports(sim, b, reached=Reached(2, True, 5))
     assert sim.job.work.reached.step == 5
+
+
+def keeps_batch(sim, *nodes, of, **work):
+    for node in nodes:
+        reports(sim, node, world_sizes=(1, of * sim.round.master.slots), **work)
+
+
+def test_global_batch_a_job_does_not_grow_to_a_size_that_its_workers_refuse():
+    sim, a, b = running("1:5")
+    sim.join("c")
+    keeps_batch(sim, a, b, of=4, answers=True)
+    sim.wait(100)
+    assert (sim.round.number, sim.roster()) == (1, ["a", "b"])
+    assert "the trainer can keep its global batch only with 1, 2 or 4 nodes" in explain_spare(sim.job, sim.now)
+    sim.join("d", "e")
+    sim.exchange()
+    assert (sim.round.number, sim.roster()) == (2, ["a", "b", "c", "d"])
+
+
+def test_global_batch_survivors_that_are_too_many_become_spares():
+    sim = JobSim("2:4")
+    *others, last = sim.run("a", "b", "c", "d")
+    keeps_batch(sim, *others, of=8)
+    sim.kill(last)
+    sim.exchange()
+    assert sim.roster() == ["a", "b"]
+
+
+def test_global_batch_too_few_nodes_wait_and_name_the_reason():
+    sim = JobSim("3:4")
+    *others, last = sim.run("a", "b", "c", "d")
+    keeps_batch(sim, *others, of=8)
+    sim.kill(last)
+    sim.exchange()
+    assert sim.job.running is None
+    assert "because the trainer can keep its global batch only with 4 nodes" in sim.explanation
+
+
+@pytest.mark.parametrize(("nnodes", "roster"), [("2:3", ["a", "b"]), ("3", None)])
+def test_global_batch_a_refused_size_uses_no_restart_if_another_one_is_allowed(nnodes, roster):
+    sim = JobSim(nnodes, max_restarts=0)
+    a, *_ = sim.run("a", "b", "c")
+    a.fail(sim.now, failure())
+    keeps_batch(sim, a, of=4)
+    sim.exchange()
+    assert (None if sim.job.ending else sim.roster()) == roster

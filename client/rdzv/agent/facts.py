@@ -127,6 +127,13 @@ class WorkersBegan(Struct, frozen=True, kw_only=True):
     after_step: int
 
 
+class SizesRequested(Struct, frozen=True, kw_only=True):
+    """The workers can continue their training only at some world sizes."""
+
+    round_uid: str
+    world_sizes: tuple[int, int]  # as in Work
+
+
 class CollectiveFailed(Struct, frozen=True, kw_only=True):
     """A worker that can survive its round has an error like a victim, and the round has not broken."""
 
@@ -256,6 +263,7 @@ RoundFact: TypeAlias = (
     | StopPromised
     | WorkersSeen
     | WorkersBegan
+    | SizesRequested
     | CollectiveFailed
 )
 

@@ -12,6 +12,7 @@ from rdzv.agent.facts import (
     MasterReached,
     MasterUnreachable,
     RoundFact,
+    SizesRequested,
     SpawnFailed,
     StopPromised,
     WorkerEnded,
@@ -88,6 +89,8 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
             orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
             agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
             return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
+        case SizesRequested():
+            return replace(agent, worker_group=replace(worker_group, world_sizes=fact.world_sizes)), []
         case WorkersGone() | WorkersStopped():
             return _no_worker_left(agent, worker_group, fact, now)
         case _:

@@ -226,6 +226,7 @@ def _work(agent: Agent) -> Work:
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,
         went_back=group.went_back,
+        world_sizes=group.world_sizes,
     )
 
 

@@ -43,6 +43,7 @@ from rdzv.agent.facts import (
     MasterUnreachable,
     PeerTried,
     Signalled,
+    SizesRequested,
     SpawnFailed,
     StopPromised,
     StoreFailed,
@@ -166,6 +167,7 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             | StopPromised()
             | WorkersSeen()
             | WorkersBegan()
+            | SizesRequested()
             | CollectiveFailed()
         ):
             group = agent.worker_group

@@ -197,12 +197,13 @@ def node_state(
 
 
 def _work_pb(work: Work) -> pb.Work:
-    reached, back = work.reached, work.went_back
+    reached, back, sizes = work.reached, work.went_back, work.world_sizes
     return pb.Work(
         answers=work.answers,
         busy=work.busy,
         saves=work.saves,
         holds_state=work.holds_state,
+        world_sizes=None if sizes is None else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1]),
         reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
         went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
     )

@@ -330,7 +330,7 @@ class Launcher(HostingNode):
         worker_group = self._agent.worker_group
         if worker_group is None or worker_group.round_uid != fact.round_uid:
             return  # it waited for the present round, and was replaced
-        self._work_watch.look_for_first_step()
+        self._work_watch.read_start()
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)

@@ -57,7 +57,7 @@ class WorkWatch:
         """Report what the workers do, as long as the launcher runs."""
         while True:
             self._changed.clear()
-            waits = self.look_for_first_step()
+            waits = self.read_start()
             if (group := self._agent().worker_group) is not None and (watch := self._task[1]) is not None:
                 self._look(group, watch)
             pause_s = SETTLE_S if self._task[1] is not None else BEGIN_S if waits else None
@@ -72,14 +72,23 @@ class WorkWatch:
 
     def end_round(self, round_uid: str) -> facts.WorkersGone:
         """Return the fact for a round whose workers no longer act."""
-        self.look_for_first_step()
+        self.read_start()
         reached = self._pages.reached() if self._pages.round_uid == round_uid else None
         return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached)
 
-    def look_for_first_step(self) -> bool:
-        """Report the step with which the workers began. Return whether it is still to come."""
+    def read_start(self) -> bool:
+        """Report what the workers have written when they began: their first step, and the world sizes that they can
+        train at. Return whether the step is still to come.
+
+        The daemon needs the sizes only before it changes the size of the job. So no timer reads them.
+        """
         group = self._agent().worker_group
-        if group is None or group.terminated or self._began == group.round_uid:
+        if group is None or group.terminated:
+            return False
+        sizes = self._pages.world_sizes() if self._pages.round_uid == group.round_uid else None
+        if sizes is not None and sizes != group.world_sizes:
+            self._apply(facts.SizesRequested(round_uid=group.round_uid, world_sizes=sizes))
+        if self._began == group.round_uid:
             return False
         if (group.after_step or 0) <= work.REPEATED_STEPS:  # there is nothing to lose
             return False

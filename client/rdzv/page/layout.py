@@ -34,6 +34,9 @@ class Word(enum.IntEnum):
     BEGAN = 14  # the step after which the worker began this round, plus 1; 0: not known yet
     STATE = 15  # the step of its rdzv.State, plus 1; 0: it has made none in this round
     CHECKS = 16  # counts the places at which it could have left its round
+    # The world sizes at which the worker can continue its training. 0: any.
+    MULTIPLE_OF = 19
+    DIVISOR_OF = 20
     # The launcher writes these two.
     STEP_MIN = 17  # a worker that begins after a smaller step fails
     PHASE_GATE = 18  # no phase begins before this instant of CLOCK_MONOTONIC (ns)

@@ -72,6 +72,8 @@ def has_room(job: Job) -> bool:
 def joining(job: Job) -> int:
     """Return how many of the waiting nodes the shape of the job lets into the running round."""
     assert job.running is not None
+    if job.work.node_counts:
+        return max(0, shape.fit(job, min(job.spec.wanted_nodes, shape.seatable(job))) - len(job.running.seats))
     if job.spec.unit == 1 or not job.counts.newcomers_ready:
         return job.counts.newcomers_ready
     return max(0, shape.seatable(job) - len(job.running.seats))

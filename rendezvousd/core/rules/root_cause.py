@@ -109,6 +109,8 @@ def fix_root_cause(job: Job, now: float) -> Job:
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
     if round_.cause.failure is not None and round_.cause.failure.kind == PRELOAD:
         return job
+    if round_.cause.kind.is_failure and job.work.node_counts and len(round_.seats) not in job.work.node_counts:
+        return job  # the workers have refused this size (Global batch)
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)

@@ -17,7 +17,12 @@ from rendezvousd.core.rules import health
 
 def ready(job: Job) -> int:
     """Return how many nodes the next round would have if it were sealed now."""
-    return min(job.spec.wanted_nodes, shape.seatable(job))
+    return min(largest(job), shape.seatable(job))
+
+
+def largest(job: Job) -> int:
+    """Return how many nodes a round has when all are there."""
+    return shape.fit(job, job.spec.wanted_nodes) if job.work.node_counts else job.spec.wanted_nodes
 
 
 def settles(job: Job) -> bool:
@@ -74,7 +79,7 @@ def seal_if_due(job: Job, now: float) -> Job:
     """Return the job with its next round sealed, if it waits for nothing."""
     if not job.gathering or blocked(job):
         return job
-    if settles(job) and ready(job) < job.spec.wanted_nodes:
+    if settles(job) and ready(job) < largest(job):
         due_at = seal_due_at(job)
         if due_at is None or now < due_at:
             return job

@@ -1,4 +1,4 @@
-"""Keep the work of a job's workers, and report what was lost (Busy workers, Going back).
+"""Keep the work of a job's workers, and report what was lost (Busy workers, Going back, Global batch).
 
 Each rule looks at one node only. rules.resize has the change of size that waits for busy workers.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.core import shape
 from rendezvousd.core.counts import stop_due_at, update_node
 from rendezvousd.core.model import Job, Node, OfferState
 from rendezvousd.core.work import Change, Reached, Work
@@ -22,9 +23,13 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
     if before is not None and before.busy and not work.busy and node.due_at is not None:
         job = wait_again(job, node, now)  # its other workers still have to stop
-    if work.went_back is None or group is None or job.round is None or group.round_uid != job.round.uid:
+    if group is None or job.round is None or group.round_uid != job.round.uid:
         return job
-    return job if job.work.went_back_round == group.round else _went_back(job, group.round, *work.went_back)
+    if work.world_sizes is not None and (before is None or before.world_sizes != work.world_sizes):
+        job = replace(job, work=replace(job.work, node_counts=shape.node_counts(job, job.round, *work.world_sizes)))
+    if work.went_back is None or job.work.went_back_round == group.round:
+        return job
+    return _went_back(job, group.round, *work.went_back)
 
 
 def answered(change: Change, node: Node) -> Change:
