@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from tests.e2e.harness import RDZVRUN, WORKERS
-from tests.slow import slow
+from tests.slow import SEED, slow
 from tests.wire.ctl import Rdzvctl
 
 SCRIPT = str(WORKERS / "resized.py")
@@ -59,7 +59,7 @@ def test_other_world_sizes_train_the_same_samples_to_the_same_weights(jobs, reco
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])
-def test_a_trainer_keeps_its_global_batch_or_prints_both(jobs, trainer):
+def test_a_trainer_keeps_its_global_batch_or_refuses_the_size(jobs, trainer):
     def train(name, workers, *stop):
         worker = [str(WORKERS / "global_batch.py"), trainer, str(jobs.directory / name), *stop]
         node = jobs.run(name, f"--nproc-per-node={workers}", f"--rdzv-id={name}", "--start-method=zygote", *worker)
@@ -73,4 +73,26 @@ def test_a_trainer_keeps_its_global_batch_or_prints_both(jobs, trainer):
     )
     shutil.copytree(jobs.directory / "resized", jobs.directory / "uneven")
     torch.testing.assert_close(train("resized", 2)[1], expected, rtol=0, atol=1e-6)
-    assert "the global batch changes from 8 to 12 samples (workers: 3 in place of 1)" in train("uneven", 3)[0]
+    worker = [str(WORKERS / "global_batch.py"), trainer, str(jobs.directory / "uneven")]
+    uneven = jobs.run("uneven", "--nproc-per-node=3", *worker)
+    assert uneven.ends() == 1
+    assert "cannot continue with 3 in place of 1 workers" in uneven.text()
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("trainer", "first", "seeds"), [("transformers", 1, 1), slow("lightning", SEED, 30), slow("transformers", SEED, 30)]
+)
+def test_each_sample_is_trained_as_often_at_any_size(jobs, trainer, first, seeds):
+    command = [sys.executable, "-m", "tests.e2e.workers.counted_samples", trainer, str(jobs.directory)]
+    driver = jobs.start("driver", *command, str(first), str(seeds), env={"OMP_NUM_THREADS": "1"})
+    assert driver.process.wait() == 0
+    assert driver.text().count(" is right: ") == seeds
+
+
+@pytest.mark.parametrize("options", ["1", slow("4")])
+def test_a_drain_of_lightning_keeps_validations_schedules_and_the_best_model(jobs, options):
+    command = [sys.executable, "-m", "tests.e2e.workers.drained_lightning", str(jobs.directory), options]
+    driver = jobs.start("driver", *command, env={"OMP_NUM_THREADS": "1"})
+    assert driver.process.wait() == 0
+    assert "each drain has left the training as it is" in driver.text()

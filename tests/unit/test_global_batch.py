@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 
-from rdzv.integrations.global_batch import Batch, describe, kept
+from rdzv.integrations.global_batch import Batch, Fixed, WorldSizeError, describe, kept, world_sizes
 
 BEFORE = Batch(workers=4, per_worker=8, asked=3, accumulated=3)
 
@@ -15,11 +17,47 @@ BEFORE = Batch(workers=4, per_worker=8, asked=3, accumulated=3)
         (4, 8, 3, 3, ""),
         (3, 8, 3, 4, "stays at 96 samples (workers: 3 in place of 4, accumulation: 4)"),
         (12, 8, 3, 1, "stays at 96 samples (workers: 12 in place of 4, accumulation: 1)"),
-        (5, 8, 3, 3, "changes from 96 to 120 samples (workers: 5 in place of 4)"),
+        (8, 8, 3, 2, "stays at 96 samples (workers: 8 in place of 4, accumulation: 2, batch of a worker: 6)"),
         (2, 16, 3, 3, ""),  # the script divides its batch itself
-        (2, 8, 1, 1, "changes from 96 to 16 samples (workers: 2 in place of 4)"),
+        (2, 8, 1, 6, "stays at 96 samples (workers: 2 in place of 4, accumulation: 6)"),
     ],
 )
-def test_the_global_batch_is_kept_or_its_change_is_described(workers, per_worker, asked, accumulated, line):
+def test_the_global_batch_is_kept(workers, per_worker, asked, accumulated, line):
     now = kept(BEFORE, Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked))
     assert (now.accumulated, describe(BEFORE, now).removeprefix("rdzv: the global batch ")) == (accumulated, line)
+
+
+def test_a_user_may_change_the_batch_at_the_same_size_and_is_warned():
+    now = Batch(workers=4, per_worker=4, asked=3, accumulated=3)
+    assert kept(BEFORE, now) == now
+    assert "from 96 to 48 samples" in describe(BEFORE, now)
+
+
+@pytest.mark.parametrize(
+    "fixed",
+    [
+        Fixed(),
+        Fixed(workers="x"),
+        Fixed(micro_batch="x"),
+        Fixed(accumulation="x"),
+        Fixed(micro_batch="x", accumulation="x"),
+    ],
+)
+def test_the_daemon_is_asked_for_exactly_the_sizes_that_keep_the_batch(fixed):
+    for first, per_worker, asked in itertools.product(range(1, 5), repeat=3):
+        batch = start = Batch(workers=first, per_worker=per_worker, asked=asked, accumulated=asked)
+        for workers in (*range(1, 13), *range(12, 0, -1)):
+            multiple_of, divisor_of = world_sizes(batch, fixed)
+            now = Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked)
+            if workers % multiple_of == divisor_of % workers == 0:
+                batch = kept(batch, now, fixed)
+                assert batch.size == start.size
+                assert batch.micro_batch <= per_worker
+            elif not fixed.accumulation:  # then it also accepts some sizes that no two numbers describe
+                with pytest.raises(WorldSizeError, match=f"cannot continue with {workers} in place of"):
+                    kept(batch, now, fixed)
+
+
+def test_the_batch_of_release_0_3_is_read():
+    stored = {"workers": 2, "per_worker": 8, "asked": 3, "accumulated": 6}
+    assert kept(Batch.from_json(stored), BEFORE) == BEFORE

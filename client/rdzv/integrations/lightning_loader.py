@@ -1,73 +1,108 @@
-"""Continue an epoch of Lightning with the batches that it has not trained.
+"""Continue an epoch of Lightning with the samples that it has not trained, also with another number of workers.
 
-Lightning keeps only their number. By itself it would repeat the epoch's first batches in place of the last ones.
+Lightning keeps only the number of batches. By itself it would repeat the epoch's first batches in place of the last
+ones. It also shuffles with several workers, and may not with one.
 """
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, SequentialSampler
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 _CANNOT = (
     "rdzv: after a stop within an epoch, {} would begin the epoch again, and Lightning would end it early. "
-    "Use torchdata's StatefulDataLoader, or a DataLoader with a DistributedSampler."
+    "Use a DataLoader with torch's own samplers, or torchdata's StatefulDataLoader."
 )
 
 
-class _Rest:
-    """A batch sampler whose first epoch begins later. Loaders with persistent workers keep it."""
+class Batches(BatchSampler):  # type: ignore[misc]  # it has no types here
+    """The batches that torch's samplers would make. One number describes the order of an epoch, so a checkpoint can
+    have it, and workers with another sampler can finish this epoch."""
 
-    def __init__(self, whole: BatchSampler, start: int) -> None:
-        self._whole, self._start = whole, start
+    def __init__(self, sampler: Any, batch_size: int, drop_last: bool) -> None:
+        super().__init__(sampler, batch_size, drop_last)
+        self.limit: int | None = None  # batches of an epoch
+        self.seed: int | None = None  # of the present epoch; None: it is not shuffled
+        self._resumed: tuple[int | None, int] | None = None
+
+    def resume(self, seed: int | None, trained: int) -> None:
+        """Let the next iteration finish the epoch with this seed, after `trained` batches."""
+        self.seed, self._resumed = seed, (seed, trained)
+
+    def next_seed(self) -> int | None:
+        """Return the seed that the sampler would use now."""
+        if type(self.sampler) is RandomSampler:
+            return int(torch.empty((), dtype=torch.int64).random_().item())
+        is_shuffled = type(self.sampler) is DistributedSampler and self.sampler.shuffle
+        return self.sampler.seed + self.sampler.epoch if is_shuffled else None
 
     def __len__(self) -> int:
-        return len(self._whole)
+        whole: int = super().__len__()
+        return whole if self.limit is None else min(whole, self.limit)
 
     def __iter__(self) -> Iterator[list[int]]:
-        start, self._start = self._start, 0  # at the first batch, because a loader also makes unused iterators
-        yield from islice(self._whole, start, None)
+        # This runs at the first batch, which matters because a loader also makes iterators that it does not use.
+        (self.seed, trained), self._resumed = self._resumed or (self.next_seed(), 0), None
+        is_distributed = type(self.sampler) is DistributedSampler
+        rank, workers = (self.sampler.rank, self.sampler.num_replicas) if is_distributed else (0, 1)
+        samples = len(self.sampler.dataset if is_distributed else self.sampler)
+        mine = torch.arange(rank, len(self.sampler) * workers, workers) % max(1, samples)  # the first ones fill up
+        if self.seed is not None:
+            mine = torch.randperm(samples, generator=torch.Generator().manual_seed(self.seed))[mine]
+        yield from islice(BatchSampler(mine.tolist(), self.batch_size, self.drop_last), trained, len(self))
+
+
+def with_batches(loader: Any, batch_size: int) -> Any:
+    """Return a copy of a loader with a known order that uses `Batches`."""
+    whole, ours = loader.batch_sampler, copy.copy(loader)
+    # A loader refuses these by assignment.
+    vars(ours).update(batch_sampler=Batches(whole.sampler, batch_size, whole.drop_last), _iterator=None)
+    if loader.batch_size is not None:
+        vars(ours)["batch_size"] = batch_size
+    return ours
 
 
 def problem(loader: Any) -> str:
     """Return a warning if this loader cannot continue an epoch; empty: it can."""
-    if _has_fixed_order(loader) or _resumes_itself(loader):
+    if has_known_order(loader) or resumes_itself(loader):
         return ""
-    is_mapped = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
-    has_sampler = is_mapped and type(loader.batch_sampler) is BatchSampler
+    has_sampler = is_mapped(loader) and type(loader.batch_sampler) is BatchSampler
     detail = f" with its {type(loader.batch_sampler.sampler).__name__}" if has_sampler else ""
     return _CANNOT.format(f"the training's {type(loader).__name__}{detail}")
 
 
-def skip_trained(trainer: Any) -> None:
-    """Let the loader of a resumed trainer begin after the trained batches, without reading them."""
-    loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
-    trained = loop.batch_progress.current.processed
-    is_within = loop.restarting and 0 < trained < trainer.num_training_batches
-    if not (is_within or trainer.current_epoch) or not _has_fixed_order(loader) or _resumes_itself(loader):
-        return
-    whole = loader.batch_sampler
-    if type(whole.sampler) is DistributedSampler:  # loader processes have begun with the order of epoch 0
-        whole.sampler.set_epoch(trainer.current_epoch)
-    # A loader refuses a new sampler by assignment, and would reuse the iterator that Lightning has made.
-    vars(loader).update(batch_sampler=_Rest(whole, trained if is_within else 0), _iterator=None)
-    try:
-        iter(trainer.fit_loop._data_fetcher)
-    finally:
-        vars(loader)["batch_sampler"] = whole
+def is_mapped(loader: Any) -> bool:
+    """Return whether this is one loader whose data set has indexes."""
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
-def _has_fixed_order(loader: Any) -> bool:
-    """Return whether its order depends only on the epoch. A subclass may resume by itself."""
-    is_plain = type(loader) is DataLoader and type(loader.batch_sampler) is BatchSampler
-    return is_plain and type(loader.batch_sampler.sampler) in (SequentialSampler, DistributedSampler)
+def has_known_order(loader: Any) -> bool:
+    """Return whether `Batches` can stand for its batch sampler."""
+    if not is_mapped(loader) or type(loader).__iter__ is not DataLoader.__iter__ or resumes_itself(loader):
+        return False
+    if type(loader.batch_sampler) not in (BatchSampler, Batches):
+        return False
+    sampler = loader.batch_sampler.sampler
+    if type(sampler) is RandomSampler:
+        return not sampler.replacement and sampler.generator is None and len(sampler) == len(sampler.data_source)
+    return type(sampler) in (SequentialSampler, DistributedSampler)
 
 
-def _resumes_itself(loader: Any) -> bool:
+def resumes_itself(loader: Any) -> bool:
     """Return whether the loader, or each of several, has a part with a state."""
     if isinstance(loader, list | tuple | dict):
-        return all(map(_resumes_itself, loader.values() if isinstance(loader, dict) else loader))
+        return all(map(resumes_itself, loader.values() if isinstance(loader, dict) else loader))
     parts = (loader, *(getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")))
     return any(hasattr(part, "load_state_dict") for part in parts)

@@ -8,28 +8,20 @@ trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(output_dir))
 
 from __future__ import annotations
 
-import json
-import logging
-import os
+import functools
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
-import torch.distributed as dist
-import transformers
-from transformers import TrainerCallback
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
 
-from rdzv import worker
-from rdzv.integrations.global_batch import Batch, describe, kept
 from rdzv.integrations.phases import CurrentPhase
+from rdzv.integrations.transformers_batch import RECORD, RECORD_VERSION, Keeper, keeping
 from rdzv.reporting import progress
 from rdzv.stopping import leave, should_stop
 
-log = logging.getLogger(__name__)
-
-RECORD = "rdzv_batch.json"  # in `output_dir`, because the accumulation must be set before a checkpoint is read
-RECORD_VERSION = 1
+__all__ = ["RECORD", "RECORD_VERSION", "RendezvousCallback"]
 
 
 class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no types here
@@ -41,23 +33,15 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         self._evaluated = 0  # batches of the present evaluation
         self._drained: Any = None  # the trainer's control, from the step at which it must stop
         self._ends_epoch = self._has_saved = False  # at this step
-        self._asked = 0  # the script's own accumulation; 0: it is in the arguments
-        self._before: Batch | None = None
+        self._keeper: Keeper | None = None  # during `train()`
+        _wrap_train()
 
     def on_init_end(self, args: Any, *_: Any, **__: Any) -> None:
-        self._before, is_same_job = _from_rank_0(args, _read_record(args) if args.process_index == 0 else (None, False))
-        if self._before is not None and is_same_job and _can_accumulate(args):
-            now = kept(self._before, self._batch(args))
-            self._asked, args.gradient_accumulation_steps = now.asked, now.accumulated
+        _wrap_train()  # for a callback that was made in another process
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        if args.process_index != 0 or worker.RUN_ID not in os.environ:
-            return
-        now = self._batch(args)
-        if self._before is not None and (state.global_step or self._asked) and (line := describe(self._before, now)):
-            log.warning("%s", line)
-        _write_record(args, now)
-        self._before = now
+        if self._keeper is not None:
+            self._keeper.begin(state)
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         if self._has_saved:
@@ -128,46 +112,21 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         elif control.should_save:
             self._phase.begin("checkpoint")
 
-    def _batch(self, args: Any) -> Batch:
-        workers = 1 if getattr(args.accelerator_config, "split_batches", False) else args.world_size
-        accumulated = args.gradient_accumulation_steps
-        return Batch(
-            workers=workers, per_worker=args.train_batch_size, asked=self._asked or accumulated, accumulated=accumulated
-        )
 
+@functools.cache
+def _wrap_train() -> None:
+    """Let each trainer that has the callback keep its global batch. Other trainers run as before."""
+    original: Callable[..., Any] = Trainer.train
 
-def _can_accumulate(args: Any) -> bool:
-    """DeepSpeed and older trainers have copied the accumulation before any callback runs."""
-    return not args.deepspeed and int(transformers.__version__.split(".")[0]) >= 5
+    @functools.wraps(original)
+    def train(trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+        ours = next((it for it in trainer.callback_handler.callbacks if isinstance(it, RendezvousCallback)), None)
+        if ours is None:
+            return original(trainer, resume_from_checkpoint, *more, **named)
+        checkpoint = resume_from_checkpoint or None
+        if checkpoint is True:
+            checkpoint = get_last_checkpoint(trainer.args.output_dir)
+        with keeping(trainer, checkpoint) as ours._keeper:
+            return original(trainer, resume_from_checkpoint, *more, **named)
 
-
-def _from_rank_0(args: Any, value: tuple[Batch | None, bool]) -> tuple[Batch | None, bool]:
-    """Ranks with different accumulations would deadlock, and a file server may show them different files."""
-    parcel = [value]
-    if worker.RUN_ID in os.environ and args.world_size > 1 and dist.is_initialized():
-        dist.broadcast_object_list(parcel, src=0)
-    return parcel[0]
-
-
-def _read_record(args: Any) -> tuple[Batch | None, bool]:
-    """Return the batch of the last training in the output directory, and whether this job continues it."""
-    try:
-        record = json.loads(Path(args.output_dir, RECORD).read_bytes())
-        batch = Batch(**{name: int(value) for name, value in record["batch"].items()})
-        is_same_id = record["run_id"] == os.environ.get(worker.RUN_ID)
-        is_same_uid = record["job_uid"] == os.environ.get(worker.JOB_UID)
-    except FileNotFoundError:
-        return None, False
-    except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
-        log.warning("rdzv: the last global batch is unknown, because %s cannot be read: %r", RECORD, error)
-        return None, False
-    return batch, is_same_uid or (is_same_id and any(Path(args.output_dir).glob("checkpoint-*")))
-
-
-def _write_record(args: Any, batch: Batch) -> None:
-    names = {"run_id": os.environ[worker.RUN_ID], "job_uid": os.environ.get(worker.JOB_UID, "")}
-    path = Path(args.output_dir, RECORD)
-    with suppress(OSError):  # the trainer reports a directory that it cannot write to
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.with_suffix(".tmp").write_text(json.dumps({"version": RECORD_VERSION, **names, "batch": asdict(batch)}))
-        path.with_suffix(".tmp").replace(path)
+    Trainer.train = train

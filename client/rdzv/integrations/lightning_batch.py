@@ -1,0 +1,162 @@
+"""Apply `global_batch` to a Trainer of Lightning, for the duration of one `fit()`.
+
+The numbers are chosen when Lightning asks the script for its training loader. That is before it counts the steps for
+`estimated_stepping_batches`, so a schedule has the same length at each size.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from typing import Any
+
+from torch.utils.data import DistributedSampler
+
+from rdzv.integrations import lightning_loader
+from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, kept, world_sizes
+from rdzv.integrations.lightning_loader import Batches
+from rdzv.reporting import note_world_sizes
+
+log = logging.getLogger("rdzv.integrations.lightning")
+
+IN_BATCHES = ("val_check_interval", "limit_train_batches")  # as whole numbers, these options count micro-batches
+
+
+class Keeper:
+    """The batch of one call of `fit()`, and the position in its epoch."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._own = {name: getattr(trainer, name) for name in ("accumulate_grad_batches", *IN_BATCHES)}
+        self._saved: dict[str, Any] = {}  # by the training that this one resumes
+        self._before: Batch | None = None  # of that training
+        self._batch: Batch | None = None
+        self._fixed = Fixed()
+        self._is_early = trainer.strategy.restore_checkpoint_after_setup  # the checkpoint is still to be read
+        self._was_early = False  # at a request for the loader
+        source = trainer.fit_loop._data_source
+        source.dataloader = lambda: self._adapt(type(source).dataloader(source))
+
+    def close(self) -> None:
+        """Give the trainer the script's own numbers again."""
+        vars(self._trainer.fit_loop._data_source).pop("dataloader", None)
+        if self._batch is not None and self._batch.accumulated != self._batch.asked:
+            vars(self._trainer).update(self._own)
+
+    def state(self) -> dict[str, Any]:
+        """Return what a checkpoint must have."""
+        if self._batch is None:
+            return {}
+        batches = getattr(self._trainer.train_dataloader, "batch_sampler", None)
+        return {"batch": self._batch.to_json(), **({"seed": batches.seed} if isinstance(batches, Batches) else {})}
+
+    def load(self, state: dict[str, Any]) -> None:
+        if "batch" in state:
+            self._saved, self._before = state, Batch.from_json(state["batch"])
+
+    def begin_fit(self) -> None:
+        """Note that Lightning has set its strategy up. It reads the checkpoint before it asks for a loader again."""
+        self._is_early = False
+
+    def _adapt(self, loader: Any) -> Any:
+        """Return the script's loader with the batch that keeps the global one. Raises WorldSizeError."""
+        trainer, asked = self._trainer, self._own["accumulate_grad_batches"]
+        self._was_early |= self._is_early
+        workers = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
+        is_known = lightning_loader.has_known_order(loader) and not trainer.overfit_batches
+        if is_known:
+            loader = trainer._data_connector._prepare_dataloader(loader, shuffle=True, mode="train")
+            sampler = loader.batch_sampler.sampler
+            is_known = workers == (sampler.num_replicas if type(sampler) is DistributedSampler else 1)
+        per_worker = loader.batch_sampler.batch_size if is_known else getattr(loader, "batch_size", None) or 0
+        self._fixed = self._what_is_fixed(loader, is_known=is_known)
+        before, now = (
+            self._batch or self._before,
+            Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked),
+        )
+
+        def steps_with(it: Batch) -> int:
+            return -(-len(lightning_loader.with_batches(loader, it.micro_batch)) // it.accumulated)
+
+        batch = self._keep(before, now, steps_with if is_known and loader.batch_sampler.drop_last else None)
+        if is_known:
+            steps, loader = steps_with(batch), lightning_loader.with_batches(loader, batch.micro_batch)
+            if loader.batch_sampler.drop_last and is_one_step_longer(before, batch, steps):
+                loader.batch_sampler.limit = batch.steps * batch.accumulated
+            else:
+                batch = replace(batch, steps=steps)
+        if batch.accumulated != (self._batch or now).accumulated:
+            trainer.accumulate_grad_batches = batch.accumulated
+            for name in IN_BATCHES:
+                if type(count := self._own[name]) is int and count > 0:
+                    setattr(trainer, name, -(-count * batch.accumulated // asked))
+        self._batch = batch
+        return loader
+
+    def _keep(self, before: Batch | None, now: Batch, steps_with: Any) -> Batch:
+        if before is not None:
+            self._request_sizes(before, now.workers)  # so that a refusal leads to a round of another size
+            now = kept(before, now, self._fixed, steps_with)
+        self._request_sizes(now, now.workers)
+        return now
+
+    def _request_sizes(self, batch: Batch, workers: int) -> None:
+        replica = self._trainer.world_size // workers
+        multiple_of, divisor_of = world_sizes(batch, self._fixed)
+        note_world_sizes(multiple_of * replica, divisor_of * replica)
+
+    def _what_is_fixed(self, loader: Any, *, is_known: bool) -> Fixed:
+        trainer, name = self._trainer, type(loader).__name__
+        workers = micro_batch = accumulation = ""
+        if lightning_loader.is_mapped(loader) and lightning_loader.resumes_itself(loader):
+            workers = f"the state of its {name} counts the batches of one worker"
+        if not is_known:
+            micro_batch = f"the batch of its {name} cannot be changed"
+        if not trainer.lightning_module.automatic_optimization:
+            accumulation = "its optimisation is manual"
+        if any(hasattr(it, "get_accumulate_grad_batches") for it in trainer.callbacks):
+            accumulation = "a callback sets its accumulation"
+        if trainer.strategy.handles_gradient_accumulation or self._was_early:
+            micro_batch = accumulation = (
+                f"{type(trainer.strategy).__name__} uses its batch before it reads a checkpoint"
+            )
+        return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation)
+
+    def begin_training(self) -> None:
+        """Move a resumed trainer to its position in the epoch. Raises WorldSizeError."""
+        trainer, before, now = self._trainer, self._before, self._batch
+        if before is not None and now is not None and trainer.global_step:
+            if self._was_early:
+                self._keep(before, now, None)
+            if before.size == now.size and before.accumulated != now.accumulated:
+                _scale_position(trainer, before.accumulated, now.accumulated)
+            if trainer.is_global_zero and (line := describe(before, now)):
+                log.warning("%s", line)
+        self._skip_trained()
+        self._saved, self._before = {}, None
+
+    def _skip_trained(self) -> None:
+        """Let the loader begin after the trained batches, without reading them."""
+        trainer = self._trainer
+        loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
+        batches, trained = getattr(loader, "batch_sampler", None), loop.batch_progress.current.processed
+        is_within = loop.restarting and 0 < trained < trainer.num_training_batches
+        if not isinstance(batches, Batches) or not (is_within or trainer.current_epoch):
+            return
+        if type(batches.sampler) is DistributedSampler:  # loader processes have begun with the order of epoch 0
+            batches.sampler.set_epoch(trainer.current_epoch)
+        if is_within:
+            batches.resume(self._saved["seed"] if "seed" in self._saved else batches.next_seed(), trained)
+        loader._iterator = None  # with persistent workers, it would reuse the iterator that Lightning has made
+        iter(trainer.fit_loop._data_fetcher)
+
+
+def _scale_position(trainer: Any, before: int, now: int) -> None:
+    """Count the batches of a resumed training by the new accumulation, so that its steps stay in place."""
+    done = trainer.fit_loop.epoch_loop.batch_progress
+    in_epoch = trainer.num_training_batches if done.is_last_batch else done.current.ready // before * now
+    for counters, ready in ((done.current, in_epoch), (done.total, -(-done.total.ready // before) * now)):
+        if ready != float("inf"):
+            more = ready - counters.ready
+            for name in ("ready", "started", "processed", "completed"):
+                setattr(counters, name, getattr(counters, name) + more)

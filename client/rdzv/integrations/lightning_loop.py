@@ -1,0 +1,102 @@
+"""Stop Lightning's loop for a drain, and let a resumed loop do all that follows the last batch of its checkpoint.
+
+A batch is followed by the hooks of its end, a validation, the update of a plateau schedule, and maybe the end of the
+epoch. Lightning has no hook between these, and a resumed loop leaves them out. So this module wraps methods of the
+loop objects of one trainer.
+
+A drain saves after the hooks and before the validation, which may take longer than the drain's grace. After the last
+batch of an epoch, it then finishes the epoch and saves again: the hooks of an epoch's end often read lists that no
+checkpoint has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from rdzv.stopping import leave
+
+# Where the loop was when a drain saved. Checkpoints have these words.
+AFTER_BATCH, AFTER_EPOCH = "batch", "epoch"
+
+
+class Loop:
+    """The loop of one call of `fit()`."""
+
+    def __init__(self, trainer: Any, save: Callable[[], None]) -> None:
+        """`save` writes the checkpoint of a drain, on all ranks."""
+        self.must_stop = False  # after the present batch
+        self._trainer, self._save = trainer, save
+        self._fit, self._epoch = trainer.fit_loop, trainer.fit_loop.epoch_loop
+        self._saves_at = ""
+        self._saved: dict[str, Any] = {}
+        self._resumes_at = ""
+        self._epoch.on_run_start, self._epoch.on_advance_end = self._begin_epoch, self._after_batch
+        self._fit.on_advance_end = self._after_epoch
+
+    def close(self) -> None:
+        for loop, name in (
+            (self._epoch, "on_run_start"),
+            (self._epoch, "on_advance_end"),
+            (self._fit, "on_advance_end"),
+        ):
+            vars(loop).pop(name, None)
+
+    def state(self) -> dict[str, Any]:
+        """Return what a checkpoint must have. Schedules and callbacks may read a metric before it is logged again."""
+        logged = self._trainer._logger_connector._callback_metrics  # the public property may start a collective
+        metrics = {name: it.detach().cpu() for name, it in logged.items() if isinstance(it, torch.Tensor)}
+        return {"saved_after": self._saves_at, "metrics": metrics, "should_stop": bool(self._trainer.should_stop)}
+
+    def load(self, state: dict[str, Any]) -> None:
+        self._saved = state
+
+    def begin_training(self) -> None:
+        """Continue from the checkpoint that Lightning has read, if any."""
+        trainer, done, saved = self._trainer, self._epoch.batch_progress, self._saved
+        self._saved, self._resumes_at = {}, saved.get("saved_after", "")
+        metrics = {name: it.to(trainer.strategy.root_device) for name, it in saved.get("metrics", {}).items()}
+        trainer._logger_connector._callback_metrics.update(metrics)
+        if self._resumes_at:
+            trainer.should_stop = saved["should_stop"]
+        if self._resumes_at == AFTER_EPOCH:
+            self._end_restart()
+        elif self._epoch.restarting and done.total.completed == done.total.processed - 1 and not done.is_last_batch:
+            self._resumes_at = AFTER_BATCH  # ModelCheckpoint has saved at the end of a batch
+
+    def _begin_epoch(self, fetcher: Any) -> None:
+        type(self._epoch).on_run_start(self._epoch, fetcher)
+        resumes_at, self._resumes_at = self._resumes_at, ""
+        if resumes_at == AFTER_BATCH:
+            if getattr(self._epoch, "restarted_on_train_batch_end", False):
+                self._epoch._batches_that_stepped -= 1  # Lightning has made up for the call below
+            self._end_restart()
+            self._after_batch(fetcher)
+
+    def _end_restart(self) -> None:
+        """From here on, Lightning behaves as in a run that was not interrupted."""
+        for loop in (self._fit, self._epoch, self._epoch.val_loop):
+            loop._restarting = False
+            getattr(loop, "on_iteration_done", lambda: None)()  # since Lightning 2.5
+
+    def _after_batch(self, fetcher: Any) -> None:
+        if self.must_stop:
+            self._save_at(AFTER_BATCH)
+            if not self._epoch._is_training_done:
+                leave()  # `trainer.should_stop` would close the epoch, and `min_epochs` overrides it
+        type(self._epoch).on_advance_end(self._epoch, fetcher)
+
+    def _after_epoch(self) -> None:
+        type(self._fit).on_advance_end(self._fit)
+        if self.must_stop:
+            self._save_at(AFTER_EPOCH)
+            leave()
+
+    def _save_at(self, place: str) -> None:
+        self._saves_at = place
+        try:
+            self._save()
+        finally:
+            self._saves_at = ""

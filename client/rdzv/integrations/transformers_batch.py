@@ -1,0 +1,199 @@
+"""Apply `global_batch` to a Trainer of Transformers, for the duration of one `train()`.
+
+A callback runs too late for this: the trainer has made its loader and its schedule by then, and a callback learns
+neither the trainer nor its checkpoint. So `RendezvousCallback` wraps `Trainer.train` with `keeping`.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+import transformers
+
+from rdzv import worker
+from rdzv.checkpoints import files
+from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, kept, world_sizes
+from rdzv.reporting import note_world_sizes
+
+log = logging.getLogger("rdzv.integrations.transformers")
+
+RECORD = "rdzv_batch.json"  # in `output_dir`, for a round that has no checkpoint yet
+RECORD_VERSION = 1
+KEY = "rdzv"  # in `stateful_callbacks` of a checkpoint's trainer_state.json
+
+
+class Keeper:
+    """The batch of one call of `train()`."""
+
+    def __init__(self, trainer: Any, checkpoint: str | None) -> None:
+        """Raises WorldSizeError."""
+        self._trainer, args = trainer, trainer.args
+        self._before = _from_rank_0(args, _last_batch(args, checkpoint) if args.process_index == 0 else None)
+        asked, replica = args.gradient_accumulation_steps, _ranks_of_a_replica(trainer)
+        self.batch = Batch(
+            workers=args.world_size // replica, per_worker=args.train_batch_size, asked=asked, accumulated=asked
+        )
+        self._fixed, self._replica = _fixed(trainer), replica
+        if (
+            checkpoint is None
+            and self._before is not None
+            and (self._fixed.workers or not self._before.is_of(self.batch))
+        ):
+            self._before = None  # the training begins again, so any batch is right
+        if self._before is not None:
+            self._request_sizes(self._before)  # so that a refusal leads to a round of another size
+            self.batch = kept(self._before, self.batch, self._fixed, self._steps_with)
+        self._request_sizes(self.batch)
+
+    def _request_sizes(self, batch: Batch) -> None:
+        multiple_of, divisor_of = world_sizes(batch, self._fixed)
+        note_world_sizes(multiple_of * self._replica, divisor_of * self._replica)
+
+    def _steps_with(self, batch: Batch) -> int:
+        if not self._trainer.args.dataloader_drop_last or not hasattr(self._trainer.train_dataset, "__len__"):
+            return batch.steps
+        return -(-(len(self._trainer.train_dataset) // (batch.workers * batch.micro_batch)) // batch.accumulated)
+
+    def count_steps(self, args: Any, loader: Any, *more: Any) -> Any:
+        """Stands for `set_initial_training_values`, in which the trainer counts the steps of an epoch."""
+        with suppress(TypeError):  # it has no length
+            steps = -(-len(loader) // self.batch.accumulated)
+            if args.dataloader_drop_last and is_one_step_longer(self._before, self.batch, steps):
+                loader = _Shortened(loader, self.batch.steps * self.batch.accumulated)
+            else:
+                self.batch = replace(self.batch, steps=steps)
+        return type(self._trainer).set_initial_training_values(self._trainer, args, loader, *more)
+
+    def begin(self, state: Any) -> None:
+        """Record the batch, and print a change. The callback calls this when the trainer has read its checkpoint."""
+        args = self._trainer.args
+        state.stateful_callbacks[KEY] = {"batch": self.batch.to_json()}
+        if args.process_index == 0:
+            if self._before is not None and (line := describe(self._before, self.batch)):
+                log.warning("%s", line)
+            _write_record(args, self.batch)
+
+
+class _Shortened:
+    """A loader that reports a smaller length."""
+
+    def __init__(self, loader: Any, length: int) -> None:
+        self._loader, self._length = loader, length
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+
+@contextmanager
+def keeping(trainer: Any, checkpoint: str | None) -> Iterator[Keeper | None]:
+    """Give the trainer the numbers that keep its global batch, and the script's own ones afterwards."""
+    args = trainer.args
+    if getattr(args.accelerator_config, "split_batches", False):  # its batch is global already
+        note_world_sizes(1, args.train_batch_size)
+        yield None
+        return
+    keeper = Keeper(trainer, checkpoint)
+    batch, own = keeper.batch, (args.per_device_train_batch_size, args.gradient_accumulation_steps)
+    args.gradient_accumulation_steps = batch.accumulated
+    if batch.reduced:
+        args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
+    trainer.set_initial_training_values = keeper.count_steps
+    try:
+        yield keeper
+    finally:
+        del trainer.set_initial_training_values
+        args.per_device_train_batch_size, args.gradient_accumulation_steps = own
+        if batch.reduced:
+            trainer._train_batch_size = args.train_batch_size
+
+
+def _ranks_of_a_replica(trainer: Any) -> int:
+    """Return how many ranks train the same samples, by tensor, context or sequence parallelism."""
+    ranks = 1
+    for name in ("get_tp_size", "get_cp_size", "get_sp_size"):
+        ranks *= getattr(trainer, name, lambda: 1)()
+    return ranks
+
+
+def _fixed(trainer: Any) -> Fixed:
+    args, stock = trainer.args, transformers.Trainer
+    order = getattr(args, "train_sampling_strategy", "")
+    order = "group_by_length" if getattr(args, "group_by_length", False) else order
+    workers = micro_batch = accumulation = ""
+    if order in ("group_by_length", "batch_rebalance"):
+        workers = f"the order of {order} depends on the number of workers"
+    if any(
+        getattr(type(trainer), it) is not getattr(stock, it) for it in ("get_train_dataloader", "_get_train_sampler")
+    ):
+        micro_batch = f"{type(trainer).__name__} makes its own batches"
+    if args.auto_find_batch_size:
+        workers = "auto_find_batch_size may have changed it"
+    if args.n_gpu > 1:
+        micro_batch = "the trainer divides its batch among several GPUs"
+    if int(transformers.__version__.split(".")[0]) < 5:
+        accumulation = "Transformers before version 5 cannot change its accumulation"
+    if args.deepspeed:
+        micro_batch = accumulation = "DeepSpeed has fixed its batch"
+    return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation)
+
+
+def _from_rank_0(args: Any, batch: Batch | None) -> Batch | None:
+    """Ranks with different accumulations would deadlock, and a file server may show them different files."""
+    parcel = [batch]
+    if args.world_size > 1 and dist.is_initialized():
+        dist.broadcast_object_list(parcel, src=0)
+    return parcel[0]
+
+
+def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
+    """Return the batch of the training that this one continues, or begins again. None: there is none."""
+    try:
+        if checkpoint is None:
+            record = _read_json(Path(args.output_dir, RECORD))
+            is_same_job = record and record["job_uid"] == os.environ.get(worker.JOB_UID)
+            return Batch.from_json(record["batch"]) if is_same_job else None
+        folder = Path(checkpoint)
+        record = _read_json(folder / "trainer_state.json").get("stateful_callbacks", {}).get(KEY)
+        record = record or _read_json(folder.parent / RECORD)  # as release 0.3 has it
+        return Batch.from_json(record["batch"]) if record else _of_arguments(folder / "training_args.bin")
+    except (OSError, ValueError, KeyError, TypeError, AttributeError, files.Incomplete) as error:
+        log.warning("rdzv: the last global batch is unknown, so another number of workers would change it: %r", error)
+        return None
+
+
+def _read_json(path: Path) -> Any:
+    try:
+        return json.loads(path.read_bytes())
+    except FileNotFoundError:
+        return {}
+
+
+def _of_arguments(path: Path) -> Batch:
+    """Return the batch of a checkpoint that was written without the callback."""
+    saved = files.read_torch(path)
+    asked = files.attribute(saved, "gradient_accumulation_steps")
+    workers = files.attribute(files.attribute(saved, "distributed_state"), "num_processes")
+    per_worker = files.attribute(saved, "per_device_train_batch_size") * max(1, files.attribute(saved, "_n_gpu") or 1)
+    return Batch.from_json({"workers": workers, "per_worker": per_worker, "asked": asked, "accumulated": asked})
+
+
+def _write_record(args: Any, batch: Batch) -> None:
+    if worker.RUN_ID not in os.environ:
+        return
+    names = {"run_id": os.environ[worker.RUN_ID], "job_uid": os.environ.get(worker.JOB_UID, "")}
+    path = Path(args.output_dir, RECORD)
+    with suppress(OSError):  # the trainer reports a directory that it cannot write to
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.with_suffix(".tmp").write_text(json.dumps({"version": RECORD_VERSION, **names, "batch": batch.to_json()}))
+        path.with_suffix(".tmp").replace(path)
