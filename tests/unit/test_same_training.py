@@ -104,6 +104,39 @@ def test_a_new_worker_gets_the_modes_and_groups_of_the_last_step(monkeypatch):
     assert new.optimizer.param_groups[1]["params"][0] is new.head.weight
 
 
+def test_a_new_worker_gets_the_plain_attributes_that_the_script_has_changed(monkeypatch, caplog):
+    def worker(gpu):
+        state = learner(dropout=nn.Dropout(0.5))
+        vars(state.model).update(gpu=gpu, calls=0, stage="warm-up", losses=[], sizes=[2], rope_cache_length=0)
+        return state
+
+    def change():
+        old.dropout.p, old.model.stage, old.model.frozen, old.model.rope_cache_length = 0.0, "main", True, 8
+        old.model.calls += 1
+        old.model.losses.append(0.5)
+
+    old, new = worker("cuda:0"), worker("cuda:1")
+    form(monkeypatch, [old], {0})
+    with step(old):
+        change()
+    break_in(old, change)
+    form(monkeypatch, [old, new], {1})
+    assert (new.dropout.p, new.model.stage, new.model.frozen) == (0.0, "main", True)
+    assert (old.model.calls, new.model.calls) == (1, 1)
+    assert (new.model.gpu, new.model.rope_cache_length) == ("cuda:1", 0), "these belong to the process"
+    (warning,) = warnings_of(caplog)
+    assert "without the value of state.model.losses, because" in warning
+
+
+def test_a_checkpoint_has_the_plain_attributes(monkeypatch, tmp_path):
+    old, new = learner(dropout=nn.Dropout(0.5)), learner(dropout=nn.Dropout(0.5))
+    with step(old):
+        old.dropout.p = 0.1
+    old.save(tmp_path / "state.pt")
+    new.restore(tmp_path / "state.pt")
+    assert new.dropout.p == 0.1
+
+
 def test_the_batch_of_a_broken_step_is_fetched_again_also_after_an_epoch(monkeypatch):
     state, trained, breaks = State(loader=Batches(0), epoch=0), [], {2, 4}
     while state.epoch < 2:

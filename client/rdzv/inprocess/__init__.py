@@ -13,6 +13,7 @@ copies.py         gives each worker a copy of these
 loaders.py        the position of a data loader
 default_generators.py  the random state of torch, Python and numpy
 contents.py       read, copy, compare and fill one value
+attributes.py     plain attributes of modules
 layout.py         modes of modules, and the groups of optimizers
 wrappers.py       makes a new DDP wrapper round its sums like the last one
 lint.py           finds what a recovery cannot repeat; advice.py has the warnings

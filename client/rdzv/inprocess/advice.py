@@ -60,6 +60,10 @@ UNKNOWN_PARAMETERS = (
     "state.{name} has parameters that are in no module or tensor of the state, so new workers do not get them. Give "
     "them to rdzv.State"
 )
+ATTRIBUTES = (
+    "this worker continues without the value of {what}, because state_dict() does not have it. Of other attributes of "
+    "a module, a new worker gets only numbers, strings and flags. Make it a buffer, or return it from get_extra_state()"
+)
 NO_RESIZE = (
     "state.{name} differs between the ranks, and their number has changed from {old} to {new}. Values of ranks that "
     "are gone are dropped. Declare it with rdzv.PerRank(..., resize=FUNCTION)"

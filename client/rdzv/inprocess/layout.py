@@ -99,7 +99,7 @@ def parameters(values: Mapping[str, Any]) -> dict[Name, torch.Tensor]:
     return found
 
 
-def _modules(values: Mapping[str, Any]) -> dict[Name, torch.nn.Module]:
+def named_modules(values: Mapping[str, Any]) -> dict[Name, torch.nn.Module]:
     models = {name: value for name, value in values.items() if isinstance(value, torch.nn.Module)}
     return {(name, key): module for name, model in models.items() for key, module in model.named_modules()}
 
@@ -117,7 +117,7 @@ def groups(values: Mapping[str, Any]) -> dict[str, list[list[Name | None]]]:
 def describe(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the layout of these values. Checkpoints have it, so its keys must not change."""
     return {
-        "training": {name: module.training for name, module in _modules(values).items()},
+        "training": {name: module.training for name, module in named_modules(values).items()},
         "requires_grad": {name: parameter.requires_grad for name, parameter in parameters(values).items()},
         "groups": groups(values),
     }
@@ -125,7 +125,7 @@ def describe(values: Mapping[str, Any]) -> dict[str, Any]:
 
 def apply(values: Mapping[str, Any], layout: Mapping[str, Any]) -> None:
     """Give values the layout of another worker's, so that they can load its contents."""
-    for name, module in _modules(values).items():
+    for name, module in named_modules(values).items():
         module.training = layout["training"].get(name, module.training)
     by_name = parameters(values)
     for name, parameter in by_name.items():

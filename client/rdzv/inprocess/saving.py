@@ -65,7 +65,7 @@ def restore(tracker: Tracker, path: str | os.PathLike[str]) -> int:
         ):
             raise ValueError(f"{path} has no state.{missing[0]}: add this value to the state after restore()")
         tracker.commit.is_whole = False
-        tracker.put({**saved["values"], "step": saved["step"]}, saved["layout"])
+        tracker.put({**saved["values"], "step": saved["step"]}, saved["layout"], on_all_ranks=True)
         tracker.own.adopt(list(own.part(saved["ranks"][0], own.VALUE)))
         tracker.take_over(saved["ranks"], rank, size)
         tracker.keep_table(saved["ranks"])

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from rdzv.inprocess import advice, contents, default_generators, layout, own, wrappers
+from rdzv.inprocess.attributes import Attributes
 from rdzv.inprocess.commit import Commit, Outcome, Point
 from rdzv.inprocess.copies import Copy, Exchange, Table
 from rdzv.inprocess.default_generators import States
@@ -24,6 +25,7 @@ from rdzv.inprocess.remade import Remade
 from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
 
 DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find those that are not
+NAMES_MAX = 5  # in a warning
 BUFFER_BYTES = 8 << 20  # of all ranks together. With more, a new worker gets the buffers of another rank
 
 
@@ -40,6 +42,7 @@ class Tracker:
         self.remade = Remade()
         self.own = own.Own(holder, self._before_fetch)
         self.large = LargeTensors()
+        self.attributes = Attributes()
         self.give = advice.Advice().give
         self.buckets = wrappers.Buckets(self.give)
         self.lint = Lint(self.give)
@@ -118,6 +121,7 @@ class Tracker:
         # An audit also finds changes that have bypassed torch's hooks, like the end of a lazy module's first pass.
         if self._parts is None or is_audit(self._steps + 1) or not self._parts.are_those_of(values):
             self._parts = layout.Parts(values)
+            self.attributes.note(self._modules())
         else:
             self._parts.record_modes()
         apart = self.own.names
@@ -298,6 +302,7 @@ class Tracker:
 
     def leave_group(self) -> None:
         """Let go of everything that belongs to the last process group."""
+        self.attributes.note(self._modules())
         if self._parts is not None:
             self._parts.put_back_modes()
         self._parts, self.exchange, self.check = None, None, nothing  # a sharded model must not outlive its round
@@ -338,17 +343,25 @@ class Tracker:
 
     def describe(self) -> dict[str, Any]:
         """Return what other workers need besides the contents of the values."""
-        return {**layout.describe(self._lasting()), "gradients": list(self.buckets.order)}
+        more = {"gradients": list(self.buckets.order), "attributes": self.attributes.describe(self._modules())}
+        return layout.describe(self._lasting()) | more
 
-    def put(self, found: Mapping[str, Any], described: Mapping[str, Any] | None) -> None:
+    def put(self, found: Mapping[str, Any], described: Mapping[str, Any] | None, *, on_all_ranks: bool = False) -> None:
         """Change values to these contents, by name. `described`: see `describe`."""
         if described is not None:
             layout.apply(self._lasting(), described)
             self.buckets.order = dict.fromkeys(described["gradients"])
         for name, content in found.items():
             self.own.put(name, content)
+        attributes = (described or {}).get("attributes")  # release 0.3 has none
+        if attributes is not None and (names := self.attributes.apply(self._modules(), attributes)):
+            listed = ", ".join(f"state.{it}" for it in names[:NAMES_MAX]) + " and more" * (len(names) > NAMES_MAX)
+            self.give(advice.ATTRIBUTES, on_any_rank=not on_all_ranks, what=listed)
         self._parts = None
         self.large.release()
+
+    def _modules(self) -> dict[layout.Name, torch.nn.Module]:
+        return layout.named_modules(self._lasting())
 
     def _lasting(self) -> dict[str, Any]:
         return {name: value for name, value in self.values().items() if name not in self.remade.names}

@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from rdzv.inprocess import contents, torch_private
+from rdzv.inprocess import attributes, contents, torch_private
 from rdzv.inprocess.layout import Parts
 from rdzv.inprocess.transfer import has_own_elements
 
@@ -267,6 +267,7 @@ class Undo:
 
     def __init__(self, values: Mapping[str, Any], parts: Parts, large: LargeTensors) -> None:
         self._parts = parts
+        self._attributes = list(map(dict.copy, map(vars, parts.modules)))
         self._large = large
         self._optimized = [
             parameter
@@ -301,5 +302,7 @@ class Undo:
             for parameter in (*self._parts.parameters, *self._optimized):
                 parameter.grad = None
         self._parts.put_back_modes()
+        for module, before in zip(self._parts.modules, self._attributes, strict=True):
+            attributes.put_back(module, before)
         self._snapshot.put_back(holder)
         return is_whole
