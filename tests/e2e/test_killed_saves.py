@@ -8,7 +8,18 @@ import pytest
 
 from tests.slow import SEED, slow
 
-PACKAGES = {"dcp": "torch", "transformers": "transformers", "lightning": "pytorch_lightning"}
+PACKAGES = {
+    "dcp": "torch",
+    "transformers": "transformers",
+    "transformers_fsdp": "transformers",
+    "transformers_deepspeed": "deepspeed",
+    "lightning": "pytorch_lightning",
+    "accelerate": "accelerate",
+    "deepspeed": "deepspeed",
+    "deepspeed_zero3": "deepspeed",
+    "timm": "torchvision",
+    "torchtitan": "torchtitan",
+}
 
 
 @pytest.mark.parametrize(("framework", "kills"), [("dcp", 4), *(slow(name, 30) for name in PACKAGES)])
@@ -20,4 +31,4 @@ def test_no_finished_save_is_lost_and_no_torn_one_is_loaded(jobs, framework, kil
         command = (sys.executable, "-m", "tests.e2e.workers.killed_saves", framework, directory, str(kills), str(SEED))
         killer = jobs.start("killer", *command, env={"TMPDIR": other, "OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"})
         assert killer.process.wait() == 0
-    assert "skipping the incomplete checkpoint" in killer.text()
+    assert ("resumed" if framework == "timm" else "skipping the incomplete checkpoint") in killer.text()  # timm renames

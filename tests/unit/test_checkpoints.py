@@ -167,3 +167,140 @@ def test_no_code_of_a_checkpoint_runs(tmp_path):
     (sharded(tmp_path / "step-2") / ".metadata").write_bytes(pickle.dumps(MakesAFolder()))
     assert latest(tmp_path) == "last.ckpt"
     assert not (tmp_path / "made").exists()
+
+
+OPTIMIZER = {"state": {}, "param_groups": [{"lr": 0.1}]}
+
+
+def save_in_order(directory, names, content=lambda number: {"weights": torch.ones(2)}):
+    for number, name in enumerate(names):
+        (path := directory / name).parent.mkdir(parents=True, exist_ok=True)
+        torch.save(content(number), path)
+        os.utime(path, (1000 + number, 1000 + number))
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "ckpt.pt",
+        "snapshot.pt",
+        "checkpoint.tar",
+        "checkpoint-1.pth.tar checkpoint-2.pth.tar last.pth.tar",
+        "model_900.pt model_1000.pt",
+        "model_001000.pt optim_001000_rank0.pt optim_002000_rank0.pt model_002000.pt",
+        "epoch_10.pt latest.pt",
+        "latest.pt epoch_10.pt",
+        "resnet50_epoch9_acc0.91.pth resnet50_epoch10_acc0.85.pth",
+        "checkpoint_best.pt checkpoint_last.pt",
+        "checkpoints/step_5.pt",
+        "lightning_logs/version_9/checkpoints/epoch=7-step=96.ckpt lightning_logs/version_10/checkpoints/last.ckpt",
+    ],
+)
+def test_common_names_are_found(tmp_path, names, caplog):
+    save_in_order(tmp_path, names.split())
+    assert rdzv.latest_checkpoint(tmp_path) == str(tmp_path / names.split()[-1])
+    assert "rdzv" not in caplog.text
+
+
+def test_a_copy_changes_times_but_not_the_step_in_a_file(tmp_path):
+    steps = {"latest.pt": 30, "epoch_2.pt": 20, "best.pt": 10}
+    save_in_order(tmp_path, steps, lambda number: {"iter_num": [*steps.values()][number], "optim": OPTIMIZER})
+    assert latest(tmp_path) == "latest.pt"
+    (tmp_path / "latest.pt").rename(tmp_path / "any name.pt")
+    assert latest(tmp_path) == "any name.pt"
+
+
+@pytest.mark.parametrize(
+    ("names", "found"),
+    [
+        ("model.pt", None),
+        ("step_1.pt best.pt", "step_1.pt"),
+        ("step_1.pt ema_step_2.pt", "step_1.pt"),
+        ("ckpt_100_rank0.pt", None),
+        ("last.pth.tar recovery-3-50.pth.tar", "last.pth.tar"),
+        ("step_1.pt checkpoint_2.pkl", "step_1.pt"),
+        ("output/train/20260101-resnet/last.pth.tar", None),
+    ],
+)
+def test_what_may_be_a_newer_checkpoint_is_named(tmp_path, names, found, caplog):
+    save_in_order(tmp_path, names.split())
+    assert latest(tmp_path) == found
+    assert f"may be a newer one: {tmp_path / names.split()[-1]}" in caplog.text
+
+
+def test_a_model_needs_the_optimizer_that_earlier_steps_have(tmp_path, caplog):
+    save_in_order(tmp_path, ["model_1.pt", "optimizer_1.pt", "model_2.pt"])
+    assert latest(tmp_path) == "model_1.pt"
+    assert "earlier steps have optimizer_*" in caplog.text
+    (tmp_path / "optimizer_2.pt").write_bytes(b"PK")
+    assert latest(tmp_path) == "model_1.pt"
+
+
+def test_a_torn_checkpoint_of_lightning_leads_to_the_run_before(tmp_path):
+    for version in (0, 1):
+        (folder := tmp_path / f"lightning_logs/version_{version}/checkpoints").mkdir(parents=True)
+        lightning(folder / f"step={version}.ckpt", version)
+    os.truncate(folder / "step=1.ckpt", 100)
+    assert latest(tmp_path) == latest(tmp_path / "lightning_logs") == "step=0.ckpt"
+
+
+def deepspeed(directory, tag, ranks, *, finishes=True, **state):
+    optimizers = [f"{tag}/zero_pp_rank_{rank}_mp_rank_00_optim_states.pt" for rank in range(ranks)]
+    save_in_order(directory, [f"{tag}/mp_rank_00_model_states.pt", *optimizers], lambda _: state)
+    if finishes:
+        (directory / "latest").write_text(tag)
+
+
+@pytest.mark.parametrize("state", [{}, {"dp_world_size": 2, "param_shapes": []}])
+def test_deepspeed_needs_the_files_of_all_ranks(tmp_path, state):
+    deepspeed(tmp_path, "global_step5", 2, **state)
+    deepspeed(tmp_path, "global_step10", 1, finishes=False, **state)
+    assert latest(tmp_path) == latest(tmp_path / "global_step5") == "global_step5"
+    deepspeed(tmp_path, "global_step10", 2, finishes=not state, **state)
+    assert latest(tmp_path) == "global_step10"
+
+
+def test_deepspeed_finds_a_tag_without_a_step_by_itself(tmp_path):
+    deepspeed(tmp_path, "last", 2, dp_world_size=2)
+    assert rdzv.latest_checkpoint(tmp_path) == str(tmp_path)
+    (tmp_path / "last/zero_pp_rank_1_mp_rank_00_optim_states.pt").unlink()
+    assert latest(tmp_path) is None
+
+
+def accelerate(directory, name, ranks):
+    states = [f"random_states_{rank}.pkl" for rank in ranks]
+    save_in_order(directory / name, ["pytorch_model.bin", "optimizer.bin", *states])
+
+
+@pytest.mark.parametrize(
+    ("before", "ranks", "world_size", "found", "warning"),
+    [
+        ([0, 1, 2], [0, 2], "3", "step_1", "random_states_1.pkl is missing"),
+        ([0, 1], [0], "2", "step_1", "random_states_1.pkl is missing"),
+        ([0, 1], [0], "", "step_1", "random_states_1.pkl is missing"),
+        ([0, 1], [0], "1", "step_2", None),  # the job has shrunk
+        ([0], [0], "2", "step_2", "other random numbers: it has no random_states_1.pkl"),  # it has grown
+    ],
+)
+def test_accelerate_needs_the_random_state_of_each_rank(
+    tmp_path, monkeypatch, caplog, before, ranks, world_size, found, warning
+):
+    monkeypatch.setenv("WORLD_SIZE", world_size)
+    accelerate(tmp_path, "step_1", before)
+    accelerate(tmp_path, "step_2", ranks)
+    assert latest(tmp_path) == found
+    assert warning in caplog.text if warning else "rdzv" not in caplog.text
+
+
+def test_accelerate_can_be_killed_while_it_overwrites_its_only_folder(tmp_path):
+    accelerate(tmp_path, "state", [0])
+    assert latest(tmp_path) == latest(tmp_path / "state") == "state"
+    (tmp_path / "state/pytorch_model.bin").touch()
+    with pytest.raises(RuntimeError, match="mixture of two saves"):
+        latest(tmp_path)
+
+
+def test_trainer_marks_its_save_on_sigterm(tmp_path):
+    trainer(tmp_path, 5)
+    (trainer(tmp_path, 7) / "checkpoint-is-incomplete.txt").touch()
+    assert latest(tmp_path) == "checkpoint-5"

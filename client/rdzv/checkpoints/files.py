@@ -39,6 +39,10 @@ class _Inert:
     __setitem__ = append = extend = __call__
 
 
+class _Mapping(dict[Any, Any]):
+    """Stands for an OrderedDict, which a state dict is. It has attributes too."""
+
+
 class _Outline(pickle.Unpickler):
     """Reads the plain values of a pickle. It imports and calls nothing that the pickle names."""
 
@@ -46,8 +50,8 @@ class _Outline(pickle.Unpickler):
         super().__init__(file)
         self.storages: set[str] = set()
 
-    def find_class(self, module: str, name: str) -> type[_Inert]:
-        return _Inert
+    def find_class(self, module: str, name: str) -> type[Any]:
+        return _Mapping if (module, name) == ("collections", "OrderedDict") else _Inert
 
     def persistent_load(self, pid: Any) -> None:
         self.storages.add(pid[2])  # torch writes ("storage", type, key, device, size)
@@ -57,6 +61,18 @@ def attribute(outline: object, name: str) -> Any:
     """Return an attribute of a pickled object or an item of a dictionary, or None."""
     values = outline.state if isinstance(outline, _Inert) else outline
     return values.get(name) if isinstance(values, dict) else None
+
+
+def has_tensors_by_name(outline: object) -> bool:
+    """Return whether this is a dictionary or a model, and not a single value or tensor."""
+    return isinstance(outline.state if isinstance(outline, _Inert) else outline, dict)
+
+
+def has_optimizer(outline: object, depth: int = 3) -> bool:
+    """Return whether the state of an optimizer is among these values. Only a state to resume from has one."""
+    values = outline.values() if isinstance(outline, dict) else outline if isinstance(outline, list | tuple) else ()
+    inner = (it for it in values if depth and isinstance(it, dict | list | tuple))
+    return any(attribute(it, "param_groups") is not None or has_optimizer(it, depth - 1) for it in inner)
 
 
 def _unpickle(reader: _Outline, path: Path) -> object:

@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
+import heapq
 import logging
 import os
+from collections import defaultdict
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 
-from rdzv.checkpoints import layouts
+from rdzv.checkpoints import deepspeed, layouts, names, unknown
 from rdzv.checkpoints.files import Incomplete
 from rdzv.checkpoints.layouts import Checkpoint, LostRandomState, Overwritten
 
 log = logging.getLogger(__name__)
 
+NAMED_MAX = 3  # unknown files in one warning
+
 
 def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     """Return the path of the newest complete checkpoint in a directory, or None if there is none.
 
-    It knows the checkpoints of Transformers' Trainer, Lightning, torch.distributed.checkpoint and torch.save. It logs a
-    warning for each one that it skips. The directory need not exist, and the path of one checkpoint is accepted too.
+    It knows the checkpoints of Transformers' Trainer, Lightning, Accelerate, DeepSpeed, torch.distributed.checkpoint
+    and torch.save. It logs a warning for each one that it skips, and for anything else that looks like a newer one. The
+    directory need not exist, and the path of one checkpoint is accepted too.
 
     Raises ValueError for a URL, and OSError if a file cannot be read, because ranks must not choose differently.
     Raises RuntimeError if the only checkpoint may be a mixture of two saves.
@@ -26,12 +32,20 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     text = os.fspath(directory)
     if not text or "://" in text:
         raise ValueError(f"rdzv.latest_checkpoint needs a path on a mounted file system, not {text!r}")
-    loadable = _loadable(_newest_first(_candidates(Path(text).expanduser())))
+    root = Path(text).expanduser()
+    candidates = _candidates(root)
+    loadable = _loadable(_newest_first(candidates))
     newest, lost = next(loadable, (None, None))
     if newest is not None and lost is not None:
         older = next((checkpoint for checkpoint, lacks in loadable if lacks is None), None)
         newest = _without_random_state(newest, lost, older)
-    return None if newest is None else str(newest.path)
+    if _logs_for_node() and root not in candidates:
+        _name_unknown(root, candidates, newest)
+    if newest is None:
+        return None
+    if 0 < (ranks := layouts.random_states(newest.path)) < int(os.environ.get("WORLD_SIZE") or 1):
+        _warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
+    return str(newest.path)
 
 
 def _candidates(path: Path) -> list[Path]:
@@ -41,30 +55,59 @@ def _candidates(path: Path) -> list[Path]:
         return []
     except NotADirectoryError:
         return [path]
-    is_one = layouts.is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
-    # Trainer with FSDP, and Lightning with DeepSpeed, have folders inside a checkpoint that look like checkpoints.
-    if is_one and (path.suffix == ".ckpt" or path.name.startswith("checkpoint-")):
+    if deepspeed.model_file(path) is not None:
         return [path]
-    return [entry for entry in entries if layouts.is_candidate(entry)] or ([path] if is_one else [])
+    is_one = layouts.is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
+    # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
+    has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-") or layouts.random_states(path)
+    if is_one and has_inner:
+        return [path]
+    found = [entry for entry in entries if layouts.is_candidate(entry)]
+    if is_one and all(it.is_dir() and deepspeed.model_file(it) and not names.is_numbered(it.name) for it in found):
+        return [path]  # DeepSpeed finds a tag without a step by itself
+    for inner in [it for it in entries if names.CONTAINER.fullmatch(it.name) and it.is_dir()]:
+        found = [it for it in found if it != inner] + _candidates(inner)
+    versions = [(int(number[1]), it) for it in entries if (number := names.VERSION.fullmatch(it.name)) and it.is_dir()]
+    for _, version in sorted(versions, reverse=True):  # an earlier one may belong to another training
+        found += (of_version := _candidates(version))
+        if any(map(_is_complete, of_version)):
+            break
+    return found
+
+
+def _is_complete(path: Path) -> bool:
+    try:
+        layouts.verify(layouts.identify(path), None)
+    except (Incomplete, FileNotFoundError):
+        return False
+    return True
 
 
 def _newest_first(paths: list[Path]) -> list[Checkpoint]:
-    """Sort by step. Use the time of writing only if steps are equal or unknown, because a copy changes it."""
+    """Sort by the steps in names of one form, and then by the steps in the contents. Use the time of writing only if
+    these are equal or unknown, because a copy changes it."""
     found = []
     for path in paths:
         try:
             found.append(layouts.identify(path))
         except (Incomplete, FileNotFoundError) as error:
             _skip(path, error)
-    comparable = len({tuple(it.counters) for it in found}) == 1
-    return sorted(found, key=lambda it: ([*it.counters.values()] if comparable else [], it.written_ns), reverse=True)
+    kinds = [kind for kind in ("epoch", "step") if all(kind in it.position for it in found)]
+
+    def age(it: Checkpoint) -> tuple[list[int], int, bool]:
+        return [it.position[kind] for kind in kinds], it.written_ns, not names.is_best(it.path.name)
+
+    series = defaultdict(list)
+    for it in sorted(found, key=lambda it: ([*it.counters.values()], age(it)), reverse=True):
+        series[tuple(it.counters)].append(it)
+    return list(heapq.merge(*(series[form] for form in sorted(series)), key=age, reverse=True))
 
 
 def _loadable(checkpoints: list[Checkpoint]) -> Iterator[tuple[Checkpoint, LostRandomState | None]]:
     mixed, found = None, False
-    for checkpoint in checkpoints:
+    for checkpoint, before in zip(checkpoints, [*checkpoints[1:], None], strict=False):
         try:
-            lost = layouts.verify(checkpoint)
+            lost = layouts.verify(checkpoint, before)
         except (Incomplete, FileNotFoundError) as error:
             _skip(checkpoint.path, error)
             if mixed is None and isinstance(error, Overwritten):
@@ -96,11 +139,23 @@ def _without_random_state(newest: Checkpoint, lost: LostRandomState, older: Chec
     return newest
 
 
+def _name_unknown(root: Path, known: list[Path], chosen: Checkpoint | None) -> None:
+    if paths := list(islice(unknown.newer(root, set(known), chosen), NAMED_MAX + 1)):
+        listed = ", ".join(map(str, paths[:NAMED_MAX])) + (" and more" if len(paths) > NAMED_MAX else "")
+        result = "finds no checkpoint" if chosen is None else f"returns {chosen.path}"
+        _warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed}")
+
+
 def _skip(path: Path, error: Exception) -> None:
     reason = f"{Path(error.filename).name} is missing" if isinstance(error, FileNotFoundError) else error
     _warn(f"skipping the incomplete checkpoint {path}: {reason}")
 
 
+def _logs_for_node() -> bool:
+    """Return whether this is the worker that logs for its node."""
+    return os.environ.get("LOCAL_RANK", "0") == "0"
+
+
 def _warn(text: str) -> None:
-    if os.environ.get("LOCAL_RANK", "0") == "0":
+    if _logs_for_node():
         log.warning("rdzv: %s", text)

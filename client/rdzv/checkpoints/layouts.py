@@ -6,20 +6,27 @@ necessary, but not sufficient.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from rdzv.checkpoints import files
+from rdzv.checkpoints import deepspeed, files, names
 from rdzv.checkpoints.files import Incomplete, attribute
 
 TRAINER_STATE = "trainer_state.json"
+ACCELERATE_STATE = "random_states_0.pkl"
 # The file that is written last by Trainer, torch.distributed.checkpoint, Accelerate and DeepSpeed.
-LAST_FILES = (TRAINER_STATE, ".metadata", "random_states_0.pkl", "latest")
-_COUNTER = r"(epoch|step|iter|iteration|checkpoint|ckpt|^)[-_=]?(\d+)"
-_TEMPORARY = re.compile(r"^\.|^tmp[-_.]|[-_.]tmp$")
+LAST_FILES = (TRAINER_STATE, ".metadata", ACCELERATE_STATE, deepspeed.LATEST)
 _WEIGHTS = re.compile(r"(adapter_|pytorch_)?model\.(safetensors|bin)(\.index\.json)?|pytorch_model_fsdp.*|latest")
+# Files that are written before the last one, and again in each save.
+_REWRITTEN = re.compile(r".*(\.distcp|_states\.pt)|(pytorch_)?(model|optimizer)(_fsdp)?(_\d+)?\.(safetensors|bin)")
+# The keys under which scripts save their position. A step may count within its epoch, so the epoch is first.
+_POSITION = {
+    "epoch": ("epoch",),
+    "step": ("global_step", "global_steps", "step", "steps", "iter_num", "iteration", "iter"),
+}
 
 
 class Overwritten(Incomplete):
@@ -33,7 +40,8 @@ class Checkpoint:
     path: Path
     last_file: Path
     written_ns: int
-    counters: dict[str, int]  # such as the step; the most significant one is first
+    counters: dict[str, int]  # in its name, such as the step; the most significant one is first
+    position: dict[str, int]  # in its content: the epoch and the step, as far as it has them
 
 
 @dataclass(frozen=True)
@@ -46,66 +54,116 @@ class LostRandomState:
 
 def is_candidate(path: Path) -> bool:
     """Return whether this entry of a directory is a checkpoint, or the beginning of one."""
-    if _TEMPORARY.search(path.name) or path.name == "lost+found":
+    if names.is_temporary(path.name):
         return False
-    if path.suffix == ".ckpt":
-        return True
+    if path.suffix == ".ckpt" or names.is_numbered(path.name):
+        return path.suffix == ".ckpt" or path.is_dir()
     if path.is_dir():
-        return _is_numbered(path.name) or any((path / name).is_file() for name in LAST_FILES[1:])
-    return path.suffix in (".pt", ".pth") and _is_numbered(path.stem)
-
-
-def _is_numbered(name: str) -> bool:
-    return re.fullmatch(rf"((checkpoint|ckpt|global)[-_])?({_COUNTER}(?!\d)[-_]?)+", name) is not None
-
-
-def _counters(path: Path) -> dict[str, int]:
-    return {name: int(number) for name, number in re.findall(_COUNTER, path.name)}
+        return any((path / name).is_file() for name in LAST_FILES[1:]) or deepspeed.model_file(path) is not None
+    stem = names.stem(path.name)
+    if stem is None or names.is_part(stem):
+        return False
+    try:
+        if path.name.endswith(".tar") and not path.name.endswith((".pth.tar", ".pt.tar")):
+            return names.is_checkpoint(stem) and files.read_torch(path) is not None  # or it is a real archive
+        return names.is_checkpoint(stem) or files.has_optimizer(files.read_torch(path))
+    except (Incomplete, FileNotFoundError):
+        return False
 
 
 def identify(path: Path) -> Checkpoint:
     """Return the checkpoint at this path. It reads at most one file. Raises Incomplete, OSError."""
-    last_file, counters = _last_file(path), _counters(path)
+    last_file, counters, position = _last_file(path), names.counters(path.name), {}
     if last_file.name not in LAST_FILES:
         content = files.read_torch(last_file)
+        for kind, keys in _POSITION.items():
+            numbers = [it for key in keys if type(it := attribute(content, key)) is int]
+            position |= {kind: numbers[0]} if numbers else {}
         if attribute(content, "pytorch-lightning_version") is not None:
             if attribute(content, "lr_schedulers") is None:
                 raise Incomplete("it has only weights")
-            counters = {"step": attribute(content, "global_step") or 0}
-    return Checkpoint(path, last_file, last_file.stat().st_mtime_ns, counters)
+            counters = position = {"step": position.get("step", 0)}
+    return Checkpoint(path, last_file, last_file.stat().st_mtime_ns, counters, position)
 
 
 def _last_file(path: Path) -> Path:
     if not path.is_dir():
         return path
-    names: tuple[str, ...] = LAST_FILES
+    if (model := deepspeed.model_file(path)) is not None:
+        return path.parent / deepspeed.LATEST if deepspeed.latest_tag(path.parent) == path else model
+    last: tuple[str, ...] = LAST_FILES
     if path.suffix == ".ckpt":  # Lightning writes meta.pt after the shards
-        names = ("meta.pt", "latest")
+        last = ("meta.pt", deepspeed.LATEST)
     elif (path / "training_args.bin").exists():
-        names = (TRAINER_STATE,)
-    for name in names:
+        last = (TRAINER_STATE,)
+    for name in last:
         if (path / name).is_file():
             return path / name
-    raise Incomplete("its save did not finish" if names is LAST_FILES else f"it has no {names[0]}")
+    raise Incomplete(
+        f"it has no {last[0]}" if last is not LAST_FILES else "its save did not finish, or its layout is unknown"
+    )
 
 
-def verify(checkpoint: Checkpoint) -> LostRandomState | None:
-    """Check all files of a checkpoint. Raises Incomplete, OSError."""
+def verify(checkpoint: Checkpoint, before: Checkpoint | None) -> LostRandomState | None:
+    """Check all files of a checkpoint. `before`: the next older one. Raises Incomplete, OSError."""
     folder = checkpoint.path
     if not folder.is_dir():
+        _verify_companions(checkpoint)
         return None
     paths = list(_walk(folder))
+    if (folder / deepspeed.LATEST).is_file() or deepspeed.model_file(folder) is not None:
+        tag = deepspeed.latest_tag(folder) or folder
+        deepspeed.check_tag(tag)
+        paths = [it for it in paths if it.parent == tag or it.parent == folder or not deepspeed.model_file(it.parent)]
     if checkpoint.last_file.name == TRAINER_STATE:
         return _verify_trainer(folder, paths)
     _check_all(paths)
     if checkpoint.last_file.name == "meta.pt":
         (folder / ".metadata").stat()
+    if checkpoint.last_file.name == ACCELERATE_STATE:
+        _verify_accelerate(folder, before)
     # A folder with the step in its name holds one step only. Times do not count there, because a copy changes them.
-    if not _counters(folder.resolve()):
+    if not names.counters(folder.resolve().name) and not checkpoint.last_file.name.endswith("_states.pt"):
         for path in paths:
-            if path.name.endswith((".distcp", "_states.pt")) and path.stat().st_mtime_ns > checkpoint.written_ns:
+            if _REWRITTEN.fullmatch(path.name) and path.stat().st_mtime_ns > checkpoint.written_ns:
                 raise Overwritten(f"{path.name} is newer than {checkpoint.last_file.name}")
     return None
+
+
+def _verify_companions(checkpoint: Checkpoint) -> None:
+    """A script that writes `model_2000.pt` and `optim_2000.pt` can be killed between the two."""
+    if not checkpoint.path.name.startswith("model") or len(checkpoint.counters) != 1:
+        return
+    (number,) = checkpoint.counters.values()
+    found = {it: of for it in sorted(checkpoint.path.parent.iterdir()) if (of := names.companion(it.name))}
+    for series in {series for series, other in found.values() if other < number}:
+        if (series, number) not in found.values():
+            raise Incomplete(f"earlier steps have {series}, and this one does not")
+    for path in (path for path, (_, other) in found.items() if other == number):
+        files.read_torch(path)
+
+
+def random_states(folder: Path) -> int:
+    """Return the number of ranks that have written to a folder of Accelerate. 0: it is another one."""
+    return len(list(folder.glob("random_states_*.pkl")))
+
+
+def _verify_accelerate(folder: Path, before: Checkpoint | None) -> None:
+    """Each rank writes its random state last. No file has the number of ranks, so a smaller one than in the checkpoint
+    before counts as a loss, unless the job has this size now."""
+    if not any(_WEIGHTS.fullmatch(it.name) for it in folder.iterdir()):
+        raise Incomplete("it has no weights")
+    ranks = max(random_states(folder), _sharding_ranks(folder))
+    if before is not None and str(ranks) != os.environ.get("WORLD_SIZE"):
+        ranks = max(ranks, random_states(before.path))
+    for rank in range(ranks):
+        (folder / f"random_states_{rank}.pkl").stat()
+
+
+def _sharding_ranks(folder: Path) -> int:
+    """Return the number of ranks that have written the shards of FSDP. 0: there are none."""
+    found = (re.fullmatch(r"__(\d+)_\d+\.distcp", it.name) for it in folder.glob("*/*.distcp"))
+    return max((int(it[1]) + 1 for it in found if it), default=0)
 
 
 def _walk(folder: Path) -> Iterator[Path]:
@@ -124,23 +182,25 @@ def _check_all(paths: list[Path]) -> None:
 
 def _verify_trainer(folder: Path, paths: list[Path]) -> LostRandomState | None:
     state = files.read_json(folder / TRAINER_STATE)
-    random_states = [path for path in paths if path.name.startswith("rng_state")]
+    rng_states = [path for path in paths if path.name.startswith("rng_state")]
     _check_all([path for path in paths if not path.name.startswith("rng_state")])
-    names = {path.name for path in paths}
+    present = {path.name for path in paths}
+    if "checkpoint-is-incomplete.txt" in present:
+        raise Incomplete("Trainer's save on SIGTERM did not finish")
     # A kill while Trainer removes an old checkpoint leaves any subset of its files.
-    if not any(map(_WEIGHTS.fullmatch, names)):
+    if not any(map(_WEIGHTS.fullmatch, present)):
         raise Incomplete("it has no weights")
     # Trainer does not save its arguments with sharded weights.
-    arguments = files.read_torch(folder / "training_args.bin") if "training_args.bin" in names else None
+    arguments = files.read_torch(folder / "training_args.bin") if "training_args.bin" in present else None
     if attribute(arguments, "save_only_model"):
         return None
-    if "latest" not in names and not ("scheduler.pt" in names and any("optimizer" in name for name in names)):
+    if "latest" not in present and not ("scheduler.pt" in present and any("optimizer" in name for name in present)):
         raise Incomplete("it lacks the state of the optimizer or the scheduler")
 
     # Each rank writes its own random state, and rank 0 does not wait for that. The number of ranks is that of the round
     # that saved, which can differ from the current one.
-    ranks = attribute(attribute(arguments, "distributed_state"), "num_processes")
-    expected = set(random_states)
+    ranks = attribute(attribute(arguments, "distributed_state"), "num_processes") or _sharding_ranks(folder)
+    expected = set(rng_states)
     if ranks and not attribute(arguments, "save_on_each_node"):
         expected |= {folder / ("rng_state.pth" if ranks == 1 else f"rng_state_{rank}.pth") for rank in range(ranks)}
     lost = [path for path in sorted(expected) if not _is_whole(path)]

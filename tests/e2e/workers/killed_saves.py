@@ -4,6 +4,7 @@ After step N each weight is N, so a rank can check what it has loaded. The ranks
 """
 
 import contextlib
+import importlib
 import itertools
 import logging.handlers
 import multiprocessing
@@ -26,6 +27,7 @@ resumed = FORK.RawArray("q", 2)
 
 
 def resume(step, weights):
+    weights = weights.full_tensor() if hasattr(weights, "full_tensor") else weights
     assert (weights == step).all(), f"step {step} has the weights {weights.unique()}"
     resumed[int(os.environ["RANK"])] = step
 
@@ -49,16 +51,141 @@ def with_dcp():
     return train
 
 
-def with_transformers():
+class Counter(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weights = torch.nn.Parameter(torch.zeros(SIZE))
+
+    def forward(self, x=None):
+        return {"loss": -self.weights.sum()}
+
+
+def deepspeed_config(stage):
+    zero = {"stage": stage, "stage3_param_persistence_threshold": 0}
+    return {
+        "train_micro_batch_size_per_gpu": 8, "gradient_accumulation_steps": 1, "gradient_clipping": 0.0,
+        "zero_optimization": zero, "zero_allow_untested_optimizer": True,
+    }  # fmt: skip
+
+
+def import_deepspeed():
+    import deepspeed
+    import deepspeed.comm.torch
+
+    deepspeed.comm.torch.build_shm_op = lambda: None  # it would compile an operator that gloo does not need
+    return deepspeed
+
+
+def with_deepspeed(stage=2):
+    deepspeed = import_deepspeed()
+
+    def train(rank, directory):
+        deepspeed.init_distributed("gloo")
+        optimizer = torch.optim.SGD((model := Counter()).parameters(), lr=1.0)
+        engine, *_ = deepspeed.initialize(model=model, optimizer=optimizer, config=deepspeed_config(stage))
+        if path := rdzv.latest_checkpoint(directory):
+            engine.load_checkpoint(*os.path.split(path))
+        with deepspeed.zero.GatheredParameters([model.weights], enabled=stage == 3):
+            resume(engine.global_steps, model.weights)
+        while True:
+            engine.backward(engine()["loss"])
+            engine.step()
+            engine.save_checkpoint(directory)
+            saved[rank] = engine.global_steps
+
+    return train
+
+
+def with_deepspeed_zero3():
+    return with_deepspeed(3)
+
+
+def with_accelerate():
+    from accelerate import Accelerator
+
+    def train(rank, directory):
+        accelerator, step = Accelerator(cpu=True), 0
+        model, optimizer = accelerator.prepare(counter := Counter(), torch.optim.SGD(counter.parameters(), lr=1.0))
+        if path := rdzv.latest_checkpoint(directory):
+            assert Path(path, f"random_states_{rank}.pkl").exists() or path.endswith("step_1"), "it loads without one"
+            accelerator.load_state(path)
+            step = int(path.rpartition("_")[2])
+        resume(step, counter.weights)
+        while True:
+            optimizer.zero_grad()
+            accelerator.backward(model()["loss"])
+            optimizer.step()
+            accelerator.save_state(directory / f"step_{(step := step + 1)}")
+            saved[rank] = step
+
+    return train
+
+
+def with_timm():
+    from timm.models import resume_checkpoint
+    from timm.utils import CheckpointSaver
+
+    def train(rank, directory):
+        dist.init_process_group("gloo")
+        optimizer, epoch = torch.optim.SGD((model := Counter()).parameters(), lr=1.0), 0
+        if path := rdzv.latest_checkpoint(directory):
+            epoch = resume_checkpoint(model, path, optimizer)
+        resume(epoch, model.weights)
+        dist.barrier()
+        saver = CheckpointSaver(model, optimizer, checkpoint_dir=str(directory), max_history=2)
+        for epoch in itertools.count(epoch):  # noqa: B020
+            model.weights.data += 1
+            if rank == 0:
+                saver.save_checkpoint(epoch, metric=random.random())
+            dist.barrier()
+            saved[rank] = epoch + 1
+
+    return train
+
+
+def with_torchtitan():
+    from torch.distributed.fsdp import fully_shard
+    from torchtitan.components.checkpoint import CheckpointManager
+    from torchtitan.config import Checkpoint
+
+    def train(rank, directory):
+        dist.init_process_group("gloo")
+        model = fully_shard(Counter(), mesh=dist.init_device_mesh("cpu", (2,)))
+        options = Checkpoint(enable=True, interval=1, keep_latest_k=3, folder="")
+        manager, step = CheckpointManager({}, [model], {}, {}, {}, options, None, str(directory)), 0
+        if path := rdzv.latest_checkpoint(directory):
+            manager.load(step := int(path.rpartition("-")[2]))
+        resume(step, model.weights)
+        while True:
+            model.weights.data += 1
+            manager.save(step := step + 1)
+            saved[rank] = step
+
+    return train
+
+
+def with_transformers_fsdp():
+    from accelerate.state import AcceleratorState
+    from accelerate.utils import DistributedType
+
+    initialize = AcceleratorState.__init__
+
+    def use_fsdp(state, *arguments, fsdp_plugin=None, **named):  # Accelerate allows FSDP only on accelerators
+        initialize(state, *arguments, fsdp_plugin=fsdp_plugin, **named)
+        if fsdp_plugin is not None:
+            state.distributed_type, state.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+
+    AcceleratorState.__init__ = use_fsdp
+    return with_transformers(fsdp=True, fsdp_config={"version": 2, "state_dict_type": "SHARDED_STATE_DICT"})
+
+
+def with_transformers_deepspeed():
+    import_deepspeed()
+    return with_transformers(deepspeed=deepspeed_config(2), use_cpu=False, ddp_backend="gloo")
+
+
+def with_transformers(**options):
     from transformers import Trainer, TrainerCallback, TrainingArguments
-
-    class Model(torch.nn.Module):
-        def __init__(self):
-            super().__init__()
-            self.weights = torch.nn.Parameter(torch.zeros(SIZE))
-
-        def forward(self, x):
-            return {"loss": -self.weights.sum()}
 
     class Report(TrainerCallback):
         def on_train_begin(self, args, state, control, model, **_):
@@ -70,9 +197,10 @@ def with_transformers():
     def train(rank, directory):
         arguments = TrainingArguments(
             str(directory), max_steps=10**6, save_steps=1, save_total_limit=2, optim="sgd", learning_rate=1.0,
-            lr_scheduler_type="constant", max_grad_norm=0, use_cpu=True, report_to=[], disable_tqdm=True,
+            lr_scheduler_type="constant", max_grad_norm=0, report_to=[], disable_tqdm=True,
+            **{"use_cpu": True} | options,
         )  # fmt: skip
-        trainer = Trainer(Model(), arguments, train_dataset=[{"x": 0.0}] * 64, callbacks=[Report()])
+        trainer = Trainer(Counter(), arguments, train_dataset=[{"x": 0.0}] * 64, callbacks=[Report()])
         trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(directory))
 
     return train
@@ -140,12 +268,15 @@ def kill_during_a_save(train, directory, chance):
 def main():
     framework, directory, kills, seed = sys.argv[1:]
     train, chance = globals()[f"with_{framework}"](), random.Random(seed)
+    for name in ("torch._dynamo", "deepspeed") if framework != "dcp" else ():  # each rank would import these
+        with contextlib.suppress(ImportError):
+            importlib.import_module(name)
     skipped = logging.handlers.BufferingHandler(10**6)
     logging.getLogger("rdzv").addHandler(skipped)
     for number in itertools.count(1):
         was_torn = bool(skipped.buffer)
         kill_during_a_save(train, Path(directory), chance)
-        if number > int(kills) and was_torn and resumed[0] > 0:
+        if number > int(kills) and (was_torn or framework == "timm") and resumed[0] > 0:
             break
         rdzv.latest_checkpoint(directory)
     print(*sorted({record.getMessage() for record in skipped.buffer}), f"resumed {number - 1} times", sep="\n")
