@@ -23,6 +23,7 @@ from rendezvousd.core.events import (
     TimePassed,
 )
 from rendezvousd.core.model import (
+    LONG_AGO_S,
     CauseKind,
     Grow,
     Job,
@@ -233,6 +234,11 @@ class ReportRecords:
             self.unheard[event.uid] = silent_since if broken_at is None else min(silent_since, broken_at)
         if event.uid in self.drains:
             self.barred.add(event.uid)
+        if self.record is not None and event.uid in before.nodes and before.nodes[event.uid].inherited:
+            causes = self.record.causes  # it has never reported to this leader
+            outlived = before.round is not None and event.uid in before.round.ends
+            outlived = outlived or any(it.uid == event.uid for it in causes)
+            silent_since = max((silent_since, *(it.at for it in causes))) if outlived else silent_since - LONG_AGO_S
         if self.record is not None and event.uid in self.record.drained - self.record.ended:
             self._evidence(before, Evidence(False, silent_since, CauseKind.NODE_LOST, event.uid))
         self._gone(before, event.uid, CauseKind.NODE_LOST, silent_since, now)

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
+SCRIPTS_MAX = 8  # of one job, in its record
 OTHER_COMMAND = "another command has this run id"
 NOT_RUN = "the job has ended, and no node ran this script with these arguments; give each command its own --rdzv-id"
 
@@ -52,3 +53,36 @@ def summary(commands: Iterable[Command | None]) -> tuple[Command, ...]:
 def was_run(command: Command | None, ran: tuple[Command, ...]) -> bool:
     """Return whether a round with this `summary` has run the command, in any directory. True if that is unknown."""
     return command is None or not ran or any(is_same(replace(command, directory=it.directory), it) for it in ran)
+
+
+def to_continue(commands: Iterable[Command | None]) -> tuple[Command, ...]:
+    """Return what a later launcher must run to continue the job of nodes with these commands. Arguments and directories
+    that differ between the nodes are left out. Empty: any launcher may."""
+    found: dict[str, Command] = {}
+    for it in commands:
+        if it is None:
+            return ()
+        first = found.get(it.script, it)
+        found[it.script] = Command(
+            script=it.script,
+            arguments=it.arguments if it.arguments == first.arguments else "",
+            directory=it.directory if it.directory == first.directory else "",
+        )
+    return tuple(found.values()) if len(found) <= SCRIPTS_MAX else ()
+
+
+def continues(command: Command | None, wanted: tuple[Command, ...]) -> bool:
+    """Return whether the command is one of `to_continue`. True if that is unknown."""
+    if command is None or not wanted:
+        return True
+    return any(
+        it.script == command.script
+        and it.directory in ("", command.directory)
+        and (not command.arguments or it.arguments in ("", command.arguments))
+        for it in wanted
+    )
+
+
+def or_entry(command: Command | None, entry: str) -> Command | None:
+    """Return the command of a node. Stock torchrun reports only one digest of its script and arguments."""
+    return Command(script=entry) if command is None and entry else command

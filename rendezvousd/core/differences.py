@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from rendezvousd.core.model import Node
+from rendezvousd.core.model import Job, Node
 
 # names and addresses that are shown before "and N more"
 NAMES_MAX = 3
@@ -15,6 +15,26 @@ def differences(nodes: Iterable[Node]) -> str:
     different."""
     ordered = sorted(nodes, key=lambda node: node.arrival)
     return "\n".join(filter(None, (_submissions(ordered), _entries(ordered), _addresses(ordered))))
+
+
+def continuation(job: Job, members: Iterable[Node], now: float) -> str:
+    """Return a warning if only new launchers form the next round of a job, because their user may expect a new job."""
+    last = job.round
+    if last is None or any(node.uid in last.index for node in members) or any(uid in job.nodes for uid in last.index):
+        return ""
+    age = duration(job.age_s + now - job.began_at)
+    return (
+        f"this run continues job {job.run_id!r}, which began {age} ago; "
+        f"it keeps its store, and has used {job.watermark.restarts_used} of {job.spec.max_restarts} restarts; "
+        "for a new job, give another --rdzv-id"
+    )
+
+
+def duration(seconds: float) -> str:
+    """Return a duration in seconds, minutes or hours."""
+    if seconds < 120:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"
 
 
 def _submissions(nodes: Sequence[Node]) -> str:

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from heapq import nsmallest
 
 from rendezvousd.core import shape
+from rendezvousd.core.differences import duration
 from rendezvousd.core.model import Job, Node, OfferState, Outcome, Recovery, Round
 from rendezvousd.core.rules import ending, growth, health, recover, resize, sealing, work, worker_lease
 
@@ -61,7 +62,7 @@ def explain_spare(job: Job, now: float) -> str:
         return explain(job, now)
     hosts = [seat.name for seat in round_.seats[:NAMES_MAX]]
     more = f" and {len(round_.seats) - NAMES_MAX} more" if len(round_.seats) > NAMES_MAX else ""
-    lasted = ("" if job.timed else "more than ") + _lasted(now - job.began_at)
+    lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
     if len(round_.seats) >= job.spec.max_nodes:
         why = "and is full"
     elif len(round_.seats) >= job.spec.wanted_nodes:
@@ -216,13 +217,6 @@ def _unreachable(job: Job, now: float) -> str:
         return f"workers of an earlier daemon may be alive for {_left(due_at, now)} more; see --on-daemon-loss"
     shown = ", ".join(names[:NAMES_MAX]) + (f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else "")
     return f"workers may be alive on {shown} for {_left(due_at, now)} more; see --on-daemon-loss"
-
-
-def _lasted(seconds: float) -> str:
-    """Return a duration in seconds, minutes or hours."""
-    if seconds < 120:
-        return f"{seconds:.0f} s"
-    return f"{seconds / 60:.0f} min" if seconds < 7200 else f"{seconds / 3600:.0f} h"
 
 
 def _left(due_at: float, now: float) -> str:

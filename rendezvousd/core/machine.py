@@ -55,9 +55,10 @@ DEFAULT_LIMITS = Limits()
 
 def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) -> Job:
     """Return the job after `event`. `now` is in seconds of the daemon's clock."""
+    before = job
     match event:
         case NodeReported():
-            job = _reported(job, event.report, limits, now)
+            return settle(_reported(job, event.report, limits, now), now, limits)
         case StreamBroke():
             job = node_loss.stream_broke(job, event, now)
         case NodeLost():
@@ -78,7 +79,7 @@ def step(job: Job, event: Event, now: float, limits: Limits = DEFAULT_LIMITS) ->
             pass
         case _:
             assert_never(event)
-    return settle(job, now, limits)
+    return ending.backdate(before, settle(job, now, limits), event.silent_s if isinstance(event, NodeLost) else None)
 
 
 def step_in_crowd(job: Job, report: NodeReport, now: float, limits: Limits) -> tuple[Job, bool]:

@@ -26,6 +26,9 @@ RoundUid = NewType("RoundUid", str)
 JobUid = NewType("JobUid", str)
 
 NO_ROUND = RoundUid("")
+# How far back an event is dated that happened at an unknown time under an earlier leader. Nodes report the true age of
+# their failures, which may be consequences of this event, and no failure waits this long for a daemon.
+LONG_AGO_S = 2.0**24
 
 
 class Grow(enum.Enum):
@@ -280,6 +283,7 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     command: Command | None = None
     host: str = ""
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
+    inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
     work: Work | None = None  # the same
     health: Health | None = None  # only its domain is stored: a node without a new report has no offer either
@@ -425,6 +429,7 @@ class Round(Struct, frozen=True, kw_only=True):
     # nothing.
     host_seat: int = 0
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
+    outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
 
     @property
     def master(self) -> Seat:
@@ -452,6 +457,7 @@ class Ending(Struct, frozen=True, kw_only=True):
     cause: Cause | None = None
     may_exit: bool = False
     timed: bool = True  # False: it ended under an earlier daemon, some time before `at`
+    silent_s: float = 0.0  # its nodes had been silent for this long at `at`. Not stored
     ran: tuple[Command, ...] = ()  # the commands that have succeeded; empty: unknown. Not stored
 
 
@@ -525,6 +531,8 @@ class Job(Struct, frozen=True, kw_only=True):
     submission: str = ""  # token of the submission that began the job; empty: none
     exclusive: str = ""  # token of the first node whose token is exclusive; empty: none
     command: Command | None = None  # of the first node that reported one to this daemon. Not stored
+    commands: tuple[Command, ...] = ()  # that the members of its last round run; empty: unknown
+    age_s: float = 0.0  # at `began_at`, according to its history. Not stored
     nodes: Map[NodeUid, Node] = Map()
     arrivals: int = 0
     gone: Map[NodeUid, Departure] = Map()

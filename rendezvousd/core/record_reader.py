@@ -9,10 +9,12 @@ import msgspec
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core.command import Command
 from rendezvousd.core.counts import offer_state, recompute
 from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
+    LONG_AGO_S,
     NO_ROUND,
     Cause,
     Ending,
@@ -52,8 +54,7 @@ from rendezvousd.core.records import (
 )
 from rendezvousd.core.settings import Timing
 
-# Causes are dated this long (1 ms) after the takeover. If a member never reports again, a new leader only knows that it
-# has been silent since the takeover. This member then counts as the first that failed, and its peers use no restart.
+# Stored failures are dated this long (1 ms) after the takeover, until their nodes report their true age again.
 LATER_S = 2**-10
 
 
@@ -112,6 +113,7 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         timed=False,
         submission=head.submission,
         exclusive=head.exclusive,
+        commands=tuple(Command(**msgspec.structs.asdict(it)) for it in head.commands),
         arrivals=head.arrivals,
         gone=Map((it.uid, it.departure) for it in parts.gone),
         departures=head.departures,
@@ -179,6 +181,7 @@ def _read_node(job: Job, stored: StoredNode, now: float) -> Node:
         unreachables=stored.unreachables,
         state_at=now,
         overdue=stored.overdue,
+        inherited=True,
     )
     # the offer state of an overdue node is the one in which it is overdue; all others are derived when the job is
     # complete
@@ -215,7 +218,7 @@ def _read_round(stored: StoredRound, parts: _Parts, now: float) -> Round:
         admitted=stored.admitted,
         given_up=Map((seats[i].uid, ENDS[letter]) for i, letter in enumerate(marks.given_up) if letter != "."),
         ends=Map((seats[i].uid, ENDS[letter]) for i, letter in enumerate(marks.ends) if letter != "."),
-        causes=tuple(_read_cause(it, now + LATER_S) for it in parts.round_causes),
+        causes=_read_round_causes(parts.round_causes, now),
         unreachable=frozenset(seats[i].uid for i, letter in enumerate(marks.unreachable) if letter != "."),
         broken_at=now if stored.broken else None,
         final=stored.final,
@@ -223,6 +226,12 @@ def _read_round(stored: StoredRound, parts: _Parts, now: float) -> Round:
         notice=stored.notice,
         stop=None if stored.stop is None else _read_stop(stored.stop, now),
     )
+
+
+def _read_round_causes(stored: list[StoredCause], now: float) -> tuple[Cause, ...]:
+    """A cause that came before all failures, such as the loss of a node, stays before those that are reported again."""
+    failed_first = any(it.kind.is_failure and not it.after_s for it in stored)
+    return tuple(_read_cause(it, now + (LATER_S if failed_first else -LONG_AGO_S)) for it in stored)
 
 
 def _read_stop(stored: StoredStop, now: float) -> StopPlan:

@@ -25,6 +25,7 @@ from rendezvousd.core.records import (
     MINOR,
     StoredCause,
     StoredCauses,
+    StoredCommand,
     StoredEnding,
     StoredGone,
     StoredHead,
@@ -200,6 +201,9 @@ def _head(job: Job) -> StoredHead:
         submitted=job.submitted,
         submission=job.submission,
         exclusive=job.exclusive,
+        commands=tuple(
+            StoredCommand(script=it.script, arguments=it.arguments, directory=it.directory) for it in job.commands
+        ),
         arrivals=job.arrivals,
         departures=job.departures,
         watermark=job.watermark,

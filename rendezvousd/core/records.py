@@ -35,7 +35,7 @@ from rendezvousd.core.model import (
     WorkerGroupPhase,
 )
 
-MAJOR, MINOR = 1, 1
+MAJOR, MINOR = 1, 2
 
 
 class RecordError(Exception):
@@ -89,6 +89,12 @@ class StoredEnding(Stored, frozen=True, kw_only=True):
     may_exit: bool = False
 
 
+class StoredCommand(Stored, frozen=True, kw_only=True):
+    script: str
+    arguments: str = ""
+    directory: str = ""
+
+
 class StoredHead(Stored, frozen=True, kw_only=True):
     version: tuple[int, int]
     run_id: str
@@ -97,6 +103,7 @@ class StoredHead(Stored, frozen=True, kw_only=True):
     submitted: JobSpec | None = None
     submission: str = ""
     exclusive: str = ""
+    commands: tuple[StoredCommand, ...] = ()
     arrivals: int
     departures: int = 0
     watermark: JobWatermark

@@ -85,6 +85,8 @@ class Engine(Jobs):
         when the timers of the job were started. Rules that need no report are applied, and their results stored, at
         once.
         """
+        if age_s := sum(self.history.time_spent(job).values()):
+            job = replace(job, age_s=age_s)
         self.job_entries[job.run_id] = JobEntry(job=job, stored=stored, revision=self.revision, wakes_at=now)
         try:
             believed = self.pace(job.run_id)

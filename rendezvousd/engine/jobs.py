@@ -11,8 +11,9 @@ from rendezvousd.core.explain import WaitsFor, waits_for
 from rendezvousd.core.kv import shown
 from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.lookalikes import Lookalikes
-from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.model import Job, NodeReport, NodeUid
 from rendezvousd.core.progress import Progress
+from rendezvousd.core.rules.admit import runs_another
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.cordons import Cordons
 from rendezvousd.engine.cordons import explain as explain_cordons
@@ -71,6 +72,20 @@ class Jobs:
             self._faults.check(run_id)
             raise NoSuchJob(f"there is no job {shown(run_id)}; it never began, or ended some time ago")
         return job_entry
+
+    def may_be_dead(self, run_id: str, newcomer: NodeReport) -> bool:
+        """Return whether a new launcher must wait until a node of the job reports or all are lost. If they died before
+        it was started, it must neither receive their outcome nor be compared with them."""
+        job_entry = self.job_entries.get(run_id)
+        if job_entry is None or (job := job_entry.job).ending is not None or not job.nodes or newcomer.uid in job.nodes:
+            return False
+        if all(node.inherited for node in job.nodes.values()):
+            return True
+        if not newcomer.uptime_s or not (job.cause_open or runs_another(job, newcomer)):
+            return False
+        started_at = self._clock.now() - self._clock.counted_s(newcomer.uptime_s)
+        rows = (self._leases.get(run_id, uid) for uid, node in job.nodes.items() if not node.inherited)
+        return all(row is None or row.reported_at < started_at for row in rows)
 
     def waiter(self, run_id: str, uid: NodeUid) -> Waiter | None:
         """Return the node if it waits for the end of the job with its run id. None: it does not wait."""

@@ -1,4 +1,4 @@
-"""The nodes of a daemon that moves: which have returned, and which start a daemon when this one is lost."""
+"""The nodes of a daemon that moves: which start a daemon when this one is lost."""
 
 from __future__ import annotations
 
@@ -6,16 +6,8 @@ from itertools import islice
 
 from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.rules.hand_over import may_succeed
-from rendezvousd.engine.delivery import ABSENT
-from rendezvousd.engine.node_leases import NodeLeases
 
 COUNT = 3
-
-
-def is_unconfirmed(job: Job, leases: NodeLeases) -> bool:
-    """Return whether a live job was taken over, and none of its nodes has reported since."""
-    rows = (leases.get(job.run_id, uid) for uid in job.nodes)
-    return job.ending is None and bool(job.nodes) and all(row is None or row.stream is ABSENT for row in rows)
 
 
 class Successors:

@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 START_S = 4.0  # until a launcher has noticed a silent daemon, and its own one campaigns
 FIND_S = 0.5  # until the launcher of the former leader has read the next one's address
 LOOK_S = 0.05
+WITNESS_S = 0.5  # most root causes are fixed sooner, and need no note
 PAUSE_TTLS = 3  # a leader that has handed over does not stand for this many times to live
 HEARD_HEARTBEATS = 2.5  # a node that is silent for longer has given up its stream
 LAST_WRITE_S = 2.0
@@ -71,6 +72,7 @@ class Tenure:
         self._engine, self._storage, self._ttl_s, self._address = engine, storage, ttl_s, address
         self._records = storage.stores("tenure")
         self._former_host = self._handed_over = self._hands_over = ""
+        self._notes: dict[str, str] = {}  # of earlier terms
 
     async def begin(self, found: list[Stored]) -> list[Stored]:
         """Return the jobs to serve: the stored ones, or one that has ended a short time ago."""
@@ -82,9 +84,9 @@ class Tenure:
             log.warning("%s, so they are replaced", _too_new("the last leader's notes have", version))
             await self._records.drop(RECORDS)
             records = {}
-        self._former_host, self._handed_over = (
-            records.get(it, b"").decode(errors="replace") for it in ("host", "handed-over")
-        )
+        self._notes = {name: data.decode(errors="replace") for name, data in records.items()}
+        self._former_host, self._handed_over = self._notes.get("host", ""), self._notes.get("handed-over", "")
+        found = [Stored(self._with_witness(it.job), it.revision) for it in found]
         await self._records.write(RECORDS, {"version": b"%d" % VERSION, "host": self._host.encode()})
         if (outcome := await self._storage.outcome()) is not None:
             now = self._engine.now()
@@ -105,6 +107,7 @@ class Tenure:
                 group.create_task(self._engine.run())
                 group.create_task(self._publish_for_ever())
                 group.create_task(self._follow_drain())
+                group.create_task(self._witness_breaks())
         except aio.BaseExceptionGroup as errors:
             raise first_error(errors.split(NotLeader)[1] or errors) from None
 
@@ -129,12 +132,12 @@ class Tenure:
         elif job is None:
             await self._storage.retire(b"", 0.0)
         elif job.ending is not None:
-            record = record_writer.dump(job)
-            ended_s = now - job.ending.at if job.ending.timed else job.spec.timing.ended_job_ttl_s / 2
+            record, ttl_s = record_writer.dump(job), job.spec.timing.ended_job_ttl_s
+            ended_s = now - job.ending.at + job.ending.silent_s if job.ending.timed else ttl_s / 2
             outcome = _Outcome(
                 version=VERSION, unix_s=time.time(), ended_s=ended_s, head=record.head, parts=dict(record.parts)
             )
-            await self._storage.retire(zlib.compress(msgspec.msgpack.encode(outcome)), job.spec.timing.ended_job_ttl_s)
+            await self._storage.retire(zlib.compress(msgspec.msgpack.encode(outcome)), ttl_s)
 
     @property
     def _job(self) -> Job | None:
@@ -185,6 +188,26 @@ class Tenure:
             job = self._job
             if job is not None and hand_over.moves_first(job, self._host_node(job)) and self._engine.successors.of(job):
                 raise HandOver("its node is drained", PAUSE_TTLS * self._ttl_s, is_planned=True)
+
+    async def _witness_breaks(self) -> None:
+        """Note that this node has outlived the break of a round whose root cause stays open. If the node dies now, the
+        next leader must not take its death for the root cause."""
+        noted = ""
+        while True:
+            await asyncio.sleep(WITNESS_S)
+            job, lease = self._job, self._engine.leases.get(self._run_id, self._engine.host_uid)
+            if job is None or job.round is None or job.round.broken_at is None or job.round.final or lease is None:
+                continue
+            if lease.reported_at > job.round.broken_at and noted != (note := f"{job.round.uid} {lease.uid}"):
+                await self._records.write(RECORDS, {"outlived": (noted := note).encode()})
+
+    def _with_witness(self, job: Job) -> Job:
+        """Return the stored job with what `_witness_breaks` has noted."""
+        round_uid, _, uid = self._notes.get("outlived", "").partition(" ")
+        node = job.nodes.get(NodeUid(uid))
+        if node is None or job.round is None or job.round.uid != round_uid:
+            return job
+        return replace(job, round=replace(job.round, outlived=node.uid))
 
     def _nodes_named(self, name: str) -> list[Node]:
         return [] if self._job is None else [node for node in self._job.nodes.values() if node.name == name]

@@ -17,13 +17,12 @@ from rendezvousd.core.command import OTHER_COMMAND, Command
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.hosting import STANDING, Hosting
-from rendezvousd.core.model import NodeUid
+from rendezvousd.core.model import NodeReport, NodeUid
 from rendezvousd.core.settings import Limits
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.job_log import describe
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.engine.node_leases import NodeLease
-from rendezvousd.engine.successors import is_unconfirmed
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.batches import Batches
@@ -153,11 +152,11 @@ class JoinStream:
         engine = self._engine
         if state.HasField("spec"):
             self._specs = read_spec(state.spec, engine.timing, engine.limits, engine.takeover_s)
-            if self._renderer.hosting.moves:
-                self._meet(state)
         if self._specs is None:
             raise BadRequest("the first message of a stream must have a spec")
         report = read_report(state, self._specs, engine.limits, self._host)
+        if state.HasField("spec"):
+            self._meet(report, may_host=state.spec.may_host)
         reached = read_replies(state) if state.HasField("peers") else None
         work = read_work(state.work) if state.HasField("work") else None
         hosts = self._renderer.hosting.stays_with(report)
@@ -182,16 +181,15 @@ class JoinStream:
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
 
-    def _meet(self, state: pb.NodeReport) -> None:
-        """Note what a node means for a daemon that moves. Raises NotServed."""
-        engine, entry = self._engine, self._engine.job_entries.get(self.run_id)
-        is_new = not self.was_served and entry is not None and self.uid not in entry.job.nodes
-        if is_new and entry is not None and is_unconfirmed(entry.job, engine.leases):
-            self._passing = True  # its options must not be compared with those of a job that may be dead
-            raise NotServed(f"job {self.run_id!r} was interrupted, and its nodes have a few seconds to return")
-        if state.node_name == self._renderer.hosting.node:
+    def _meet(self, report: NodeReport, *, may_host: bool) -> None:
+        """Apply the first message of a stream. Raises NotServed."""
+        engine, hosting = self._engine, self._renderer.hosting
+        if not self.was_served and engine.may_be_dead(self.run_id, report):
+            self._passing = True
+            raise NotServed(f"job {self.run_id!r} may be interrupted, and its nodes have a few seconds to report")
+        if hosting.moves and report.name == hosting.node:
             engine.host_uid = self.uid
-        elif state.spec.may_host:
+        elif hosting.moves and may_host:
             engine.successors.add(self.uid, self)
 
     def _check_command(self, command: Command | None) -> bool:

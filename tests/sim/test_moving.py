@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from rdzv.agent import left_out
-from rendezvousd.core.rules import hand_over
+from rendezvousd.core.rules import hand_over, node_loss
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.test_mutations import mutated
 from tests.sim.world import moving
@@ -30,7 +30,7 @@ def test_all_invariants_hold(arbiter):
     assert {report.plan.seed: report.failure for report in reports if report.failure} == {}
 
 
-def story(arbiter, size, *faults, nodes=3, **wide):
+def story(arbiter, size, *faults, nodes=3, changes=(), **wide):
     """Return the history of a job that trains when these faults happen. Each line begins with its time."""
     base = moving.plan(0)
     plan = replace(
@@ -38,8 +38,8 @@ def story(arbiter, size, *faults, nodes=3, **wide):
         delay_s=0.001, arrivals_s=(0.0,) * nodes, clocks=((0.0, 1.0),) * (nodes + base.daemons), faults=faults,
         wide=Wide(**wide),
     )  # fmt: skip
-    report = moving.carry_out(plan, arbiter)
-    assert not report.failure
+    report = moving.carry_out(replace(plan, **dict(changes)), arbiter)
+    assert not report.failure, report.failure
     return [(float(line.split()[0]), line) for line in report.history]
 
 
@@ -86,3 +86,24 @@ def test_of_two_nodes_the_leader_stays_and_the_other_stops_its_workers(arbiter, 
 def test_a_true_last_survivor_goes_on(arbiter):
     history = story(arbiter, "1:3", Fault(10.0, "guests-power", "d0", for_s=1000.0))
     assert len(starts(history, 10.0)) == 1
+
+
+@EITHER_ARBITER
+@pytest.mark.parametrize(("fault", "max_restarts"), [("host-power", 0), slow("host-kill", 1)])
+def test_the_death_of_the_host_is_not_blamed_on_a_survivor_with_an_unknown_error(arbiter, fault, max_restarts):
+    def run():
+        death = Fault(10.0, fault, "d0", for_s=1000.0)
+        return story(arbiter, "1:2", death, nodes=2, changes={"max_restarts": max_restarts}, opaque=True)
+
+    assert len(starts(run(), 10.0)) == 1
+    with mutated(node_loss._lost_at, " - LONG_AGO_S", ""), pytest.raises(AssertionError, match="Charge"):
+        run()
+
+
+@EITHER_ARBITER
+@pytest.mark.parametrize("victim", ["n0", "n1"])
+def test_a_failure_stays_the_cause_whichever_node_dies_while_its_workers_stop(arbiter, victim):
+    faults = Fault(10.0, "fail", "n1" if victim == "n0" else "n0", number=3), Fault(12.0, "kill", victim, for_s=1000.0)
+    changes = {"max_restarts": 0, "stubborn": 1.0, "grace_s": 8.0, "slots": 3, "mode": "safety"}
+    history = story(arbiter, "1:2", *faults, nodes=2, changes=changes)
+    assert any("exits with 3: job failed" in line for _, line in history)

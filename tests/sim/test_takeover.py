@@ -11,6 +11,7 @@ from hypothesis.stateful import invariant, precondition, rule
 from msgspec.structs import replace
 
 from rendezvousd.core.events import TimePassed
+from rendezvousd.core.model import LONG_AGO_S
 from rendezvousd.core.record_reader import LATER_S, load
 from rendezvousd.core.record_writer import Record, dump
 from tests.sim.test_invariants import JobHistory
@@ -58,8 +59,9 @@ class TakeoverHistory(JobHistory):
             return
         record.reported.clear()  # a failure that a node reports again counts from its true time
         earliest = min((e.at for e in record.causes), default=0.0)
-        for causes in record.causes:
-            causes.at = now + LATER_S + (causes.at - earliest)
+        shift_s = LATER_S if any(it.kind.is_failure and it.at == earliest for it in record.causes) else -LONG_AGO_S
+        for cause in record.causes:
+            cause.at = now + shift_s + (cause.at - earliest)
 
 
 TakeoverHistory.TestCase.settings = settings(JobHistory.TestCase.settings, max_examples=HUNT or 30)

@@ -13,12 +13,14 @@ from hypothesis import strategies as st
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.core.command import Command
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
 from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import (
+    LONG_AGO_S,
     NO_PROMISE,
     Assignment,
     Cause,
@@ -142,6 +144,7 @@ JOBS = every(
     unreachable_waits=st.dictionaries(UIDS.map(NodeUid), every(UnreachableWait), max_size=3).map(Map),
     suspects=st.dictionaries(TEXT, every(Suspect), max_size=2).map(Map),
     counts=st.just(NodeCounts()),
+    commands=st.lists(every(Command), max_size=2).map(tuple),
 )
 
 
@@ -191,16 +194,20 @@ def as_stored(job: Job) -> Job:
     timing, round_, ending = job.spec.timing, job.round, job.ending
     if round_ is not None:
         earliest = min((cause.at for cause in round_.causes), default=0.0)
+        shift_s = LATER_S if any(it.kind.is_failure and it.at == earliest for it in round_.causes) else -LONG_AGO_S
         round_ = replace(
             round_,
             sealed_at=NOW,
             broken_at=None if round_.broken_at is None else NOW,
-            causes=tuple(replace(cause, at=NOW + LATER_S + (cause.at - earliest)) for cause in round_.causes),
+            causes=tuple(replace(it, at=NOW + shift_s + (it.at - earliest)) for it in round_.causes),
+            outlived="",
             host_seat=0,
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:
-        ending = replace(ending, at=NOW, timed=False, ran=(), cause=ending.cause and replace(ending.cause, at=NOW))
+        ending = replace(
+            ending, at=NOW, timed=False, silent_s=0.0, ran=(), cause=ending.cause and replace(ending.cause, at=NOW)
+        )
     facts = replace(
         job,
         began_at=NOW,
@@ -226,6 +233,8 @@ def as_stored(job: Job) -> Job:
         expects_until_at=0.0,
         notice="",
         command=None,
+        commands=tuple(replace(it, step="", user="", own_run_id="") for it in job.commands),
+        age_s=0.0,
     )
     nodes = {}
     for uid, node in job.nodes.items():
@@ -251,12 +260,13 @@ def as_stored(job: Job) -> Job:
             command=None,
             host="",
             hosts_daemon=False,
+            inherited=True,
             state_at=NOW,
         )
         if node.cooling_until_at is not None:
             node = replace(node, cooling_until_at=NOW + pause_s(timing, times - 1))
         nodes[uid] = replace(node, offer_state=offer_state(facts, node)) if node.overdue else node
-    return recompute(replace(facts, nodes=Map(nodes)), NOW)
+    return recompute(replace(facts, nodes=Map(nodes)), NOW, timing.recovery_s)
 
 
 def again(record: Record) -> Job:

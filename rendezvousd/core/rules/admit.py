@@ -7,7 +7,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from rendezvousd.core.command import is_same
+from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.counts import drop_node, recompute
 from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.model import Departure, Job, JobSpec, JobUid, JobWatermark, Node, NodeReport, NodeUid
@@ -44,8 +44,8 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
 
     The outcome of an ended job is for its own nodes, and for launchers that were started before it ended. A new
     submission replaces a job without nodes. If those nodes were lost by silence, it waits for some time, because they
-    may return with their workers; a node with the same options continues their job instead. A node of another
-    submission joins a live job, unless it must be kept apart. Then it waits until the job is over.
+    may return with their workers; a node with the same options and command continues their job instead. A node of
+    another submission joins a live job, unless it must be kept apart. Then it waits until the job is over.
     """
     if job is None:
         return Instance.NEW
@@ -72,7 +72,7 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
     """Return whether a launcher that was never in this job joins it."""
     other = _other_submission(job, report)
     if job.ending is not None:
-        return not other and job.ending.timed and report.uptime_s >= now - job.ending.at
+        return not other and job.ending.timed and report.uptime_s >= now - job.ending.at + job.ending.silent_s
     if kept_apart(job, report) or (other and not job.nodes):
         return False
     if job.nodes and not other:
@@ -81,8 +81,15 @@ def _joins(job: Job, report: NodeReport, now: float) -> bool:
         return False
     if job.nodes:
         return True
+    if runs_another(job, report):
+        return False
     same = bool(report.submission) and report.submission == job.submission
     return same or job.recovering is not None or lost.may_return(job, now)
+
+
+def runs_another(job: Job, report: NodeReport) -> bool:
+    """Return whether the node has another script or other arguments than the members of the last round."""
+    return not continues(or_entry(report.command, report.entry), job.commands)
 
 
 def other_command(job: Job, report: NodeReport) -> bool:
@@ -126,6 +133,8 @@ def why_it_waits(job: Job, report: NodeReport, now: float) -> str:
         who = f"belongs to submission {job.submission}, and this node to {report.submission}"
     elif other_command(job, report):
         who = "ran another command"
+    elif runs_another(job, report):
+        who = "ran another script or other arguments"
     else:
         who = f"has other options ({disagreement(job.agreed, report.job_spec)})"
     if job.lost_at is not None and not job.nodes:

@@ -22,6 +22,20 @@ def succeed(job: Job, now: float) -> Job:
     return conclude(job, Ending(outcome=Outcome.SUCCEEDED, at=now, exit_code=0, ran=ran), now)
 
 
+def backdate(before: Job, job: Job, silent_s: float | None) -> Job:
+    """Return the job that has just ended without a report of a node. If its nodes are dead, the end counts from their
+    last message, so that launchers that were started since do not receive it. `silent_s`: of the node whose loss has
+    ended the job; None: a timer or an operator has."""
+    ending = job.ending
+    if ending is None or before.ending is not None:
+        return job
+    if before.nodes and all(node.inherited for node in before.nodes.values()):
+        return replace(job, ending=replace(ending, timed=False))
+    if silent_s is not None and (not job.nodes or ending.outcome is Outcome.DRAINED):
+        return replace(job, ending=replace(ending, silent_s=silent_s))
+    return job
+
+
 def too_few_due_at(job: Job) -> float | None:
     """Return when a job with fewer than min_nodes fails, or None while there are enough.
 

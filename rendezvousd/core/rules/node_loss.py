@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core.counts import drop_node, offer_state, sooner, update_node
 from rendezvousd.core.events import NodeLost, StreamBroke
-from rendezvousd.core.model import Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
+from rendezvousd.core.model import LONG_AGO_S, Cause, CauseKind, Job, MembershipEnd, Node, NodeUid, OfferState
 from rendezvousd.core.rules import agreed_stop, report, work, worker_lease
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, is_missed
 from rendezvousd.core.settings import Limits
@@ -39,11 +39,22 @@ def lose(job: Job, event: NodeLost, limits: Limits, now: float) -> Job:
     if node.leaving is not None and node.drain is None:  # it does not return
         return report.depart(job, event.uid, MembershipEnd.LOST, limits)
     text = f"node {node.name} was lost: {event.why}"
-    at = now - event.silent_s
+    at = _lost_at(job, node, now - event.silent_s)
     cause = Cause(kind=CauseKind.NODE_LOST, at=at, text=text, uid=event.uid, name=node.name)
     if node.drain is not None:
         return agreed_stop.lose(job, node, cause, limits, now)
     return remove_lost(job, event.uid, MembershipEnd.LOST, cause, now)
+
+
+def _lost_at(job: Job, node: Node, silent_since: float) -> float:
+    """Return from when a node counts as lost. One that has never reported to this leader may have died with the last
+    one, so its loss comes before all failures, unless the record shows that it has outlived the break."""
+    round_ = job.round
+    if not node.inherited or round_ is None:
+        return silent_since
+    if node.uid in round_.ends or node.uid == round_.outlived or any(cause.uid == node.uid for cause in round_.causes):
+        return max((silent_since, *(cause.at for cause in round_.causes)))
+    return silent_since - LONG_AGO_S
 
 
 def remove_lost(job: Job, uid: NodeUid, end: MembershipEnd, cause: Cause, now: float) -> Job:

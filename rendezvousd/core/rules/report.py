@@ -74,6 +74,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         work=report.work,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
+        inherited=False,
         promise=_promise(job, report),
         unreachables=0
         if report.worker_group is not None and report.worker_group.phase is WorkerGroupPhase.RUNNING

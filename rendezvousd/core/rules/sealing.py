@@ -8,8 +8,9 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.core import segments, shape
+from rendezvousd.core.command import or_entry, to_continue
 from rendezvousd.core.counts import recompute
-from rendezvousd.core.differences import differences
+from rendezvousd.core.differences import continuation, differences
 from rendezvousd.core.model import Job, Node, OfferState, Round, RoundUid
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
 from rendezvousd.core.rules import health
@@ -93,6 +94,7 @@ def _seal(job: Job, now: float) -> Job:
     seats = assign_ranks(ordered)
     number = job.watermark.round + 1
     last = job.round
+    notices = (continuation(job, ordered, now), wishes, differences(ordered), health.notice(job), job.notice)
     round_ = Round(
         uid=RoundUid(hashlib.blake2b(f"{job.seed} {job.uid} {number}".encode(), digest_size=12).hexdigest()),
         number=number,
@@ -102,7 +104,7 @@ def _seal(job: Job, now: float) -> Job:
         restart_count=job.watermark.restarts_used,
         sealed_at=now,
         admitted=last is not None and any(n.uid not in last.index for n in newcomers),
-        notice="\n".join(filter(None, (wishes, differences(ordered), health.notice(job), job.notice))),
+        notice="\n".join(filter(None, notices)),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
     )
     watermark = replace(job.watermark, round=number, round_uid=round_.uid, group_size=len(seats))
@@ -110,7 +112,8 @@ def _seal(job: Job, now: float) -> Job:
     job = replace(
         job, round=round_, last_cause=cause, watermark=watermark, enough_at=None, short_at=None, waiting_at=None
     )
-    return recompute(replace(job, lost_at=None, notice=""), now)
+    commands = to_continue(or_entry(node.command, node.entry) for node in ordered)
+    return recompute(replace(job, commands=commands, lost_at=None, notice=""), now)
 
 
 def _members(job: Job) -> list[Node]:

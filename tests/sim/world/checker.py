@@ -328,8 +328,14 @@ class HistoryChecker:
         self.shapes.charged(record)
         if not record.failures:
             self.world.fail("Charge", f"{uid[:6]} is charged, and no worker of it failed")
-        elif self.cluster.plan.all_gentle and record.deaths and not any(w.own_fault for w in record.failures):
-            self.world.fail("Charge", f"{uid[:6]} is charged for the loss of {record.deaths[0]}")
+        else:
+            self._blamed(uid, "is charged")
+
+    def _blamed(self, uid: str, consequence: str) -> None:
+        """Check that the workers of this round are not blamed for the death of a node."""
+        record = self.books[uid]
+        if self.cluster.plan.all_gentle and record.deaths and not any(w.own_fault for w in record.failures):
+            self.world.fail("Charge", f"{uid[:6]} {consequence} for the loss of {record.deaths[0]}")
 
     def _cause(self, node: Any, desired_state: Any) -> None:
         """Check that no connected node is lost, that the cause of a break is sent until the next round ends, and that
@@ -362,6 +368,8 @@ class HistoryChecker:
         key = (
             desired_state.job_uid if self.cluster.etcd is not None else f"{desired_state.term} {desired_state.job_uid}"
         )
+        if ended.root_cause.kind == pb.WORKER_FAILED and desired_state.watermark.round_uid in self.books:
+            self._blamed(desired_state.watermark.round_uid, "fails the job")
         if self.endings.setdefault(key, outcome) != outcome:
             self.world.fail("One outcome", f"{node.uid} receives {outcome}, others {self.endings[key]}")
 

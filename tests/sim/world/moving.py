@@ -39,6 +39,7 @@ class MovingCluster(clusters.Cluster):
         self.folder = _Folder(self)
         self.job.checker.survival.lease_max_s = 17.5 if self.has_folder else 15.5
         self.endpoints = "file:///folder" if self.has_folder else f"etcd://{','.join(self.etcd.members)}"
+        self.job.training.opaque = plan.wide.opaque
         self.daemons = _Leaders(self, self.daemons)
 
     def _befall(self, fault):
@@ -47,7 +48,7 @@ class MovingCluster(clusters.Cluster):
         if fault.what in ("daemon-cut", "daemon-slow", "host-apart"):
             self.checker.trouble(host, fault.for_s)
         match fault.what:
-            case "daemon-power" | "host-kill":
+            case "daemon-power" | "host-kill" | "host-power":
                 super()._befall(replace(fault, what=fault.what.partition("-")[2], who=host))
             case "guests-power":
                 for guest in guests:
@@ -172,7 +173,9 @@ async def _open_folder(config, waits):
 def plan(seed):
     """Return the plan of a seed, for one job whose nodes all have their own names."""
     found = any_plan(seed, None)
-    wide = replace(found.wide, hosted=False, beside=None, settles_s=(), operations_max=0, calls=False)
+    wide = replace(
+        found.wide, hosted=False, beside=None, settles_s=(), operations_max=0, calls=False, opaque=seed % 2 == 1
+    )
     faults = tuple(it for it in found.faults if it.what not in ("newcomer",))
     return replace(found, members=found.members or 1, wide=wide, faults=faults)
 

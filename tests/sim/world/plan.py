@@ -62,6 +62,7 @@ class Wide:
     quiet_at_s: float = QUIET_AT_S
     hosted: bool = False  # the launcher of the first node hosts the daemon
     survive: float = 0.0  # the share of nodes with --recovery=inprocess
+    opaque: bool = False  # survivors fail at once, and with errors that no launcher recognises
     shape: Shape | None = None
     story: str = ""  # the sequence that was added to the faults
 
@@ -158,7 +159,20 @@ KINDS = (
     *("restart", "close", "remove"),
 )
 OF_ETCD = ("etcd-late", "etcd-leaderless", "etcd-alone", "etcd-cut") * 2
-GENTLE = ("kill", "power", "fail", "leave", "remove", "restart", "stores", "drain", "warned", "gpu")
+GENTLE = (
+    "kill",
+    "power",
+    "fail",
+    "leave",
+    "remove",
+    "restart",
+    "stores",
+    "drain",
+    "warned",
+    "gpu",
+    "host-kill",
+    "host-power",
+)
 
 
 def plan(seed: int, mode: Mode | None = None) -> Plan:

@@ -123,6 +123,7 @@ class Training:
         self.on_end: Callable[[Worker], None] = lambda worker: None
         self.on_call: Callable[[Worker, bool], None] = lambda worker, stops: None  # should_stop() has returned
         self.find_store: Callable[[Worker], str] = lambda worker: ""  # the offer whose store is there; empty: none
+        self.opaque = False  # see Wide
         self._groups: dict[str, Group] = {}
         self._chance = world.random("training")
 
@@ -269,10 +270,10 @@ class Training:
             if peer.acts:
                 hangs = self._chance.random() < 0.3
                 after_s = HANG_S if hangs else self._chance.uniform(*SUFFER_S)
-                self.world.after(after_s, self._suffer, peer)
+                self.world.after(SUFFER_S[0] if self.opaque else after_s, self._suffer, peer)
 
     def _suffer(self, worker: Worker) -> None:
-        self._fail_after(worker, hint=self._chance.random() < 0.6)
+        self._fail_after(worker, hint=self._chance.random() < 0.6 and not self.opaque)
 
     def _fail_after(self, worker: Worker, **how: bool) -> None:
         """Let a worker fail because of others. One that can go on waits some time to learn that its round is over."""
