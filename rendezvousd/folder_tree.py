@@ -6,6 +6,7 @@
         head/<baton>           one empty file, which is only renamed (backends/baton.py)
         data/<state>           written once (backends/folder_state.py)
         hint/<hint>            empty directories, whose names have the leader's address (hints.py)
+        calls/<call>           empty directories of nodes that cannot reach the leader, which removes them (hints.py)
 
 Files that are replaced are never opened by clients. With NFS 4, a reader that dies would block their replacement for
 over a minute.
@@ -20,7 +21,8 @@ import re
 import secrets
 import shutil
 import stat
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 
 from rendezvousd.hints import Hint, escaped, parse_hint
 
@@ -29,14 +31,18 @@ FIRST_BATON = "0.0.none.free"
 PRIVATE = ".x"  # no escaped run id begins with it
 TTL_S = 5.0
 LUSTRE_TTL_S = 20.0  # before Lustre 2.15, each rename takes a lock of the whole file system
-SHARED = ("nfs", "nfs4", "lustre", "gpfs", "ceph")
+SHARED = ("nfs", "nfs4", "lustre", "gpfs", "ceph", "beegfs", "wekafs")
 LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "bcachefs", "tmpfs", "ramfs", "overlay")
 MOUNTS = "/proc/self/mountinfo"
+NOBODY = 65534  # the owner of root's files on an NFS export with root_squash
+USE_TOKEN = "set the same RENDEZVOUSD_TOKEN on all nodes"
+# With these errors the same command may work later.
+_PASSING = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ESTALE, errno.ETIMEDOUT)
 
 _ADVICE = {
     errno.ENOENT: "check the path, and that its file system is mounted",
     errno.EROFS: "mount it for writing",
-    errno.EACCES: "choose a folder in which this user may write",
+    errno.EACCES: "choose a folder in which this user may write (on NFS, root usually writes as nobody)",
     errno.ENOSPC: "free some space",
     errno.EDQUOT: "free some space, or raise the quota",
 }
@@ -44,6 +50,15 @@ _ADVICE = {
 
 class FolderError(OSError):
     """The folder cannot be used. The text is for users."""
+
+    @property
+    def is_passing(self) -> bool:
+        """Whether the file system is in trouble, and the user has made no mistake."""
+        return isinstance(self.__cause__, OSError) and self.__cause__.errno in _PASSING
+
+
+class StaysOpen(FolderError):
+    """The file system does not keep other users out of a file."""
 
 
 def describe(folder: str, error: OSError) -> str:
@@ -99,32 +114,51 @@ def prepare(folder: str, *, shared: bool, vouch: str) -> None:
             os.stat(os.path.join(folder, "."))
         kind = file_system(folder)
         if vouch and kind not in SHARED and (shared or kind not in LOCAL):
+            known = "a folder on NFS, Lustre, GPFS, CephFS, BeeGFS or WEKA"
             why = (
-                "which is local, so each host would form its own job"
+                f"which is local: if all nodes run on this machine, add {vouch}; several hosts need {known}"
                 if kind in LOCAL
-                else "which is not known to rename files atomically, so two daemons could lead"
+                else f"which is not known to rename files atomically, so two daemons could lead: use {known}, or "
+                f"vouch for it with {vouch}"
             )
-            raise FolderError(
-                f"the folder {folder} is on {kind or 'an unknown file system'}, {why}: use one on NFS, Lustre, GPFS "
-                f"or CephFS, or vouch for it with {vouch}"
-            )
+            raise FolderError(f"the folder {folder} is on {kind or 'an unknown file system'}, {why}")
         with contextlib.suppress(FileExistsError):
             os.mkdir(folder)
 
 
-def secret(folder: str, *, make: bool) -> str:
-    """Return the token of this user's jobs. Making it also checks that the file system has hard links, which object
-    stores lack. Raises FolderError."""
-    path = os.path.join(folder, f"{PRIVATE}secret-{os.geteuid()}")
-    with explained(folder):
-        if make:
-            _link_new(folder, path, f"{secrets.token_hex()}\n")
-        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), errors="replace") as file:
-            _check_private(path, os.fstat(file.fileno()))
-            found = file.read(256).strip()
+def secret(folder: str, *, make: bool, warn: Callable[[str], None] = lambda _: None) -> str:
+    """Return the token of this user's jobs. `warn` is called if others may know it. Raises FolderError."""
+    if make:
+        make_secret(folder)
+    path, remedy = _secret_path(folder), f"{USE_TOKEN}, or remove this file while no job runs"
+    with explained(folder), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), errors="replace") as file:
+        status, found = os.fstat(file.fileno()), file.read(256).strip()
+        if not _is_ours(path, status):
+            raise FolderError(f"{path} belongs to another user ({status.st_uid}): {remedy}")
+        # Kubernetes opens all files to the pod's fsGroup, also while a job runs, so the secret must stay the same.
+        is_our_group = status.st_gid in (os.getegid(), *os.getgroups()) or not os.geteuid()
+        if status.st_mode & (0o007 if is_our_group else 0o077):
+            raise FolderError(f"{path} is open to other users (mode {stat.S_IMODE(status.st_mode):o}): {remedy}")
+        if not _close(path, status) and make:
+            raise StaysOpen(f"{path} is open to group {status.st_gid}, and chmod does not close it: {USE_TOKEN}")
     if not re.fullmatch(r"[0-9a-f]{32,}", found):
         raise FolderError(f"{path} is damaged; remove it while no job runs")
+    if status.st_uid != os.geteuid():
+        warn(f"{folder} stores this user's files as user {status.st_uid}; if it maps others to it too, {USE_TOKEN}")
+    elif status.st_mode & 0o070:
+        warn(f"{path} was open to group {status.st_gid}, and is closed again; if this group has other users, {remedy}")
     return found
+
+
+def make_secret(folder: str) -> None:
+    """Make this user's secret unless there is one. This also checks that the folder can be written and has hard links,
+    which object stores lack. Raises FolderError."""
+    with explained(folder):
+        _link_new(folder, _secret_path(folder), f"{secrets.token_hex()}\n")
+
+
+def _secret_path(folder: str) -> str:
+    return os.path.join(folder, f"{PRIVATE}secret-{os.geteuid()}")
 
 
 def _link_new(folder: str, path: str, text: str) -> None:
@@ -145,9 +179,10 @@ def _link_new(folder: str, path: str, text: str) -> None:
             os.unlink(new)
 
 
-def found(tree: str) -> str:
+def found(tree: str, stays_open: Callable[[str], None] | None = None) -> str:
     """Make the tree unless there is one, and return its id. It appears whole or not at all, so that a baton is never
-    made in an existing tree. Raises FolderError."""
+    made in an existing tree. `stays_open` is called, in place of an error, if other users cannot be kept out. Raises
+    FolderError."""
     folder = os.path.dirname(tree)
     with explained(folder):
         if not os.path.isdir(tree):
@@ -163,7 +198,15 @@ def found(tree: str) -> str:
                 os.listdir(folder)  # drops a cached "no such file"
             finally:
                 shutil.rmtree(new, ignore_errors=True)
-    return identity(tree)
+    check_owner(tree)
+    tree_id = identity(tree)
+    try:
+        close_tree(tree)
+    except StaysOpen as error:
+        if stays_open is None:
+            raise
+        stays_open(str(error))
+    return tree_id
 
 
 def _build(tree: str) -> None:
@@ -178,7 +221,6 @@ def _build(tree: str) -> None:
 def identity(tree: str) -> str:
     """Return the id of a tree that this version can use. Raises FolderError."""
     with explained(tree):
-        _check_private(tree, os.lstat(tree))
         try:
             with open(os.path.join(tree, "format"), errors="replace") as file:
                 line = re.match(r"([0-9]+)\.([0-9]+) (\w+)", file.read(256))
@@ -191,12 +233,82 @@ def identity(tree: str) -> str:
     return line[3]
 
 
-def _check_private(path: str, status: os.stat_result) -> None:
-    if status.st_uid != os.geteuid():
-        raise FolderError(f"{path} belongs to another user ({status.st_uid}): choose another folder")
-    if status.st_mode & 0o077:
+def check_owner(tree: str) -> os.stat_result:
+    """Return the status of a tree of this user. Raises FolderError."""
+    with explained(tree):
+        status = os.lstat(tree)
+        # root may have made it through a mount with root_squash
+        if (os.geteuid(), status.st_uid) != (0, NOBODY) and not _is_ours(tree, status):
+            raise FolderError(f"{tree} belongs to another user ({status.st_uid}): choose another run id or folder")
+    if not stat.S_ISDIR(status.st_mode):
+        raise FolderError(f"{tree} was not made by rendezvousd: choose another folder or another run id")
+    return status
+
+
+def close_tree(tree: str) -> None:
+    """Keep other users out of a tree of this user. Raises FolderError."""
+    status = check_owner(tree)
+    if not _close(tree, status):
         mode = stat.S_IMODE(status.st_mode)
-        raise FolderError(f"{path} is open to other users (mode {mode:o}): run chmod go-rwx, or choose another folder")
+        raise StaysOpen(f"{tree} is open to other users (mode {mode:o}), and chmod does not close it")
+
+
+def _is_ours(path: str, status: os.stat_result) -> bool:
+    """Return whether a file has the owner that a new file of this process gets beside it. File servers map owners: NFS
+    for root, and EFS for all users of an access point."""
+    if status.st_uid == os.geteuid():
+        return True
+    probe = os.path.join(os.path.dirname(path), f"{PRIVATE}new-{secrets.token_hex(8)}")
+    os.close(os.open(probe, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+    try:
+        return os.stat(probe).st_uid == status.st_uid
+    finally:
+        os.unlink(probe)
+
+
+def _close(path: str, status: os.stat_result) -> bool:
+    """Remove the permissions of the group and of others. Return whether they are gone."""
+    if not status.st_mode & 0o077:
+        return True
+    with contextlib.suppress(OSError):
+        os.chmod(path, stat.S_IMODE(status.st_mode) & ~0o077)
+        return not os.stat(path).st_mode & 0o077
+    return False
+
+
+def check_takeover(tree: str, tree_id: str) -> None:
+    """Return if a daemon of this host could take over in this tree. Raises FolderError."""
+    if identity(tree) != tree_id:
+        raise FolderError(f"{tree} was removed and made again")
+    for name in ("head", "data", "hint"):
+        if not os.access(path := os.path.join(tree, name), os.R_OK | os.W_OK | os.X_OK):
+            raise FolderError(f"{path} is missing, or this user may not write there")
+    with contextlib.suppress(OSError):  # Kubernetes opens them each time that a pod mounts the volume
+        close_tree(tree)
+        secret(os.path.dirname(tree), make=False)
+
+
+def write_call(tree: str, call: str) -> None:
+    """Leave a call for the leader. Raises OSError."""
+    for path in (os.path.join(tree, "calls"), os.path.join(tree, "calls", call)):
+        with contextlib.suppress(FileExistsError):
+            os.mkdir(path, 0o700)
+
+
+def take_calls(tree: str) -> list[str]:
+    """Remove the calls, and return them. Raises OSError."""
+    calls = os.path.join(tree, "calls")
+    names = os.listdir(calls) if "calls" in os.listdir(tree) else []  # NFS would cache "no such file"
+    for name in names:
+        with contextlib.suppress(FileNotFoundError):
+            os.rmdir(os.path.join(calls, name))
+    return names
+
+
+def hint_age_s(tree: str) -> float:
+    """Return how long ago the newest hint was written, if the file server has the right time. Raises FolderError."""
+    with explained(tree):
+        return time.time() - os.stat(os.path.join(tree, "hint")).st_mtime
 
 
 def read_hint(tree: str) -> Hint:

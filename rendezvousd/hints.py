@@ -5,9 +5,10 @@ from __future__ import annotations
 import hashlib
 import re
 import urllib.parse
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 HINTS_PER_S = 200  # looks of all nodes of a job that have lost their daemon
+CALL_S = 5.0  # between two calls of a node that cannot reach a live leader
 NAME_MAX = 200  # file systems allow 255 bytes
 
 
@@ -19,9 +20,15 @@ class Hint:
     job: str = ""  # see `job_tag`
     round: int = 0
     beat: int = 0  # grows while the leader lives; 0: the hint disappears with its leader
+    outcome: str = ""  # of the job, such as "succeeded"; empty: it has not ended
 
     def __str__(self) -> str:
-        return f"{self.beat},{self.round},{self.job},{urllib.parse.quote(self.address, safe='')}"
+        text = f"{self.beat},{self.round},{self.job},{urllib.parse.quote(self.address, safe='')}"
+        return f"{text},{self.outcome}" if self.outcome else text
+
+    def vacated(self, beat: int) -> Hint:
+        """Return what its leader leaves behind: only the end of the job."""
+        return replace(self, address="", beat=beat) if self.outcome else Hint(beat=beat)
 
 
 def parse_hint(text: str) -> Hint | None:
@@ -31,13 +38,23 @@ def parse_hint(text: str) -> Hint | None:
     """
     if newer := re.match(r"v([0-9]{1,9}),", text):
         raise OSError(f"the leader's address has format {newer[1]}, and this version reads 1: upgrade it")
-    found = re.match(r"([0-9]{1,20}),([0-9]{1,20}),([0-9a-f]*),([^,]*)", text)
-    return found and Hint(urllib.parse.unquote(found[4]), found[3], int(found[2]), int(found[1]))
+    found = re.match(r"([0-9]{1,20}),([0-9]{1,20}),([0-9a-f]*),([^,]*)(?:,([a-z]*))?", text)
+    return found and Hint(urllib.parse.unquote(found[4]), found[3], int(found[2]), int(found[1]), found[5] or "")
 
 
 def job_tag(job_uid: str) -> str:
     """Return a short text that identifies a job in a hint."""
     return hashlib.blake2b(job_uid.encode(), digest_size=6).hexdigest()
+
+
+def call_name(address: str, node_name: str) -> str:
+    """Return the call with which a node reports, through the arbiter, that it cannot reach the leader at an address."""
+    return f"{job_tag(address)}-{job_tag(node_name)}"
+
+
+def is_call_to(address: str, call: str) -> bool:
+    """Return whether a call is for the leader at this address."""
+    return call.startswith(f"{job_tag(address)}-")
 
 
 def escaped(run_id: str) -> str:

@@ -14,14 +14,17 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from rendezvousd import aio
 from rendezvousd.backends.folder_files import Files
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.lease_math import CLOCK_RATE
-from rendezvousd.folder_tree import FolderError
+from rendezvousd.folder_tree import FolderError, hangs
 
 NO_STATE = "none"
 # Marks of a baton that no daemon holds. After ENDED, the tree may be removed. REMOVED: it is being removed.
 FREE, ENDED, REMOVED = "free", "ended", "removed"
+SLOW = "; if it is always this slow, raise leader_ttl in --rdzv-conf, or the daemon's --folder-ttl"
+SYNC_TTLS = 4  # a holder whose sync takes longer gives way, because another host may be better off
 MARGIN = 1 + 3 * CLOCK_RATE  # the holder's clock may be slow, and the successor's fast
 
 
@@ -87,12 +90,19 @@ class Baton:
     def check(self) -> None:
         """Return if no other daemon can have taken the baton. Raises NotLeader."""
         if self._clock() >= self.valid_until:
-            raise NotLeader(f"the folder {self._files.tree} has not confirmed this daemon's leadership in time")
+            raise NotLeader(f"the folder {self._files.tree} has not confirmed this daemon's leadership in time" + SLOW)
 
     async def renew(self, state: str = "") -> None:
         """Extend the term, and make a state file the current one if one is given. Raises OSError: the term is over."""
         async with self._moving:
             await self._move(self.name, state or self.name.state, self._held)
+
+    async def sync(self) -> None:
+        """Return when the state that the baton points to stays so after a crash. Raises OSError: the term is over."""
+        try:
+            await aio.wait_for(self._files.sync_moves(), SYNC_TTLS * self._ttl_s)
+        except TimeoutError:
+            raise FolderError(hangs(self._files.tree)) from None
 
     async def resign(self, mark: str) -> None:
         """Let another daemon take the baton without a wait. Raises OSError."""

@@ -65,13 +65,12 @@ class Files:
         return await self._moves.run(lambda: os.listdir(self._head))
 
     async def move(self, old: str, new: str) -> None:
-        """Rename the baton, and return when this is durable. It may have happened even if this fails."""
+        """Rename the baton. It may have happened even if this fails."""
+        await self._moves.run(lambda: os.rename(self._head / old, self._head / new))
 
-        def move() -> None:
-            os.rename(self._head / old, self._head / new)
-            folder_tree.sync_directory(str(self._head))
-
-        await self._moves.run(move)
+    async def sync_moves(self) -> None:
+        """Return when all moves are durable. Renewals do not wait for this, so a slow disk does not end the term."""
+        await self._states.run(lambda: folder_tree.sync_directory(str(self._head)))
 
     async def moved_at(self) -> float:
         """Return the time of the last move, by the file server's clock."""
@@ -95,6 +94,10 @@ class Files:
         """Return the content of a state file."""
         return await self._states.run((self._data / name).read_bytes)
 
+    async def states(self) -> list[str]:
+        """Return the names of the state files. They may be stale."""
+        return await self._removals.run(lambda: os.listdir(self._data))
+
     async def remove(self, is_unused: Callable[[str], bool]) -> None:
         """Remove the state files with such a name."""
 
@@ -111,6 +114,10 @@ class Files:
     async def hint(self) -> Hint:
         """Return the newest hint."""
         return await self._hints.run(lambda: folder_tree.read_hint(self.tree))
+
+    async def take_calls(self) -> list[str]:
+        """Remove the calls of nodes, and return them."""
+        return await self._hints.run(lambda: folder_tree.take_calls(self.tree))
 
     async def publish(self, hint: Hint) -> None:
         """Replace the hint."""

@@ -56,6 +56,7 @@ class Tables:
         """Read the state that the baton points to. Raises OSError, also if a file is missing or damaged."""
         if (state := self._baton.name.state) == NO_STATE:
             return
+        await self._baton.sync()  # the last leader may have died before it did
         chain, last = await self._read(state)
         for name in chain:
             self._apply((await self._read(name))[1])
@@ -141,6 +142,7 @@ class Tables:
                 await asyncio.sleep(RETRY_S)
                 continue
             await self._baton.renew(name)
+            await self._baton.sync()
             if chain:
                 self._later_bytes = len(body) + self._later_bytes * (len(chain) > 1)
             else:
@@ -167,6 +169,19 @@ class Tables:
         before, self.trouble = self.trouble, describe(self._files.tree, error)
         if self.trouble != before:
             log.warning("%s. Workers train on, and changes of the job wait", self.trouble)
+
+    async def repair_for_ever(self, interval_s: float) -> None:
+        """Write the whole state again if one of its files was removed, as by a purge of old files. Without it no other
+        daemon could take over."""
+        while True:
+            await asyncio.sleep(interval_s)
+            chain = self._chain
+            with contextlib.suppress(OSError):  # the next write reports it
+                missing = set(chain).difference(await self._files.states())
+                if missing and chain is self._chain and not self.trouble:
+                    log.warning("%s/data/%s is missing, so the state is written again", self._files.tree, min(missing))
+                    self._first_bytes = 0  # the next file builds on no other
+                    self._changed.set()
 
     async def clean_for_ever(self) -> None:
         """Remove unused files after each write, until cancelled."""

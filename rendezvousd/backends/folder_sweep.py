@@ -30,6 +30,7 @@ def _remove_if_old(folder: str, tree: str) -> None:
     baton = newest(os.listdir(head))
     if baton is None or baton.mark != ENDED or time.time() < os.stat(head).st_mtime + KEPT_S:
         return
+    folder_tree.check_owner(tree)
     # After this move no daemon can lead in the tree, and no other process removes it.
     os.rename(os.path.join(head, str(baton)), os.path.join(head, str(baton.next(baton.state, REMOVED))))
     removed = os.path.join(folder, f"{folder_tree.PRIVATE}old-{secrets.token_hex(8)}")

@@ -25,8 +25,12 @@ class Storage(Protocol):
     async def publish(self, hint: Hint) -> None:
         """Let clients find this daemon."""
 
+    async def take_calls(self) -> list[str]:
+        """Remove the calls of nodes that cannot reach a leader (hints.py), and return them."""
+
     async def retire(self, outcome: bytes, kept_s: float) -> None:
-        """Remove all records, and keep `outcome` for at least `kept_s`. Nothing may be written afterwards."""
+        """Remove all records, and keep `outcome` and the end in the last hint for at least `kept_s`. Nothing may be
+        written afterwards."""
 
     async def outcome(self) -> tuple[bytes, float] | None:
         """Return what `retire` has kept, and how long ago that was by the arbiter's clock, in seconds."""

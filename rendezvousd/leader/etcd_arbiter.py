@@ -1,7 +1,9 @@
-"""etcd as the arbiter. A daemon that moves adds two keys to those of backends/etcd.py:
+"""etcd as the arbiter. A daemon that moves adds these keys to those of backends/etcd.py:
 
 <prefix>/hint     its address (hints.py), which disappears with its term
 <prefix>/ended    all that is left of an ended job, until its own lease expires
+<prefix>/last     its last hint without the address, with the same lease
+<prefix>/calls/   of nodes that cannot reach it (hints.py), until it has read them
 """
 
 from __future__ import annotations
@@ -62,19 +64,29 @@ class _EtcdStorage:
         self._client, self._term, self._prefix = client, term, prefix
         self.backend = EtcdBackend(client, term, prefix)
         self.check = term.check
+        self._hint = Hint()
 
     def stores(self, name: str) -> EtcdStores:
         return EtcdStores(self._client, self._term, self._prefix, name)
 
     async def publish(self, hint: Hint) -> None:
+        self._hint = hint
         await self._run([self._put("hint", str(hint).encode(), self._term.lease)])
 
+    async def take_calls(self) -> list[str]:
+        base = self._key("calls/")
+        found = await self._client.persist(lambda: self._client.range(base, prefix_end(base)))
+        if found.kvs:
+            await self._run([to_delete(base, prefix_end(base))])
+        return [kv.key.removeprefix(base).decode(errors="replace") for kv in found.kvs]
+
     async def retire(self, outcome: bytes, kept_s: float) -> None:
-        bases = [self._key(f"{name}/") for name in ("jobs", "order", *STORES)]
+        bases = [self._key(f"{name}/") for name in ("jobs", "order", "calls", *STORES)]
         operations = [to_delete(base, prefix_end(base)) for base in bases]
         if 0 < len(outcome) <= BYTES_MAX:
             lease, _ = await self._client.persist(lambda: self._client.grant(math.ceil(max(kept_s, 1.0))))
-            operations.append(self._put("ended", outcome, lease))
+            last = str(self._hint.vacated(0)).encode()
+            operations += [self._put("ended", outcome, lease), self._put("last", last, lease)]
         # without the leader's key, no late write of this term brings a record back
         await self._run([*operations, to_delete(self._key("hint")), to_delete(self._term.key)])
 
@@ -85,7 +97,7 @@ class _EtcdStorage:
         return found.kvs[0].value, await self._client.persist(lambda: self._client.lease_age_s(found.kvs[0].lease))
 
     async def drop_outcome(self) -> None:
-        await self._run([to_delete(self._key("ended"))])
+        await self._run([to_delete(self._key("ended")), to_delete(self._key("last"))])
 
     async def _run(self, operations: list[Any]) -> None:
         request = pb.TxnRequest(compare=[leads(self._term)], success=operations)

@@ -79,9 +79,8 @@ class FolderArbiter:
         try:
             async with aio.TaskGroup() as group:
                 duties = [self._renew_for_ever(), self._expire(storage), storage.publish_for_ever(self.ttl_s)]
-                tasks = [
-                    group.create_task(duty) for duty in (*duties, tables.write_for_ever(), tables.clean_for_ever())
-                ]
+                duties += [tables.write_for_ever(), tables.clean_for_ever(), tables.repair_for_ever(self.ttl_s)]
+                tasks = [group.create_task(duty) for duty in duties]
                 try:
                     await tables.load()
                     yield storage
@@ -144,7 +143,7 @@ class FolderArbiter:
             async with aio.timeout(RESIGN_S):
                 await self._baton.resign(ENDED if storage.is_retired else FREE)
                 if self._baton.name.ttl_s == 0:
-                    await self._files.publish(Hint(beat=self._baton.name.count))
+                    await self._files.publish(storage.hint.vacated(self._baton.name.count))
 
     def leader(self) -> str:
         return self._leader
@@ -162,7 +161,7 @@ class FolderArbiter:
 class _FolderStorage:
     def __init__(self, files: Files, baton: Baton, tables: Tables) -> None:
         self._files, self._baton, self._tables = files, baton, tables
-        self._hint = Hint()
+        self.hint = Hint()
         self._hinted = asyncio.Event()
         self.backend = FolderBackend(tables, files.tree)
         self.ended = ""  # why the term has ended
@@ -181,7 +180,7 @@ class _FolderStorage:
         return FolderStores(self._tables, name)
 
     async def publish(self, hint: Hint) -> None:
-        self._hint = hint
+        self.hint = hint
         self._hinted.set()
 
     async def publish_for_ever(self, interval_s: float) -> None:
@@ -191,11 +190,17 @@ class _FolderStorage:
             self._hinted.clear()
             pause_s = interval_s
             try:
-                await self._files.publish(replace(self._hint, beat=self._baton.name.count))
+                await self._files.publish(replace(self.hint, beat=self._baton.name.count))
             except OSError:
                 pause_s = RETRY_S  # writes of the state report it
             with contextlib.suppress(TimeoutError):
                 await aio.wait_for(self._hinted.wait(), pause_s)
+
+    async def take_calls(self) -> list[str]:
+        try:
+            return await self._files.take_calls()
+        except OSError:
+            return []  # nodes call again
 
     async def retire(self, outcome: bytes, kept_s: float) -> None:
         await self._tables.replace_all({ENDED_TABLE: {"outcome": outcome or None}})

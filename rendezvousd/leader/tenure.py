@@ -25,7 +25,7 @@ from rendezvousd.core.rules import hand_over
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import NodeLease
-from rendezvousd.hints import HINTS_PER_S, Hint, job_tag
+from rendezvousd.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
 from rendezvousd.leader.arbiter import Storage
 from rendezvousd.leader.election import first_error
 
@@ -34,6 +34,7 @@ log = logging.getLogger(__name__)
 START_S = 4.0  # until a launcher has noticed a silent daemon, and its own one campaigns
 FIND_S = 0.5  # until the launcher of the former leader has read the next one's address
 LOOK_S = 0.05
+CALLS_S = 1.0  # between two looks for calls
 WITNESS_S = 0.5  # most root causes are fixed sooner, and need no note
 PAUSE_TTLS = 3  # a leader that has handed over does not stand for this many times to live
 HEARD_HEARTBEATS = 2.5  # a node that is silent for longer has given up its stream
@@ -71,7 +72,8 @@ class Tenure:
         self._moves, self._run_id, self._host = config.moves, config.only_job, config.hosted_by
         self._engine, self._storage, self._ttl_s, self._address = engine, storage, ttl_s, address
         self._records = storage.stores("tenure")
-        self._former_host = self._handed_over = self._hands_over = ""
+        self._former_host = self._handed_over = ""
+        self._hands_over: dict[str, bytes] = {}  # notes for later terms
         self._notes: dict[str, str] = {}  # of earlier terms
 
     async def begin(self, found: list[Stored]) -> list[Stored]:
@@ -108,6 +110,7 @@ class Tenure:
                 group.create_task(self._publish_for_ever())
                 group.create_task(self._follow_drain())
                 group.create_task(self._witness_breaks())
+                group.create_task(self._follow_calls())
         except aio.BaseExceptionGroup as errors:
             raise first_error(errors.split(NotLeader)[1] or errors) from None
 
@@ -126,7 +129,7 @@ class Tenure:
     async def _last_write(self) -> None:
         job, now = self._job, self._engine.now()
         if self._hands_over:
-            await self._records.write(RECORDS, {"handed-over": self._hands_over.encode()})
+            await self._records.write(RECORDS, self._hands_over)
         elif self._engine.unserved or self._engine.is_founding:
             return
         elif job is None:
@@ -137,6 +140,7 @@ class Tenure:
             outcome = _Outcome(
                 version=VERSION, unix_s=time.time(), ended_s=ended_s, head=record.head, parts=dict(record.parts)
             )
+            await self._storage.publish(self._hint())
             await self._storage.retire(zlib.compress(msgspec.msgpack.encode(outcome)), ttl_s)
 
     @property
@@ -173,7 +177,7 @@ class Tenure:
             return lease.stream is ABSENT or lease.may_wait(now) or now < lease.alive_at + within_s
 
         if job.round is not None and hand_over.is_cut_off(job, {it.uid for it in lost}, hears, self._handed_over):
-            self._hands_over = job.round.uid
+            self._hands_over = {"handed-over": job.round.uid.encode()}
             # nodes whose connections broke are mostly dead, so this node is the one to go on
             ttls = 1 if all(it.broken for it in lost) else PAUSE_TTLS
             text = "it reaches fewer than half of the job's nodes, so another node may take over"
@@ -188,6 +192,33 @@ class Tenure:
             job = self._job
             if job is not None and hand_over.moves_first(job, self._host_node(job)) and self._engine.successors.of(job):
                 raise HandOver("its node is drained", PAUSE_TTLS * self._ttl_s, is_planned=True)
+
+    async def _follow_calls(self) -> None:
+        """Raises HandOver when more nodes report through the arbiter that they cannot reach this daemon than reach it.
+        This happens once for each launcher, so that nodes that all miss each other run into the join timeout."""
+        called_at: dict[str, float] = {}
+        has_warned, note = False, f"unreachable/{self._host}"
+        while True:
+            await asyncio.sleep(CALLS_S)
+            calls = await self._storage.take_calls()
+            job, now, uid = self._job, self._engine.now(), self._engine.host_uid
+            called_at |= {call: now for call in calls if is_call_to(self._address, call)}
+            called_at = {call: at for call, at in called_at.items() if now < at + 2.5 * CALL_S}
+            if not called_at or job is None or self._host_node(job) is None:
+                continue
+            if any(node.inherited for node in job.nodes.values()):
+                continue  # they may still arrive
+            callers = len(called_at.keys() - {call_name(self._address, node.name) for node in job.nodes.values()})
+            text = (
+                f"{callers} of {callers + len(job.nodes)} nodes cannot reach this daemon at {self._address}: "
+                "open this port, or give this node another --local-addr"
+            )
+            if self._notes.get(note) != uid and hand_over.is_unreachable(job, len(job.nodes), callers):
+                self._hands_over = {note: uid.encode()}
+                raise HandOver(text, PAUSE_TTLS * self._ttl_s + START_S, is_planned=False)
+            if callers and not has_warned:
+                has_warned = True
+                log.warning("%s", text)
 
     async def _witness_breaks(self) -> None:
         """Note that this node has outlived the break of a round whose root cause stays open. If the node dies now, the
@@ -215,11 +246,17 @@ class Tenure:
     async def _publish_for_ever(self) -> None:
         published = None
         while True:
-            job = self._job
-            hint = Hint(self._address) if job is None else Hint(self._address, job_tag(job.uid), job.watermark.round)
-            if hint != published:
+            if (hint := self._hint()) != published:
                 await self._storage.publish(published := hint)
             await asyncio.sleep(LOOK_S)
+
+    def _hint(self) -> Hint:
+        if (job := self._job) is None:
+            return Hint(self._address)
+        outcome = "" if job.ending is None else job.ending.outcome.value
+        # Lost nodes that read the arbiter then stop their workers before new nodes start the next round (Left out).
+        number = job.watermark.round + (job.hold_until_at is not None and not outcome)
+        return Hint(self._address, job_tag(job.uid), number, outcome=outcome)
 
 
 def _too_new(subject: str, version: object) -> str:

@@ -70,7 +70,10 @@ def test_a_leader_that_is_cut_off_from_its_peers_hands_over(arbiter, has_rule):
     bug = (hand_over.is_cut_off, "2 * sum(map(hears, members)) < len(members)", "False")
     with contextlib.nullcontext() if has_rule else mutated(*bug):
         history = story(arbiter, "2:3", Fault(10.0, "host-apart", "d0", for_s=1000.0))
-    assert len(starts(history, 10.0)) == (2 if has_rule else 0)
+    again = starts(history, 10.0)
+    assert len(again) == 2
+    # without the rule, the leader gives up both peers before their calls arrive
+    assert any(f"node {name} was lost" in line for name in again for _, line in history) != has_rule
 
 
 @EITHER_ARBITER
@@ -107,3 +110,30 @@ def test_a_failure_stays_the_cause_whichever_node_dies_while_its_workers_stop(ar
     changes = {"max_restarts": 0, "stubborn": 1.0, "grace_s": 8.0, "slots": 3, "mode": "safety"}
     history = story(arbiter, "1:2", *faults, nodes=2, changes=changes)
     assert any("exits with 3: job failed" in line for _, line in history)
+
+
+def apart(arbiter, size, nodes):
+    """Return the history of a job whose first node leads, and is not reached by any other."""
+    cuts = [Fault(0.0, "unreachable", f"n{number}", "n0", 1000.0) for number in range(1, nodes)]
+    return story(arbiter, size, *cuts, nodes=nodes, changes={"arrivals_s": (0.0, *[2.0] * (nodes - 1))})
+
+
+@ARBITERS
+@pytest.mark.parametrize("size", ["2:3", "1:3"])
+def test_nodes_that_cannot_reach_the_first_leader_train_without_it(arbiter, size):
+    history = apart(arbiter, size, 3)
+    assert starts(history, 6.0).keys() == {"n1", "n2"}
+    stopped_at = [at for at, line in history if line.endswith("as requested)") and " on n0 " in line]
+    assert [at < min(starts(history, 6.0).values()) for at in stopped_at] == [True] * (size == "1:3")
+
+
+@EITHER_ARBITER
+def test_one_node_that_cannot_reach_the_leader_does_not_replace_a_round_of_one(arbiter):
+    history = apart(arbiter, "1:2", 2)
+    assert (starts(history, 0.0).keys(), starts(history, 6.0)) == ({"n0"}, {})
+
+
+def test_a_failed_worker_is_restarted_although_each_fsync_takes_3_s():
+    faults = Fault(5.0, "slow-sync", "d0", number=3), Fault(8.0, "fail", "n0", number=3)
+    history = story("folder", "2", *faults, nodes=2, changes={"max_restarts": 1})
+    assert len(starts(history, 8.0)) == 2

@@ -465,3 +465,16 @@ def test_a_node_warns_once_that_the_daemon_cannot_store_a_change() -> None:
     for trouble, count in (("full for 1 s", 1), ("full for 2 s", 0), ("", 0), ("full again", 1)):
         lines = [it.text for it in node.seat(1, write_trouble=trouble) if isinstance(it, LogLine)]
         assert lines == [f"the job waits until the daemon can store a change: {trouble}"] * count
+
+
+@pytest.mark.parametrize(("exit_code", "wait_s"), [(0, 60), (7, 600)])
+def test_a_node_without_workers_does_not_wait_for_ever_for_a_daemon_that_cannot_store(exit_code, wait_s) -> None:
+    node = AgentSim(slots=1).running()
+    node.ended(0, exit_code)
+    node.gone()
+    for passed_s in (0, wait_s - 1):
+        node.now += passed_s
+        assert none(node.seat(1, write_trouble="the folder is full"), Exit)
+    node.now = wakes_at(node.agent)
+    end = only(node.receive(TimePassed()), Exit)
+    assert (end.code, f"has stored nothing for {wait_s} s: the folder is full" in end.text) == (exit_code, True)

@@ -98,6 +98,7 @@ CASES: dict[Topic, list[Facts]] = {
     Topic.LEASE: [facts(waits_for="worker-lease")],
     Topic.LAST_CALL: [facts(waits_for="last-call")],
     Topic.DAEMON: [facts(waits_for="daemon")],
+    Topic.FOLDER: [replace(facts("No space left on device", state="running"), backend="folder")],
     Topic.BACKEND: [facts("etcd has no quorum", waits_for="nodes"), facts("etcd has no quorum", state="running")],
     Topic.SPARE: [facts(state="running", spares_explain="job 'job' is full")],
     Topic.RUNNING: [facts(state="running"), facts(state="running", last_break=cause("network"))],

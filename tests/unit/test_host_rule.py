@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import socket
+from types import SimpleNamespace
 
 import pytest
 
-from rdzv.hosting import host_rule
+from rdzv.cli.options import parse
+from rdzv.hosting import host_plan, host_rule
 from rdzv.hosting.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import tls_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
@@ -117,3 +120,23 @@ def test_only_a_name_that_may_have_moved_delays_a_first_round():
         ("n1", {"SLURM_JOB_ID": "1"}),
     ):
         assert not host_rule.may_have_moved(host, env), host
+
+
+@pytest.mark.parametrize(
+    ("line", "environ", "listens"),
+    [
+        ("--rdzv-endpoint=127.0.0.1", {}, ["127.0.0.1:29400"]),
+        ("--rdzv-backend=c10d", {"SLURM_JOB_NUM_NODES": "1"}, ["127.0.0.1:29400"]),
+        ("--rdzv-backend=c10d --local-addr=10.0.0.1", {}, ["[::]:29400"]),
+        ("--rdzv-backend=c10d", {"SLURM_STEP_NUM_NODES": "2", "SLURM_NODEID": "0"}, ["[::]:29400"]),
+        ("--rdzv-endpoint=127.0.0.1:7", {"LSB_MCPU_HOSTS": "a 8 b 8"}, ["[::]:7"]),
+        ("--master-addr=127.0.0.1", {"RENDEZVOUSD_TOKEN": "secret"}, ["[::]:29400"]),
+        ("--local-addr=127.0.0.1", {"RENDEZVOUSD_TOKEN": "secret"}, ["127.0.0.1:29500"]),
+        ("--local-addr=10.0.0.1", {}, ["[::]:29500", "[::]:29400"]),
+    ],
+)
+def test_a_daemon_at_localhost_is_open_only_with_a_sign_of_other_hosts(network, monkeypatch, line, environ, listens):
+    monkeypatch.setattr(host_plan, "os", SimpleNamespace(environ=environ))
+    monkeypatch.setattr(socket, "create_server", lambda _: io.BytesIO())
+    plan = host_plan.host_plan(parse(["--nnodes=2", *line.split(), __file__], environ))
+    assert list(map(str, asyncio.run(find_host(plan.rule, 0.0)))) == listens

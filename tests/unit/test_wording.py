@@ -81,6 +81,8 @@ LINES: dict[str, list[str]] = {
     ],
     "away_after_success": [WARNINGS + messages.away_after_success(AWAY, 60)],
     "succeeded_without_daemon": [messages.succeeded_without_daemon(60)],
+    "succeeded_unstored": [messages.succeeded_unstored(60, "etcd is out of space")],
+    "nothing_stored": [messages.nothing_stored(600, "etcd is out of space", None).text],
     "store_failed": [WARNINGS + messages.store_failed("its process died")],
     "store_unusable": [messages.store_unusable("its process died")],
     "store_given_up": [messages.store_given_up("its process died", 30)],
@@ -113,7 +115,9 @@ LINES: dict[str, list[str]] = {
 
 def test_each_message_has_an_example() -> None:
     functions = {
-        name for name, value in vars(messages).items() if getattr(value, "__module__", "") == messages.__name__
+        name
+        for name, value in vars(messages).items()
+        if name[0] != "_" and getattr(value, "__module__", "") == messages.__name__
     }
     assert functions == set(LINES)
 

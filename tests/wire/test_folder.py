@@ -17,8 +17,16 @@ from pathlib import Path
 
 import pytest
 
+from rdzv import ctl
+from rdzv.agent.candidacy import Role
+from rdzv.cli.rdzv_conf import RdzvConf
+from rdzv.hosting import moving
+from rdzv.hosting.host_rule import CannotHost
+from rdzv.hosting.meeting import meet
+from rdzv.hosting.own_daemon import NotServing
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
+from rdzv.operator.failures import ExitCode
 from rendezvousd import aio, folder_tree
 from rendezvousd.backends import folder_sweep
 from rendezvousd.backends.baton import Baton
@@ -185,21 +193,45 @@ def test_a_write_waits_while_the_folder_is_full_and_the_term_continues(trees, mo
     aio.run(story())
 
 
-def test_a_leader_in_a_hung_folder_stops_answering_and_loses_nothing(trees, monkeypatch):
-    back, sync = threading.Event(), folder_tree.sync_directory
+def test_a_state_file_that_was_removed_is_written_again(trees):
+    async def story():
+        async with leading(trees[0], 1.0) as storage:
+            await storage.stores("stores").write("x", {"a": b"1"})
+            os.unlink(f"{trees[0]}/data/{storage.arbiter._baton.name.state}")
+            await until(lambda: any(storage.arbiter._baton.name.state == it for it in os.listdir(f"{trees[0]}/data")))
+        assert await read(trees[1]) == {"a": b"1"}
+
+    aio.run(story())
+
+
+@pytest.mark.parametrize(
+    ("module", "call", "text"),
+    [
+        (os, "rename", "has not confirmed this daemon's leadership in time"),
+        (folder_tree, "sync_directory", "not respond"),
+    ],
+)
+def test_a_leader_in_a_hung_folder_stops_answering_and_loses_nothing(trees, monkeypatch, module, call, text):
+    back, whole = threading.Event(), getattr(module, call)
+    monkeypatch.setattr("rendezvousd.backends.baton.SYNC_TTLS", 1)
+
+    def hung(path, *more):
+        if "/head" in str(path):
+            back.wait()
+        whole(path, *more)
 
     async def hang():
         async with leading(trees[0], 1.0) as storage:
             await storage.stores("stores").write("x", {"a": b"1"})
-            monkeypatch.setattr(folder_tree, "sync_directory", lambda path: back.wait() and sync(path))
+            monkeypatch.setattr(module, call, hung)
             await storage.stores("stores").write("x", {"b": b"2"})
 
     try:
-        with pytest.raises(NotLeader, match="has not confirmed this daemon's leadership in time"):
+        with pytest.raises(NotLeader, match=text):
             aio.run(hang())
     finally:
         back.set()
-    assert aio.run(read(trees[1])) == {"a": b"1"}
+    assert aio.run(read(trees[1]))["a"] == b"1"
 
 
 def test_a_client_of_a_hung_folder_gets_an_error_and_starts_one_thread(folders, monkeypatch):
@@ -238,7 +270,9 @@ def test_only_trees_of_jobs_that_ended_long_ago_are_removed(folders):
         ("nfs4", True, ""),
         ("lustre", True, ""),
         ("ext4", False, ""),
-        ("ext4", True, "is on ext4, which is local.*--vouch"),
+        ("beegfs", True, ""),
+        ("wekafs", True, ""),
+        ("ext4", True, "is on ext4, which is local: if all nodes run on this machine, add --vouch"),
         ("fuse.s3fs", False, "is on fuse.s3fs, which is not known to rename files atomically"),
     ],
 )
@@ -284,9 +318,105 @@ def test_files_that_others_can_read_or_have_made_are_refused(folders, trees, mon
     os.unlink(f"{trees[0]}/format")
     with pytest.raises(FolderError, match="was not made by rendezvousd"):
         folder_tree.found(trees[0])
-    monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    lstat = os.lstat
+    monkeypatch.setattr(os, "lstat", lambda path: os.stat_result((*lstat(path)[:4], 54321, *lstat(path)[5:])))
     with pytest.raises(FolderError, match="belongs to another user"):
         folder_tree.found(trees[0])
+
+
+def enter(folder, **environ):
+    """Return the meeting of a launcher, and its token."""
+    options = {"run_id": "job", "node_name": "a", "max_nodes": 1, "local_addr": None, "may_host": True}
+    return meet(Folder(folder), RdzvConf(), **options, environ=environ), environ["RENDEZVOUSD_TOKEN"]
+
+
+def test_a_file_server_may_map_the_owner(folders, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 54321)  # new files get another one
+    (first, token), (second, same) = enter(folders[0]), enter(folders[1])
+    assert (first.tree_id, token) == (second.tree_id, same)
+    assert ["RENDEZVOUSD_TOKEN" in it for it in first.warnings] == [True]
+    assert enter(folders[0], RENDEZVOUSD_TOKEN="mine")[0].warnings == ()
+
+
+def open_to_group(folder):
+    """Do what Kubernetes does for a pod's fsGroup."""
+    for path in Path(folder).rglob("*"):
+        path.chmod(path.stat().st_mode | (0o2070 if path.is_dir() else 0o060))
+
+
+def test_files_that_were_opened_to_the_group_are_closed_and_keep_the_secret(folders):
+    def modes():
+        return {path.stat().st_mode & 0o077 for path in Path(folders[0]).iterdir()}
+
+    first, token = enter(folders[0])
+    open_to_group(folders[0])
+    again, same = enter(folders[0])
+    assert (same, modes(), ["was open to group" in it for it in again.warnings]) == (token, {0}, [True])
+    open_to_group(folders[0])
+    folder_tree.check_takeover(f"{folders[0]}/job", first.tree_id)
+    assert modes() == {0}
+
+
+def test_files_that_cannot_be_closed_need_a_token(folders, monkeypatch):
+    enter(folders[0])
+    open_to_group(folders[0])
+    monkeypatch.setattr(os, "chmod", lambda *_: None)
+    with pytest.raises(CannotHost, match="set the same RENDEZVOUSD_TOKEN"):
+        enter(folders[0])
+    assert ["open to other users" in it for it in enter(folders[0], RENDEZVOUSD_TOKEN="mine")[0].warnings] == [True]
+
+
+def test_a_full_folder_is_no_mistake_of_the_user(folders, monkeypatch):
+    def full(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(folder_tree, "write_file", full)
+    with pytest.raises(NotServing, match="free some space"):
+        enter(folders[0])
+
+
+def test_a_job_of_one_node_publishes_an_address_that_other_hosts_reach(folders, monkeypatch):
+    monkeypatch.setattr("rdzv.hosting.meeting.host_address", lambda: "10.9.0.1")
+    assert enter(folders[0])[0].address == "10.9.0.1"
+
+
+def test_a_takeover_that_has_become_impossible_is_reported(folders, monkeypatch):
+    async def story():
+        meeting, news = enter(folders[0])[0], []
+        host = moving.MovingHost(meeting, moving.watch_leader(meeting, print), None, log=print, news=news.append)
+        host._role = Role.READY
+        checking = asyncio.ensure_future(host._check_folder())
+        os.rename(f"{folders[0]}/job/format", f"{folders[0]}/format")
+        await until(lambda: news)
+        os.rename(f"{folders[0]}/format", f"{folders[0]}/job/format")
+        await until(lambda: news[1:])
+        checking.cancel()
+        return [it.partition(": /")[0] for it in news]
+
+    monkeypatch.setattr(moving, "CHECK_S", 0.01)
+    assert aio.run(story()) == ["warning: no takeover is possible", "a takeover is possible again"]
+
+
+def test_wait_needs_no_daemon_before_and_after_a_job(folders, monkeypatch):
+    def wait(goal, timeout_s=60):
+        endpoint = f"--endpoint=file://{folders[0]}/new"
+        return ctl.run(["wait", "job", f"--for={goal}", f"--timeout={timeout_s}", endpoint], {})
+
+    async def job():
+        os.mkdir(f"{folders[0]}/new")
+        folder_tree.found(tree := f"{folders[0]}/new/job")
+        async with leading(tree) as storage:
+            await storage.publish(Hint("host:1", "ab", 1, outcome="succeeded"))
+
+    monkeypatch.setattr("rdzv.operator.follow._rest", lambda *_: None)
+    assert wait("running", 0.05) == ExitCode.TIMED_OUT
+    monkeypatch.setattr("rdzv.operator.follow._rest", lambda *_: aio.run(job()))
+    assert wait("running") == ExitCode.DONE
+    monkeypatch.setattr("rdzv.operator.follow._rest", lambda *_: None)
+    assert (wait("succeeded"), wait("failed")) == (ExitCode.DONE, ExitCode.FAILED)
+    assert wait("running", 0.05) == ExitCode.TIMED_OUT, "it waits for the next job"
+    os.utime(f"{folders[0]}/new/job/hint", (0, 0))
+    assert wait("succeeded", 0.05) == ExitCode.TIMED_OUT, "an old outcome does not count"
 
 
 def test_each_run_id_has_its_own_directory():

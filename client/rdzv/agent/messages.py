@@ -181,7 +181,7 @@ def no_master_port(port: int, error: str) -> str:
 
 
 def only_local(endpoint: str) -> str:
-    return f"only this machine can reach {endpoint}; other nodes need its address"
+    return f"only this machine can reach {endpoint}; for other hosts, give this node --local-addr=ITS_ADDRESS"
 
 
 def host_leaves(endpoint: str) -> str:
@@ -230,6 +230,10 @@ def succeeded_without_daemon(wait_s: float) -> str:
     if not wait_s:
         return "job succeeded: all workers of the last node, after the daemon had left with its host"
     return f"all workers of this node succeeded; no daemon for {wait_s:.0f} s"
+
+
+def succeeded_unstored(wait_s: float, trouble: str) -> str:
+    return f"all workers of this node succeeded; the daemon has stored nothing for {wait_s:.0f} s: {trouble}"
 
 
 def store_failed(error: str) -> str:
@@ -380,6 +384,15 @@ def no_daemon_found(endpoints: str, tried_s: float, error: str, worker_group: Wo
         f"no daemon at {endpoints} for {tried_s:.0f} s: {error.removeprefix(f'{endpoints}: ')}\n"
         "  Check that rdzvrun or rendezvousd runs there, and the port is open."
     )
+    return _gave_up(text, worker_group)
+
+
+def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | None) -> Exit:
+    """Return the Exit of a node whose daemon cannot store changes, with the exit code of `no_daemon_found`."""
+    return _gave_up(f"the daemon has stored nothing for {tried_s:.0f} s: {trouble}", worker_group)
+
+
+def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     if worker_group is None or not worker_group.failures:
         return Exit(code=RUN_AGAIN, text=text)
     failure = worker_group.failures[0]

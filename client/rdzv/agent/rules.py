@@ -313,8 +313,16 @@ def _exit(agent: Agent, now: float) -> Exit | None:
     if trouble is not None and agent.offer is None and now >= trouble.since + STORE_GIVE_UP_S:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)
     until = gives_up_at(agent)
-    if agent.away is None or until is None or now < until:
-        return None
+    return None if until is None or now < until else _give_up(agent)
+
+
+def _give_up(agent: Agent) -> Exit:
+    """Return the Exit of a node that has waited long enough for a daemon that can serve it."""
+    if agent.unstored is not None and agent.succeeded:
+        return Exit(code=0, text=messages.succeeded_unstored(SUCCESS_WAIT_S, agent.unstored.text), is_outcome=True)
+    if agent.unstored is not None:
+        return messages.nothing_stored(agent.config.join_timeout_s, agent.unstored.text, agent.worker_group)
+    assert agent.away is not None
     if agent.succeeded:
         return Exit(code=0, text=messages.succeeded_without_daemon(success_wait_s(agent)), is_outcome=True)
     return messages.no_daemon_found(
@@ -323,10 +331,12 @@ def _exit(agent: Agent, now: float) -> Exit | None:
 
 
 def gives_up_at(agent: Agent) -> float | None:
-    """Return when a node stops waiting for a daemon. None: it has a daemon, or it has processes."""
-    if agent.away is None or not agent.no_processes:
+    """Return when a node stops waiting for a daemon. None: it has a daemon that stores changes, or it has
+    processes."""
+    trouble = agent.unstored or agent.away
+    if trouble is None or not agent.no_processes:
         return None
-    return max(agent.away.since, agent.idle_at) + (
+    return max(trouble.since, agent.idle_at) + (
         success_wait_s(agent) if agent.succeeded else agent.config.join_timeout_s
     )
 
@@ -338,7 +348,10 @@ def success_wait_s(agent: Agent) -> float:
     hosted = agent.desired_state is not None and agent.desired_state.hosted_by not in ("", agent.config.node_name)
     return (
         0.0
-        if hosted and not agent.config.daemon_moves and agent.worker_group.assignment.group_size == 1
+        if hosted
+        and agent.away is not None
+        and not agent.config.daemon_moves
+        and agent.worker_group.assignment.group_size == 1
         else SUCCESS_WAIT_S
     )
 

@@ -93,6 +93,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     away: Away | None
     idle_at: float  # when its last process ended, or when the launcher started
     desired_state: DesiredState | None = None
+    unstored: Away | None = None  # the daemon answers, but cannot store a change
     watermark: JobWatermark = field(default_factory=JobWatermark)
     earlier_term: bool = False  # the node has followed a daemon of an earlier term
     cause_printed: tuple[str, str] = ("", "")  # the round, and the cause of its end that was printed last

@@ -213,6 +213,8 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
     logged: list[Order] = [LogLine(Topic.NEWS, text) for text in _daemon_news(agent, desired_state)]
     old, offer, agent = agent.desired_state, agent.offer, replace(agent, away=None)
     logged += _write_trouble(old, desired_state)
+    since, trouble = now if agent.unstored is None else agent.unstored.since, desired_state.write_trouble
+    agent = replace(agent, unstored=Away(since=since, text=trouble) if trouble else None)
     if offer is not None and offer.unconfirmed:
         if old is not None and old.daemon_id == desired_state.daemon_id:
             agent = replace(agent, offer=replace(offer, unconfirmed=False))

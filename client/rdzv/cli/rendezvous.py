@@ -109,7 +109,8 @@ def _at_master(values: Values, environ: Mapping[str, str], nodes: tuple[int, int
         if "master_port" not in values.given and environ.get("MASTER_PORT"):
             port = as_whole(1, 65535)(Given(environ["MASTER_PORT"], "MASTER_PORT"))
     if address is None or not address.text:
-        here = Endpoint(MASTER.host, port or MASTER.port)
+        is_c10d = values.text("rdzv_backend") == "c10d"
+        here = Endpoint(MASTER.host, port or (DEFAULT_PORT if is_c10d else MASTER.port))
         if nodes[1] == 1:
             return Rendezvous(nodes, (), master=here if port else None)
         _check_one_host(environ)
@@ -124,7 +125,10 @@ def _at_master(values: Values, environ: Mapping[str, str], nodes: tuple[int, int
 
 
 def _check_one_host(environ: Mapping[str, str]) -> None:
-    """Raises UsageError if this command is known to run on several hosts. Each would train alone, as rank 0."""
+    """Raises UsageError if this command is known to run on several hosts. Each would train alone, as rank 0.
+    Only the first one may lack an endpoint, because the others can have its address."""
+    if environ.get("SLURM_NODEID") == "0":
+        return
     hosts = environ.get("SLURM_STEP_NUM_NODES", "")
     if hosts not in ("", "1") and not environ.get("SLURM_PTY_PORT"):  # an interactive shell runs on one of them
         raise UsageError(

@@ -17,11 +17,12 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.run_blocking import run_blocking
 from rendezvousd import aio
-from rendezvousd.hints import HINTS_PER_S, Hint, job_tag
+from rendezvousd.hints import CALL_S, HINTS_PER_S, Hint, call_name, job_tag
 
 EAGER_S = 0.1  # between two looks of a node that may lead next, or has led
 LOOK_MIN_S = 0.2
 SLOWER = 1 / 20  # of the time without a daemon; this much lies between two looks, up to a second
+UNREACHED_S = 3.0  # longer than a dead leader's address stays in etcd
 WAIT_S = 1.0  # for a leader, until the session reports that there is none
 
 
@@ -44,6 +45,8 @@ class LeaderWatch:
         self._time = asyncio.get_running_loop().time
         self._hint: Hint | None = None
         self._problem = ""  # of the last look
+        self._unreached_since: float | None = None  # no connection to the present address was made since
+        self._called_at = -CALL_S
         self._served: DesiredState | None = None  # the last reply of a daemon
         self._wanted = asyncio.Event()  # no daemon answers
         self._wanted.set()
@@ -56,16 +59,28 @@ class LeaderWatch:
     def served(self, desired_state: DesiredState) -> None:
         """Note a reply of a daemon."""
         self._wanted.clear()
+        self._unreached_since = None
         if desired_state.hosted_by:  # a refusal has no word of the job
             self._served, self._nodes = desired_state, max(1, desired_state.watermark.group_size or self._nodes)
             self._see(Sight(host=desired_state.hosted_by, successors=desired_state.successors, nodes=self._nodes))
 
-    def lost(self, text: str = "") -> str:
-        """Note that a stream has ended, or an attempt has failed. Return `text` with what is wrong with the arbiter."""
+    def lost(self, text: str = "", *, connected: bool = True) -> str:
+        """Note that a stream has ended, or an attempt has failed. Return `text` with what is wrong with the arbiter, or
+        with the way to the leader."""
         self._wanted.set()
+        if connected or self._unreached_since is None:
+            self._unreached_since = None if connected else self._time()
+        if self._is_unreachable:
+            text += "; this daemon is alive: open its port, or give its node another --local-addr"
         if self.sight.away_since is None:
             self._see(replace(self.sight, away_since=self._time()))
         return text if self._problem in text else f"{text}; {self._problem}"
+
+    @property
+    def _is_unreachable(self) -> bool:
+        """Whether the leader has shown life in the arbiter, some time after the first connection had failed."""
+        since, alive_at = self._unreached_since, self.sight.alive_at
+        return since is not None and alive_at is not None and alive_at >= since + UNREACHED_S
 
     @property
     def is_confirmed(self) -> bool:
@@ -112,7 +127,20 @@ class LeaderWatch:
             await asyncio.sleep(self._interval_s() * random.random())  # all nodes have lost the daemon together
             while self._wanted.is_set():
                 await self._look_once()
+                await self._call_leader()
                 await asyncio.sleep(self._interval_s())
+
+    async def _call_leader(self) -> None:
+        """Report through the arbiter that this node cannot reach the leader, which may then hand over."""
+        if (
+            self.may_host
+            and self._hint is not None
+            and self._is_unreachable
+            and self._time() >= self._called_at + CALL_S
+        ):
+            self._called_at, name = self._time(), call_name(self._hint.address, self._node_name)
+            with contextlib.suppress(OSError):  # the next look reports it
+                await run_blocking(lambda: self._resolver.call(name), within_s=None)
 
     def _interval_s(self) -> float:
         sight = self.sight
@@ -140,6 +168,7 @@ class LeaderWatch:
             )
         )
         if hint.address != ("" if before is None else before.address):
+            self._unreached_since = None
             moved, self._moved = self._moved, asyncio.Event()
             moved.set()
         if not hint.address:

@@ -87,6 +87,10 @@ class _Left(Exception):
     """The stream was given up; the text has the reason."""
 
 
+class _Unreached(_Left):
+    """No connection to a daemon was made."""
+
+
 class _Refused(Exception):
     """This node cannot join. The text is for users."""
 
@@ -222,12 +226,13 @@ class Session:
             if text == UNEXPLAINED:
                 text = "it ended the stream" if self._answered else errors.get(endpoint, "it ended the stream")
             errors = self._errors = {endpoint: text} if self._answered else {**errors, endpoint: text}
-            self._away("; ".join(f"{e}: {errors[e]}" for e in self._endpoints if e in errors))
+            text = "; ".join(f"{e}: {errors[e]}" for e in self._endpoints if e in errors)
+            self._away(text, connected=not isinstance(error, _Unreached))
         self._tries = 0 if self._answered else self._tries + 1
         return True
 
-    def _away(self, text: str) -> None:
-        self._on_away(text if self._watch is None else self._watch.lost(text))
+    def _away(self, text: str, *, connected: bool = True) -> None:
+        self._on_away(text if self._watch is None else self._watch.lost(text, connected=connected))
 
     async def _pause(self) -> None:
         rounds = self._tries // len(self._endpoints)  # only a full round over all endpoints increases the delay
@@ -333,7 +338,7 @@ class Session:
             timeout_s = self._first_reply_s()
             connect_s = min(CONNECT_S, timeout_s * CONNECT_SHARE)
             if not await _ends(reading, connect_s) and channel.get_state() is not grpc.ChannelConnectivity.READY:
-                raise _Left(f"no connection within {connect_s:.1f} s")
+                raise _Unreached(f"no connection within {connect_s:.1f} s")
             return await _within(timeout_s - connect_s, reading)
 
     def _first_reply_s(self) -> float:
@@ -472,11 +477,11 @@ def _end(error: Any, endpoint: Endpoint, *, served: bool) -> _Left | _Refused:
     if error.code() is grpc.StatusCode.UNIMPLEMENTED or any(sign in text for sign in _NO_GRPC):
         is_etcd = error.code() is grpc.StatusCode.UNIMPLEMENTED and endpoint.port == ETCD_PORT
         advice = f"; for an etcd, give --rdzv-endpoint=etcd://{endpoint}" if is_etcd else ""
-        return _Left(f"another server answers there, not rendezvousd{advice}")
+        return _Unreached(f"another server answers there, not rendezvousd{advice}")
     if any(sign in text for sign in _NO_ADDRESS):
-        return _Left(f"cannot look up {endpoint.host}")
+        return _Unreached(f"cannot look up {endpoint.host}")
     if text.startswith("failed to connect to all addresses"):
-        text = text.rpartition(": ")[2]  # drop gRPC's list of attempts, keep the kernel's error
+        return _Unreached(text.rpartition(": ")[2])  # drop gRPC's list of attempts, keep the kernel's error
     # The daemon's tokens and limits may be changed while a job runs. That must not end workers that train.
     is_final = error.code() in FINAL or error.code() in NOT_ALLOWED
     return _Refused(messages.refused(text)) if is_final and not served else _Left(text)

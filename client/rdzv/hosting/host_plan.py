@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
@@ -10,19 +12,23 @@ from functools import partial
 from rdzv.agent import messages
 from rdzv.cli.options import Options
 from rdzv.cli.rdzv_conf import DEFAULT_JOIN_S, TORCH_STORE
-from rdzv.cli.rendezvous import NO_RUN_ID, without_notes
-from rdzv.hosting.host_rule import CannotHost, HostRule, is_host
+from rdzv.cli.rendezvous import MASTER, NO_RUN_ID, without_notes
+from rdzv.hosting.host_rule import HostRule, is_host
 from rdzv.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
+from rdzv.hosting.loopback import opens
 from rdzv.hosting.meeting import meet
 from rdzv.hosting.moving import Meeting
 from rdzv.hosting.own_daemon import NotServing
 from rdzv.net.arbiters import Etcd, Folder
+from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
+from rdzv.net.interfaces import host_address
 from rdzv.net.run_blocking import SLOW_AGAIN_S, run_blocking, run_slow
 from rendezvousd import aio
 from rendezvousd.folder_tree import hangs
 
 _USUAL_S = 30.0  # the default of last_call_max
 ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
+LOOK_UP_S = 5.0
 ASK_S = 0.2  # between two attempts; later the pause grows to five times this
 
 
@@ -35,6 +41,9 @@ async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[O
         )
         options = replace(options, arbiter=etcd, endpoints=(), notes=tuple(notes))
     if (arbiter := options.arbiter) is None:
+        if options.local_addr is None and (plan := host_plan(options)) is not None and plan.rule.is_open:
+            with contextlib.suppress(TimeoutError):  # the route to a daemon at localhost does not show the address
+                options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
         return options, None
     options = replace(
         options, run_id=options.run_id or NO_RUN_ID, run_id_given=options.run_id_given or not options.run_id
@@ -52,9 +61,10 @@ async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[O
     slow = hangs(arbiter.path) if isinstance(arbiter, Folder) else f"looking up {arbiter} takes long"
     try:
         async with aio.timeout(options.rdzv_conf.join_s or DEFAULT_JOIN_S):
-            return options, await run_slow(call, slow=lambda: warn(slow))
+            meeting = await run_slow(call, slow=lambda: warn(slow))
     except TimeoutError:
-        raise CannotHost(slow) from None
+        raise NotServing(slow) from None
+    return replace(options, notes=(*options.notes, *meeting.warnings)), meeting
 
 
 async def _names_etcd(options: Options, etcd: Etcd, warn: Callable[[str], None]) -> bool:
@@ -91,6 +101,9 @@ def host_plan(options: Options) -> HostPlan | None:
         node_rank=options.node_rank,
         is_master_addr=options.is_master_addr,
         one_node=options.max_nodes == 1,
+        is_open=options.max_nodes > 1 and opens(options.endpoints, options.local_addr, os.environ),
+        # the other nodes may have only --master-addr, whose default port is another one
+        second_port=DEFAULT_PORT if options.is_default_endpoint and options.endpoints[0] == MASTER else 0,
     )
     return HostPlan(
         rule=rule,
@@ -111,6 +124,6 @@ def host_hint(options: Options) -> str:
     host = options.endpoints[0].host
     if options.host_daemon == "never" or len(options.endpoints) > 1:
         return f"start rendezvousd on {host}"
-    if options.is_master_addr:
-        return "node 0 hosts it when rdzvrun runs there"
-    return f"{host} hosts it when rdzvrun or rendezvousd runs there"
+    hint = f"{host} hosts it when rdzvrun or rendezvousd runs there"
+    hint = "node 0 hosts it when rdzvrun runs there" if options.is_master_addr else hint
+    return hint if is_loopback(host) else f"{hint}; if it has localhost or no endpoint, give it --local-addr={host}"

@@ -41,6 +41,8 @@ class HostRule:
     node_rank: int | None
     is_master_addr: bool  # the endpoint was given as --master-addr, which names the host of node rank 0
     one_node: bool
+    is_open: bool = False  # the endpoint is a loopback address, and other hosts are expected (loopback.py)
+    second_port: int = 0  # on which it then listens too, if the port is free; 0: none
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,7 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
                 raise CannotHost(problem or _taken(rule.endpoints[0], found))
             if name.ours and name.others and rule.node_rank is None and rule.when == "auto":
                 raise CannotHost(_unclear(rule.endpoints[0], name))
-            return _where(rule, name)
+            return (*_where(rule, name), *await _second(rule))
         await asyncio.sleep(LOOK_S)
 
 
@@ -145,8 +147,16 @@ def _where(rule: HostRule, name: _Name) -> tuple[Endpoint, ...]:
     """Return the addresses to listen on: those that the endpoint's name has on this host. Other nodes may have other
     addresses for a name that is a loopback address here, as in Debian's /etc/hosts."""
     first = rule.endpoints[0]
-    hidden = all(map(is_loopback, name.ours)) and not is_loopback(first.host) and not rule.one_node
+    hidden = all(map(is_loopback, name.ours)) and (rule.is_open or not is_loopback(first.host)) and not rule.one_node
     return tuple(Endpoint(host, first.port) for host in ((ALL_ADDRESSES,) if hidden or not name.ours else name.ours))
+
+
+async def _second(rule: HostRule) -> tuple[Endpoint, ...]:
+    if rule.is_open and rule.second_port:
+        with contextlib.suppress(OSError):  # TimeoutError is one
+            await run_blocking(lambda: socket.create_server(("", rule.second_port)).close(), within_s=LOOK_MAX_S)
+            return (Endpoint(ALL_ADDRESSES, rule.second_port),)
+    return ()
 
 
 def _taken(endpoint: Endpoint, found: Listener) -> str:

@@ -6,12 +6,13 @@ import contextlib
 import math
 import os
 import socket
-from collections.abc import Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 
 from rdzv.cli.rdzv_conf import RdzvConf
 from rdzv.hosting.host_rule import CannotHost
 from rdzv.hosting.hosting import SERVER_CERT, SERVER_KEY, lacks_certificate
 from rdzv.hosting.moving import Meeting
+from rdzv.hosting.own_daemon import NotServing
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem, local_address
 from rdzv.net.arbiters import Arbiter, Etcd, Folder
@@ -35,24 +36,22 @@ def meet(
     environ: MutableMapping[str, str] = os.environ,
 ) -> Meeting:
     """Check the arbiter's files. With a folder, make the job's tree, and use its secret unless there is a token.
-    Blocks. Raises CannotHost."""
+    Blocks. Raises CannotHost, or NotServing if the same command may work later."""
+    tree_id, warnings = "", list[str]()
     if isinstance(arbiter, Folder):
         ttl_s = conf.leader_ttl_s or folder_tree.default_ttl_s(arbiter.path)
         try:
             vouch = "" if conf.trusts_folder else "--rdzv-conf=trust_folder=1"
             folder_tree.prepare(arbiter.path, shared=max_nodes > 1, vouch=vouch)
-            secret = folder_tree.secret(arbiter.path, make=True)
-            folder_tree.found(folder_tree.tree_of(arbiter.path, run_id))
+            tree_id = _enter(arbiter.path, run_id, environ, warnings.append)
         except folder_tree.FolderError as error:
-            raise CannotHost(str(error)) from None
-        if not credentials.is_given(environ):
-            environ[credentials.TOKEN] = secret
+            raise (NotServing if error.is_passing else CannotHost)(str(error)) from None
     else:
         ttl_s = max(ETCD_TTL_S, math.ceil(conf.leader_ttl_s or 0))
         for key, path in arbiter.access.items():
             if key != "user" and not os.access(path, os.R_OK):
                 raise CannotHost(f"{key} of etcd, {path}: no such file, or it cannot be read")
-    address = _address(arbiter, local_addr, is_alone=max_nodes == 1)
+    address = _address(arbiter, local_addr)
     return Meeting(
         arbiter=arbiter,
         run_id=run_id,
@@ -63,18 +62,36 @@ def meet(
         certified_name=_certified_name(address, environ) if may_host and environ.get(SERVER_CERT) else "",
         may_host=may_host and not lacks_certificate(environ),
         ports=conf.master_port_range,
+        tree_id=tree_id,
+        warnings=tuple(warnings),
     )
 
 
-def _address(arbiter: Arbiter, given: str | None, *, is_alone: bool) -> str:
-    """Return the address at which other nodes reach this host. A folder has no route that would show it."""
+def _enter(folder: str, run_id: str, environ: MutableMapping[str, str], warn: Callable[[str], None]) -> str:
+    """Make the job's tree, and return its id. Raises FolderError."""
+    tree = folder_tree.tree_of(folder, run_id)
+    if credentials.is_given(environ):
+        folder_tree.make_secret(folder)
+        return folder_tree.found(tree, lambda text: warn(f"{text}; they can read and damage this job's state"))
+    secret = folder_tree.secret(folder, make=True, warn=warn)
+    try:
+        tree_id = folder_tree.found(tree)
+    except folder_tree.StaysOpen as error:
+        raise folder_tree.StaysOpen(f"{error}: {folder_tree.USE_TOKEN}") from None
+    environ[credentials.TOKEN] = secret
+    return tree_id
+
+
+def _address(arbiter: Arbiter, given: str | None) -> str:
+    """Return the address at which other nodes reach this host. A job of one node needs it too, for its spares and for
+    rdzvctl. A folder has no route that would show it."""
     if given and not given_address_problem(given, ()):
         return given
     for member in arbiter.members if isinstance(arbiter, Etcd) else ():
         with contextlib.suppress(OSError):
             if not is_loopback(found := local_address(member)):
                 return found
-    return LOOPBACK if is_alone else host_address() or LOOPBACK
+    return host_address() or LOOPBACK
 
 
 def _certified_name(address: str, environ: Mapping[str, str]) -> str:

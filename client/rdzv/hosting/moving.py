@@ -8,6 +8,7 @@ import random
 import socket
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from rdzv.agent import messages
 from rdzv.agent.candidacy import Candidate, Role, role
@@ -19,13 +20,14 @@ from rdzv.net import credentials
 from rdzv.net.arbiters import Arbiter, Folder
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.resolver import Resolver
-from rdzv.net.run_blocking import run_blocking
+from rdzv.net.run_blocking import run_blocking, run_slow
 from rendezvousd import folder_tree
 from rendezvousd.hints import etcd_prefix
 
 SHORT_S = 10.0  # a daemon that ends sooner has failed to start
 FAILURES_MAX = 3  # in a row, for a node that no daemon has served yet
 PAUSE_MAX_S = 10.0
+CHECK_S = 3.0  # between two checks of the folder
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +43,8 @@ class Meeting:
     may_host: bool
     certified_name: str = ""  # of this host, in the certificate of its daemon; empty: it has none
     ports: tuple[int, int] | None = None  # for its daemon; None: any
+    tree_id: str = ""  # of the job's tree in a folder
+    warnings: tuple[str, ...] = ()  # for users
 
 
 def watch_leader(meeting: Meeting | None, on_later_round: Callable[[int], None]) -> LeaderWatch | None:
@@ -91,6 +95,40 @@ class MovingHost:
     async def run(self) -> None:
         """Keep the daemon of this node in its role, until cancelled. Raises CannotHost."""
         self._running = asyncio.current_task()
+        checking = asyncio.ensure_future(self._check_folder())
+        try:
+            await self._follow_role()
+        finally:
+            checking.cancel()
+
+    async def _check_folder(self) -> None:
+        """Report that no takeover is possible while users can still repair it. The leader and its first successor
+        check this."""
+        meeting, reported = self._meeting, ""
+        if not isinstance(meeting.arbiter, Folder) or not meeting.tree_id:
+            return
+        tree = folder_tree.tree_of(meeting.arbiter.path, meeting.run_id)
+
+        def report(problem: str) -> None:
+            nonlocal reported
+            if problem != reported:
+                self._news(
+                    f"warning: no takeover is possible: {problem}" if problem else "a takeover is possible again"
+                )
+            reported = problem
+
+        while True:
+            await asyncio.sleep(CHECK_S)
+            if self._role is not Role.NONE and self._watch.sight.away_since is None:
+                try:
+                    check = partial(folder_tree.check_takeover, tree, meeting.tree_id)
+                    await run_slow(check, slow=partial(report, folder_tree.hangs(tree)))
+                except OSError as error:
+                    report(str(error))
+                else:
+                    report("")
+
+    async def _follow_role(self) -> None:
         while True:
             self._changed.clear()
             try:

@@ -74,7 +74,9 @@ class HostingNode(NodeDriver):
         status = desired_state.status if desired_state is not None else None
         gathers = isinstance(status, model.Waiting) and status.reason is model.WaitReason.GATHERING
         if gathers and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
-            self._warn(messages.only_local(str(self._endpoints[0])))
+            plan = host_plan(self._options)
+            if plan is None or not plan.rule.is_open:
+                self._warn(messages.only_local(str(self._endpoints[0])))
 
     def _retry(self) -> None:
         if self._early is None:

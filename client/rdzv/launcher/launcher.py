@@ -214,7 +214,7 @@ class Launcher(HostingNode):
         self._tasks.create_task(self._clear_up())
         self._tasks.create_task(self._cpu_wait.watch())
         self._tasks.create_task(self._watch_for_drain())
-        if options.max_nodes > 1 and options.endpoints and not options.is_default_endpoint:
+        if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(hang_guard.watch())
         self._tasks.create_task(self._work_watch.run())

@@ -1,4 +1,4 @@
-"""Read a few keys from etcd. No connection stays open, so a job that is well costs etcd nothing for each node."""
+"""Read or write a few keys of etcd. No connection stays open, so a healthy job costs etcd nothing for each node."""
 
 from __future__ import annotations
 
@@ -27,33 +27,40 @@ class EtcdReader:
         self._token = ""
 
     def range(self, key: bytes, end: bytes = b"", *, limit: int = 0) -> dict[bytes, bytes]:
-        """Return a key, or the keys up to `end`, from the first member that answers at any of its addresses. Raises
-        OSError with a text for users."""
+        """Return a key, or the keys up to `end`. Raises OSError with a text for users."""
+        found = self._call("Range", pb.RangeRequest(key=key, range_end=end, limit=limit))
+        return {kv.key: kv.value for kv in pb.RangeResponse.FromString(found).kvs}
+
+    def put_while(self, key: bytes, other: bytes) -> None:
+        """Make an empty key that disappears with the lease of another one, if that exists. Raises OSError."""
+        for kv in pb.RangeResponse.FromString(self._call("Range", pb.RangeRequest(key=other))).kvs:
+            self._call("Txn", pb.TxnRequest(success=[pb.RequestOp(put=pb.PutRequest(key=key, lease=kv.lease))]))
+
+    def _call(self, method: str, request: Any) -> bytes:
+        """Return the reply of the first member that answers at any of its addresses."""
         errors = {}
         targets = [(member, address) for member in self._etcd.members for address in _addresses(member)]
         random.shuffle(targets)
         for member, address in sorted(targets, key=lambda it: it[1] != self._answered):
             try:
                 with self._channel(member, address) as channel:
-                    found = self._range(channel, pb.RangeRequest(key=key, range_end=end, limit=limit))
+                    found = self._call_on(channel, method, request)
             except grpc.RpcError as error:
                 errors[member] = _text(error)
             else:
                 self._answered = address
-                return {kv.key: kv.value for kv in found.kvs}
+                return found
         self._answered = None
         raise OSError("; ".join(f"etcd at {member}: {errors[member]}" for member in self._etcd.members))
 
-    def _range(self, channel: Any, request: pb.RangeRequest) -> pb.RangeResponse:
-        call = channel.unary_unary("/etcdserverpb.KV/Range", _serialize, pb.RangeResponse.FromString)
+    def _call_on(self, channel: Any, method: str, request: Any) -> bytes:
+        call = channel.unary_unary(f"/etcdserverpb.KV/{method}", _serialize)
         if self._etcd.user and not self._token:
             password = _password(self._etcd.password_file)
             ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", _serialize, pb.AuthenticateResponse.FromString)
             self._token = ask(pb.AuthenticateRequest(name=self._etcd.user, password=password), timeout=3 * CALL_S).token
         try:
-            found: pb.RangeResponse = call(
-                request, timeout=CALL_S, metadata=[("token", self._token)] * bool(self._token)
-            )
+            found: bytes = call(request, timeout=CALL_S, metadata=[("token", self._token)] * bool(self._token))
         except grpc.RpcError as error:
             if error.code() in _DENIED:
                 self._token = ""  # it may have expired

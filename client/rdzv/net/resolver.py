@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 LOOK_S = 3.0
+ENDED_S = 300.0  # for this long a daemon, too, knows an ended job
 
 
 class Resolver:
@@ -41,6 +42,20 @@ class Resolver:
     def leader(self, within_s: float = LOOK_S) -> Endpoint:
         """Return the address of the leader, which may be stale."""
         return self.endpoint_of(self.hint(within_s))
+
+    def last_hint(self) -> Hint:
+        """Return the hint, or without a leader the end of the job, if that was a short time ago."""
+        return self._bounded(self._last_hint, LOOK_S)
+
+    def call(self, name: str) -> None:
+        """Leave a call for a leader that cannot be reached (see hints.call_name)."""
+
+        def call() -> None:
+            if isinstance(self.arbiter, Folder):
+                return folder_tree.write_call(folder_tree.tree_of(self.arbiter.path, self.run_id), name)
+            return self._etcd(self.arbiter).put_while(self._key(f"calls/{name}"), self._key("hint"))
+
+        self._bounded(call, LOOK_S)
 
     def endpoint_of(self, hint: Hint) -> Endpoint:
         """Return the address in a hint."""
@@ -69,8 +84,25 @@ class Resolver:
     def _hint(self) -> Hint:
         if isinstance(self.arbiter, Folder):
             return _folder_hint(self.arbiter.path, folder_tree.tree_of(self.arbiter.path, self.run_id))
-        key = f"{etcd_prefix(self.arbiter.prefix, self.run_id)}/hint".encode()
-        return parse_hint(self._etcd(self.arbiter).range(key).get(key, b"").decode(errors="replace")) or Hint()
+        return self._etcd_hint(self.arbiter, "hint")
+
+    def _last_hint(self) -> Hint:
+        if isinstance(self.arbiter, Etcd):
+            return hint if (hint := self._hint()).address else self._etcd_hint(self.arbiter, "last")
+        folder = self.arbiter.path
+        if not os.path.lexists(folder) and os.path.isdir(os.path.dirname(folder)):
+            return Hint()  # the first launcher makes it
+        hint = self._hint()
+        is_old = hint.outcome and folder_tree.hint_age_s(folder_tree.tree_of(folder, self.run_id)) > ENDED_S
+        return Hint() if is_old else hint
+
+    def _etcd_hint(self, etcd: Etcd, name: str) -> Hint:
+        key = self._key(name)
+        return parse_hint(self._etcd(etcd).range(key).get(key, b"").decode(errors="replace")) or Hint()
+
+    def _key(self, name: str) -> bytes:
+        assert isinstance(self.arbiter, Etcd)
+        return f"{etcd_prefix(self.arbiter.prefix, self.run_id)}/{name}".encode()
 
     def _run_ids(self) -> list[str]:
         if isinstance(self.arbiter, Folder):

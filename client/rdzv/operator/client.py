@@ -21,6 +21,7 @@ from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
+from rendezvousd.hints import Hint
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 Reply = TypeVar("Reply")
@@ -94,10 +95,17 @@ class Client:
                 return (self._resolver.leader(),)
             except OSError as error:
                 if time.monotonic() >= give_up_at:
-                    raise Failure(
-                        ExitCode.UNREACHABLE, f"{error}. A job has a daemon only while its launchers run."
-                    ) from None
+                    ended = f"; it has ended ({hint.outcome})" if (hint := self.hint()) and hint.outcome else ""
+                    text = f"{error}{ended}. A job has a daemon only while its launchers run."
+                    raise Failure(ExitCode.UNREACHABLE, text) from None
             time.sleep(RETRY_S)
+
+    def hint(self) -> Hint | None:
+        """Return what the arbiter has of the job, which outlives its daemon. None: there is no arbiter."""
+        try:
+            return None if self._resolver is None else self._resolver.last_hint()
+        except OSError as error:
+            raise Failure(ExitCode.UNREACHABLE, str(error)) from None
 
     def close(self) -> None:
         for channel in self._channels.values():

@@ -37,6 +37,7 @@ class Facts:
     events: Sequence[Event] = ()  # of this job, oldest first
     others: Sequence[Job] = field(default=())
     trouble: str = ""  # of the daemon's backend
+    backend: str = ""  # its name
     refused: Sequence[tuple[str, str, float]] = ()  # launchers of any job: address, reason, seconds since
 
     @property
@@ -133,8 +134,9 @@ def _backend(facts: Facts) -> Diagnosis | None:
     if not facts.trouble:
         return None
     job = facts.job
-    effect = "trains on" if job.state == "running" else "cannot start a round"
-    return Diagnosis(topic=Topic.BACKEND, text=f"{job.id} {effect}: {facts.trouble}.", todo=REMEDIES[Topic.BACKEND])
+    effect = "cannot restart its workers or end" if job.state == "running" else "cannot start a round"
+    topic = Topic.FOLDER if facts.backend == "folder" else Topic.BACKEND
+    return Diagnosis(topic=topic, text=f"{job.id} {effect}: {facts.trouble}.", todo=REMEDIES[topic])
 
 
 def _fails_again(facts: Facts) -> Diagnosis | None:

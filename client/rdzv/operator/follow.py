@@ -7,6 +7,7 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Iterator
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Any
 
@@ -21,6 +22,7 @@ from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import one_line, paragraph
 from rdzv.operator.show import get_job, not_found, read_events, summary
 from rdzv.operator.topics import Topic
+from rendezvousd.hints import job_tag
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 POLL_S = 0.5
@@ -31,7 +33,7 @@ LEARN_S = 10.0
 REST = 20.0
 REST_MAX_S = 10.0  # also after a call that took long because there was no daemon
 CALM = ("running", "succeeded")
-OVER = ("succeeded", "failed", "closed")
+OVER = ("succeeded", "failed", "closed", "drained")
 
 
 def events(client: Client, options: Namespace, printer: Printer) -> None:
@@ -99,29 +101,43 @@ def read(client: Client, run_id: str | None, *, follow: bool) -> Iterator[Event]
         time.sleep(RETRY_S)
 
 
+@dataclass(frozen=True, slots=True)
+class _Look:
+    """What `wait` knows of a job, from its daemon or from its arbiter."""
+
+    tag: str  # differs between the jobs with one id
+    state: str
+    round: int
+    explain: str
+
+
 def wait(client: Client, options: Namespace, _: Printer) -> None:
-    goal, number = options.goal
+    name, (goal, number) = options.job, options.goal
     give_up_at = None if options.timeout is None else time.monotonic() + options.timeout
-    seen: Job | None = None
-    earlier = ""  # uid of a job that was over before: the user means the next one with this id
-    for job in _looks(client, options.job):
-        if job is None and seen is not None:
-            raise Failure(ExitCode.NOT_FOUND, f"job {options.job!r} is gone; it was {seen.state}")
-        if job is not None and seen is None and goal == "running" and job.state in OVER:
-            earlier = job.uid
-            _report(f"the last job {job.id!r} is over; waiting for the next one")
-        if job is not None and job.uid != earlier:
+    seen: _Look | None = None
+    earlier = ""  # tag of a job that was over before: the user means the next one with this id
+    for count, job in enumerate(_looks(client, name)):
+        if job is None and seen is not None and seen.tag != earlier:
+            raise Failure(ExitCode.NOT_FOUND, f"job {name!r} is gone; it was {seen.state}")
+        if job is not None and count == 0 and goal == "running" and job.state in OVER:
+            earlier = job.tag
+            _report(f"the last job {name!r} is over; waiting for the next one")
+        if job is not None and job.tag != earlier:
             if _reached(job, goal, number):
                 return
             if job.state in OVER:
-                raise Failure(ExitCode.FAILED, f"{job.id} will not reach this state: {job.explain}")
+                raise Failure(ExitCode.FAILED, f"{name} will not reach this state: {job.explain}")
         seen = job
         if give_up_at is not None and time.monotonic() >= give_up_at:
-            text = str(not_found(client, options.job)) if job is None else f"{job.id} is {job.state}: {job.explain}"
+            text = _absent(client, name) if job is None else f"{name} is {job.state}: {job.explain}"
             raise Failure(ExitCode.TIMED_OUT, f"waited {options.timeout:g} s; {text}")
 
 
-def _reached(job: Job, goal: str, number: int) -> bool:
+def _absent(client: Client, name: str) -> str:
+    return str(not_found(client, name)) if client.hint() is None else f"no daemon serves job {name!r}"
+
+
+def _reached(job: _Look, goal: str, number: int) -> bool:
     match goal:
         case "running":
             return job.state in CALM
@@ -131,16 +147,25 @@ def _reached(job: Job, goal: str, number: int) -> bool:
             return job.state == goal
 
 
-def _looks(client: Client, name: str) -> Iterator[Job | None]:
-    """Yield the job again and again, as it was last seen while the daemon is away. None: it does not exist."""
-    job: Job | None = None
+def _looks(client: Client, name: str) -> Iterator[_Look | None]:
+    """Yield the job again and again, as it was last seen while the daemon is away. None: it does not exist.
+
+    With an arbiter, a job has a daemon only while it runs. Before and after that, the arbiter answers in its place.
+    """
+    job: _Look | None = None
     patience, is_away = Patience(), False
     while True:
         began_at = time.monotonic()
         try:
-            job = records.job(client.call("GetJob", pb.GetJobRequest(run_id=name), pb.JobView))
-            patience.answered()
-            is_away = False
+            if (hint := client.hint()) is not None:
+                patience.answered()
+            if hint is not None and hint.outcome:
+                job = _Look(hint.job, hint.outcome, hint.round, f"it has ended ({hint.outcome})")
+            elif hint is None or hint.address:
+                found = records.job(client.call("GetJob", pb.GetJobRequest(run_id=name), pb.JobView))
+                job = _Look(job_tag(found.uid), found.state, found.round, found.explain)
+                patience.answered()
+                is_away = False
         except Failure as failure:
             if patience.covers(failure):
                 if failure.code is ExitCode.UNREACHABLE and not is_away:
@@ -186,7 +211,7 @@ def _screen(client: Client, job: Job, console: Any) -> Any:
     from rich.text import Text
 
     past = [] if job.state == "not-served" else read_events(client, job.id)
-    found = why_job(Facts(job=job, events=past, trouble=client.daemon().trouble))
+    found = why_job(Facts(job=job, events=past, trouble=client.daemon().trouble, backend=client.daemon().backend))
     head = [Text(paragraph(line)) for line in summary(job)]
     if found.topic is not Topic.RUNNING:
         head.append(Text(paragraph(found.text), style="bold"))

@@ -152,10 +152,9 @@ def facts(client: Client, job: Job) -> Facts:
     daemon = client.daemon()
     trouble, refused = daemon.trouble, [(it.address, it.reason, it.age_ms / 1000) for it in daemon.refused_nodes]
     if job.state == "not-served":
-        return Facts(job=job, trouble=trouble)
-    return Facts(
-        job=job, events=read_events(client, job.id), others=visible_jobs(client), trouble=trouble, refused=refused
-    )
+        return Facts(job=job, trouble=trouble, backend=daemon.backend)
+    events, others = read_events(client, job.id), visible_jobs(client)
+    return Facts(job=job, events=events, others=others, trouble=trouble, backend=daemon.backend, refused=refused)
 
 
 def goodput(client: Client, options: Namespace, printer: Printer) -> None:

@@ -32,6 +32,7 @@ class Topic(str, enum.Enum):
     LAST_CALL = "the-last-call"
     DAEMON = "a-restarted-daemon"
     BACKEND = "trouble-with-etcd"
+    FOLDER = "trouble-with-the-folder"
     NO_DAEMON = "no-daemon-serves"
     SPARE = "a-spare-that-is-not-let-in"
     BUSY = "a-busy-worker"
@@ -106,6 +107,7 @@ REMEDIES = {
     ),
     Topic.NOT_READY: "Read the output of rdzvrun there. A node that is not ready after 30 s loses its seat.",
     Topic.BACKEND: "Fix etcd. Workers train on, and the daemon continues by itself when etcd answers.",
+    Topic.FOLDER: "Repair the folder. Workers train on, and the daemon continues by itself when it can write there.",
     Topic.ASKED: "To see who asked for this, and why: rdzvctl events {job}",
     Topic.DAEMON: "Wait: nodes connect again by themselves.",
     Topic.RUNNING: "If training makes no progress, a worker hangs. To start all workers again: rdzvctl restart {job}",

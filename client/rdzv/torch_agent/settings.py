@@ -22,12 +22,15 @@ from rdzv.cli.rdzv_conf import (
 from rdzv.daemon.convert import Identity
 from rdzv.hosting.host_rule import CannotHost, HostRule
 from rdzv.hosting.hosting import HostPlan
+from rdzv.hosting.loopback import opens
 from rdzv.hosting.meeting import meet
 from rdzv.hosting.moving import Meeting
+from rdzv.hosting.own_daemon import NotServing
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
 from rdzv.net.arbiters import Place, parse_place
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.interfaces import host_address
 from rdzv.net.node_name import host_name
 from rdzv.net.own_certificate import certificate_warnings
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -126,8 +129,13 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
                 local_addr=local_addr,
                 may_host=conf.is_host is not False,
             )
-        except CannotHost as error:
+        except (CannotHost, NotServing) as error:
             raise ValueError(str(error)) from None
+        for text in meeting.warnings:
+            log.warning("rendezvousd: %s", text)
+    is_open = conf.is_host is not False and params.max_nodes > 1 and opens(endpoints, local_addr, os.environ)
+    if is_open:
+        local_addr = local_addr or host_address() or None
     return Settings(
         endpoints=endpoints,
         identity=Identity(
@@ -143,12 +151,12 @@ def settings(params: Any, config: Any | None, entry_digest: bytes = b"") -> Sett
         meeting=meeting,
         stop_grace_s=grace_s,
         join_timeout_s=conf.join_s or DEFAULT_JOIN_S,
-        host=_host_plan(endpoints, conf, run_id, node_name, one_node=params.max_nodes == 1),
+        host=_host_plan(endpoints, conf, run_id, node_name, one_node=params.max_nodes == 1, is_open=is_open),
     )
 
 
 def _host_plan(
-    endpoints: tuple[Endpoint, ...], conf: RdzvConf, run_id: str, node_name: str, *, one_node: bool
+    endpoints: tuple[Endpoint, ...], conf: RdzvConf, run_id: str, node_name: str, *, one_node: bool, is_open: bool
 ) -> HostPlan | None:
     if conf.is_host is False or not endpoints:
         return None
@@ -159,6 +167,7 @@ def _host_plan(
         node_rank=int(rank) if rank.isdecimal() else None,
         is_master_addr=False,
         one_node=one_node,
+        is_open=is_open,
     )
     return HostPlan(rule=rule, run_id=run_id, node_name=node_name)
 

@@ -1,4 +1,4 @@
-"""When a hosted daemon gives the lead to another node (Hand over, Lead moves first).
+"""When a hosted daemon gives the lead to another node (Hand over, Unreachable leader, Lead moves first).
 
 A leader that reaches the arbiter but not its peers would keep the lead, lose all other nodes, and fail a healthy job or
 train alone.
@@ -22,6 +22,14 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
         return False
     members = [seat.uid for seat in round_.seats if seat.uid not in round_.given_up or seat.uid in lost]
     return 2 * sum(map(hears, members)) < len(members)
+
+
+def is_unreachable(job: Job, reached: int, callers: int) -> bool:
+    """Return whether the leader must resign, because the nodes that cannot reach it could form a larger round than
+    those that can. If neither side is larger, it resigns only if it has too few nodes for any round."""
+    if job.ending is not None:
+        return False
+    return min(callers, job.spec.wanted_nodes) > reached or (callers == reached and 0 < reached < job.spec.min_nodes)
 
 
 def may_succeed(node: Node | None) -> bool:

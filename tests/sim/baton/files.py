@@ -24,6 +24,8 @@ class FileServer:
         self.data = {}
         self.hint = Hint()
         self.calls = 0
+        self.calls_of_nodes = []
+        self.sync_s = 0.0  # of each fsync
         self.on_move = lambda: None
 
     def now(self):
@@ -102,6 +104,20 @@ class SimFiles:
 
         await self._call("moves", move)
 
+    async def sync_moves(self):
+        await self._call("states", lambda: None)
+        await asyncio.sleep(self._server.sync_s)
+
+    async def states(self):
+        return await self._call("removals", lambda: list(self._server.data))
+
+    async def take_calls(self):
+        def take():
+            found, self._server.calls_of_nodes = self._server.calls_of_nodes, []
+            return found
+
+        return await self._call("hints", take)
+
     async def moved_at(self):
         return await self._call("moves", lambda: self._server.moved_at)
 
@@ -113,6 +129,7 @@ class SimFiles:
             self._server.data[name] = data
 
         await self._call("states", write)
+        await asyncio.sleep(2 * self._server.sync_s)  # the file, and its directory
 
     async def read(self, name):
         def read():

@@ -48,13 +48,15 @@ class SimStream:
             if not self.client.over:
                 net.world.after(CONNECT_S, self._no_answer)
         elif listener is None:
-            self.server.pipe.send((STATUS, (grpc.StatusCode.UNAVAILABLE, "connection refused")))
+            self.server.pipe.send(
+                (STATUS, (grpc.StatusCode.UNAVAILABLE, "failed to connect to all addresses: connection refused"))
+            )
         else:
             listener.accept(self)
 
     def _no_answer(self) -> None:
         if not self.client.connected:
-            self.client.break_("failed to connect: timeout")
+            self.client.break_("failed to connect to all addresses: timeout")
 
     def closed(self, end: StreamEnd) -> None:
         """Forget a stream whose ends are both over."""

@@ -17,6 +17,7 @@ from rdzv.hosting import moving
 from rdzv.launcher import hosting_node, launcher
 from rdzv.net.resolver import Resolver
 from rendezvousd.backends import baton, folder_state
+from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.hints import Hint, etcd_prefix, parse_hint
 from rendezvousd.leader import leadership, tenure
 from rendezvousd.leader.folder_arbiter import FolderArbiter
@@ -24,6 +25,7 @@ from tests.sim.baton.files import FileServer, SimFiles
 from tests.sim.world import cluster as clusters
 from tests.sim.world import nodes
 from tests.sim.world.daemons import PORT
+from tests.sim.world.faults import NOTICED_S
 from tests.sim.world.hosting import HostedDaemon, SimOwnDaemon
 from tests.sim.world.wide import plan as any_plan
 
@@ -47,9 +49,14 @@ class MovingCluster(clusters.Cluster):
         guests = [name for name in self.nodes if name != host]
         if fault.what in ("daemon-cut", "daemon-slow", "host-apart"):
             self.checker.trouble(host, fault.for_s)
+        if fault.what == "unreachable":  # either may host the daemon
+            self.checker.trouble(fault.who, fault.for_s + NOTICED_S)
+            self.checker.trouble(fault.other, fault.for_s + NOTICED_S)
         match fault.what:
             case "daemon-power" | "host-kill" | "host-power":
                 super()._befall(replace(fault, what=fault.what.partition("-")[2], who=host))
+            case "slow-sync":
+                self.folder.sync_s = float(fault.number)
             case "guests-power":
                 for guest in guests:
                     super()._befall(replace(fault, what="power", who=guest))
@@ -73,6 +80,17 @@ class MovingCluster(clusters.Cluster):
             return self.folder.hint
         found = self.etcd.kvs.get(f"{etcd_prefix('/rendezvousd', self.plan.run_id)}/hint".encode())
         return Hint() if found is None else parse_hint(found.value.decode())
+
+    def call(self, name):
+        """Replaces the resolver's."""
+        base = etcd_prefix("/rendezvousd", self.plan.run_id)
+        if self.net.is_cut(nodes.current_node().name, "e0"):
+            raise OSError("the arbiter does not answer")
+        if self.has_folder:
+            self.folder.calls_of_nodes.append(name)
+        elif (hint := self.etcd.kvs.get(f"{base}/hint".encode())) is not None:
+            put = etcd_pb2.PutRequest(key=f"{base}/calls/{name}".encode(), lease=hint.lease)
+            self.etcd._txn(etcd_pb2.TxnRequest(success=[etcd_pb2.RequestOp(put=put)]))
 
     async def look(self):
         """Replaces the resolver."""
@@ -158,10 +176,9 @@ def _launcher(options, *arguments):
 
 
 def _watch(meeting, on_later_round):
-    look = nodes.current_node().checker.cluster.look
-    return LeaderWatch(
-        Resolver(meeting.arbiter, meeting.run_id), meeting.node_name, meeting.max_nodes, on_later_round, look
-    )
+    cluster, resolver = nodes.current_node().checker.cluster, Resolver(meeting.arbiter, meeting.run_id)
+    resolver.call = cluster.call
+    return LeaderWatch(resolver, meeting.node_name, meeting.max_nodes, on_later_round, cluster.look)
 
 
 async def _open_folder(config, waits):
@@ -196,6 +213,7 @@ def carry_out(its_plan, arbiter):
         (nodes, "Launcher", _launcher),
         (hosting_node, "watch_leader", _watch),
         (moving, "OwnDaemon", _OwnDaemon),
+        (leader_watch, "run_blocking", nodes.run_blocking),
         (leadership, "FolderArbiter", SimpleNamespace(open=_open_folder)),
         (tenure, "time", SimpleNamespace(time=lambda: nodes._worlds[-1].now)),
         *((module, "random", random) for module in (moving, leader_watch)),
