@@ -64,13 +64,18 @@ def _addresses(nodes: Sequence[Node]) -> str:
     warnings = []
     announced = _groups(nodes, lambda node: node.offer.address if node.offer is not None else "")
     for address, those in announced.items():
-        hosts = _groups(those, lambda node: node.host)
+        hosts = _groups(those, _host)
         if len(hosts) > 1 and len({node.name for node in those}) > 1:
             warnings.append(
                 f"{_names(those)} announce the same address: {address}; "
                 f"they connect from {', '.join(list(hosts)[:NAMES_MAX])}; give each its own --local-addr, or none"
             )
     return "; ".join(warnings[:NAMES_MAX])
+
+
+def _host(node: Node) -> str:
+    """Return the address that a node connects from. At a daemon on localhost, this is the one that it announces."""
+    return node.offer.address if node.offer is not None and node.host in ("127.0.0.1", "::1") else node.host
 
 
 def _groups(nodes: Iterable[Node], value: Callable[[Node], str]) -> dict[str, list[Node]]:

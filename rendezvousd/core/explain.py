@@ -55,8 +55,9 @@ def explain(job: Job, now: float) -> str:
     return _gathering(job, now)
 
 
-def explain_spare(job: Job, now: float) -> str:
-    """Return why a spare waits, in one line for its own user, who may have wanted a new job."""
+def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
+    """Return why a spare waits, in one line for its own user, who may have wanted a new job. `moves`: the
+    daemon does."""
     round_ = job.running
     if round_ is None:
         return explain(job, now)
@@ -75,7 +76,7 @@ def explain_spare(job: Job, now: float) -> str:
             if round_.done
             else "and lets in no more nodes (grow=never)"
         )
-    other = "port" if round_.host_seat else "--rdzv-id"  # a hosted daemon serves one job
+    other = "port" if round_.host_seat and not moves else "--rdzv-id"  # a hosted daemon serves one job
     return (
         f"job {job.run_id!r} has been running for {lasted} {why}; it runs on {', '.join(hosts)}{more}; "
         f"this node waits as a spare; a new job needs another {other}"

@@ -183,7 +183,8 @@ class Renderer:
         else:
             message = status_pb(it, job.spec.max_restarts, engine.term)
         if isinstance(it, Waiting) and it.reason is Wait.SPARE:
-            message.explain = explain_spare(job, engine.now())  # replaces the explanation for all nodes
+            # replaces the explanation for all nodes
+            message.explain = explain_spare(job, engine.now(), moves=self.hosting.moves)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:
             grace_s = agreed_stop.grace_left_s(job, engine.now())
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))

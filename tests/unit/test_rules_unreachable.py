@@ -82,6 +82,18 @@ def test_unreachable_peers_the_host_of_the_store_sits_out_if_most_nodes_cannot_r
     assert sim.desired_state(a) == Waiting(Wait.COOLDOWN, 5.0)
 
 
+def test_unreachable_peers_the_host_of_the_store_sits_out_if_one_node_after_the_other_cannot_reach_it() -> None:
+    sim = JobSim("2:3")
+    a, b, c = sim.join("a", "b", "c")
+    for victim in (c, b):
+        unreachable(sim, victim)
+        stop(sim, a, b, c)
+    assert sim.desired_state(a) == Waiting(Wait.COOLDOWN, 5.0)
+    sim.exchange()
+    sim.wait(10)
+    assert sim.roster()[0] == "b"
+
+
 def test_unreachable_peers_no_node_sits_out_if_the_host_of_the_store_was_lost() -> None:
     sim = JobSim("1:3")
     a, b, c = sim.join("a", "b", "c")

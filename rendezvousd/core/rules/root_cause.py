@@ -165,11 +165,13 @@ def conclude(job: Job, ending: Ending, now: float) -> Job:
 
 
 def _cool_down(job: Job, round_: Round, now: float) -> Job:
-    """Let the members sit out that could not reach the bootstrap store. If these are most members, its host sits out
-    instead."""
-    culprits = round_.unreachable
-    if len(culprits) > 1 and 2 * len(culprits) > len(round_.seats) - 1:
-        culprits = frozenset({round_.master.uid})
+    """Let the members sit out that could not reach the bootstrap store. If these are most nodes, its host sits out
+    instead. Nodes without a seat that failed in earlier rounds count too, because the first report stops all others."""
+    culprits, master = round_.unreachable, round_.master.uid
+    earlier = {uid for uid, node in job.nodes.items() if node.unreachables and uid not in round_.index}
+    failed = len(culprits) + len(earlier)
+    if failed > 1 and 2 * failed > len(round_.seats) - 1 + len(earlier):
+        culprits = frozenset({master})
     for uid in culprits:
         node = job.nodes.get(uid)
         if node is None:
