@@ -72,7 +72,9 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("rdzv-conf", "KEY=VALUE,...", "settings of the job, see below"),
         Argument("master-addr", "HOST", "host of node 0, if --rdzv-endpoint is not given (127.0.0.1)"),
         Argument(
-            "master-port", "PORT", "port there, if --rdzv-endpoint is not given (29500; with --master-addr 29400)"
+            "master-port",
+            "PORT",
+            "port there, if --rdzv-endpoint is not given (29500; with --master-addr or c10d 29400)",
         ),
         Argument(
             "host-daemon",
