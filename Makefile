@@ -11,7 +11,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -52,7 +52,7 @@ test-system: $(VENV)/.installed  ## run the tests that need root or the programs
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.
 NEW_SEED := $(or $(SEED),$(shell date +%s))
 test-all lease-schedules stop-schedules: export SEED = $(NEW_SEED)
-test-all: $(VENV)/.installed-packages test-signals-ignored test-kept-wrappers test-cuda  ## run all tests, also the slow ones; chaos needs root
+test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch test-cuda  ## run all tests, also the slow ones; chaos needs root
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
@@ -73,8 +73,24 @@ test-kept-wrappers: $(VENV)/.installed newest-torch  ## test DDP wrappers that o
 KEPT_TESTS = tests/unit/test_kept_group.py tests/e2e/test_inprocess.py
 test-all: KEPT_TESTS += tests/e2e/test_inprocess_soak.py
 
-test-cuda: $(VENV)/.installed newest-torch  ## test with torch's CUDA build on stand-in GPUs, and on real ones (5 GB); needs c++
+test-newest-torch: test-kept-wrappers  ## test what depends on the version of torch, with the newest one (5 GB); needs c++
+	$(WITH_NEW_TORCH) $(PYTEST) -n 3 --no-skips -m 'not slow' tests/unit/test_options.py tests/unit/test_torch_private.py \
+	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
+	  tests/e2e/test_torchruns_extras.py::test_workers_run_on_the_cpus_that_torch_selects \
+	  tests/cuda/test_root_causes.py::test_after_the_timeout_the_rank_that_has_not_entered_the_collective_is_named \
+	  tests/cuda/test_root_causes.py::test_a_hang_names_the_rank_in_its_loader_and_not_the_one_that_logs \
+	  'tests/cuda/test_inprocess.py::test_survivors_keep_their_state_if_the_new_worker_dies_too[init]' \
+	  tests/cuda/test_start.py::test_the_zygote_does_not_keep_nvml_initialised
+
+# The last torch in which "nccl" is the older backend. The newest one does not have that backend.
+OLD_NCCL_TORCH = build/torch-2.14.1
+$(OLD_NCCL_TORCH)/.installed: | $(BIN)/pip
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_FLAGS) --no-compile --upgrade --target $(OLD_NCCL_TORCH) torch==2.14.1
+	@touch $@
+
+test-cuda: $(VENV)/.installed newest-torch $(OLD_NCCL_TORCH)/.installed  ## test both NCCL backends of torch on stand-in GPUs, and on real ones (10 GB); needs c++
 	$(WITH_NEW_TORCH) $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
+	PYTHONPATH='$(abspath $(OLD_NCCL_TORCH))' $(PYTEST) -n 2 -m '$(CUDA_CASES)' tests/cuda
 CUDA_CASES = not slow
 test-all: CUDA_CASES =
 

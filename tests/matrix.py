@@ -22,7 +22,7 @@ from tests.paths import ROOT
 
 DIRECTORY = ROOT / "build" / "matrix"
 PYTHONS = ("3.10", "3.11", "3.12", "3.13", "3.14")
-TORCHES = ("none", "2.4.1", "2.9.1", "2.13.0", "2.14.1")
+TORCHES = ("none", "2.4.1", "2.9.1", "2.13.0", "2.14.1", "2.16.0")
 # The oldest ones that pyproject.toml accepts, and the newest that exist.
 LIBRARIES = {"oldest": ("grpcio==1.62.*", "protobuf==4.25.*"), "newest": ("grpcio", "protobuf")}
 TOOLS = ("pytest>=9,!=9.2.0", "pytest-timeout", "pytest-xdist", "hypothesis", "psutil", "numpy")

@@ -2,6 +2,7 @@
 
 import glob
 import importlib.metadata
+import os
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,8 @@ from tests.e2e.conftest import jobs  # noqa: F401
 WORKERS = Path(__file__).with_name("workers")
 REAL_GPUS = len(glob.glob("/dev/nvidia[0-9]*"))
 # Whether "nccl" is the rewritten backend. torch 2.14 has both, and 2.16 only this one.
-IS_NCCL2 = tuple(map(int, importlib.metadata.version("torch").split(".")[:2])) >= (2, 15)
+_TORCH = tuple(map(int, importlib.metadata.version("torch").split(".")[:2]))
+IS_NCCL2 = _TORCH >= (2, 15) or os.environ.get("TORCH_DIST_USE_NCCL2") == "1"
 
 
 @pytest.fixture(autouse=True)
