@@ -329,6 +329,25 @@ def test_a_stopped_worker_loses_nothing_by_its_quick_exit(tmp_path):
         assert archive.read("a") == b"archived"
 
 
+@pytest.mark.parametrize(
+    "end",
+    [
+        "sys.excepthook = lambda *_: sys.exit(7)",
+        "sys.excepthook = lambda *_: sys.exit('text')",
+        "sys.stdout = open(1, 'w', closefd=False); print('buffered')",
+        "import h5py; libc.__cxa_atexit(libc.puts, kept, None); ctypes.pythonapi.Py_IncRef(ctypes.py_object(kept))",
+    ],
+)
+def test_a_failed_worker_ends_like_a_new_python(tmp_path, end):
+    install(tmp_path, h5py="")
+
+    async def story(node):
+        assert await node.run() == await node.run(fork=False)
+
+    start = "import ctypes; libc = ctypes.CDLL(None); kept = b'saved in C'"
+    play(story, tmp_path, f"{start}\n{end}\nraise KeyError")
+
+
 def test_an_import_that_never_ends_or_only_was_searched_is_not_learned(tmp_path):
     mark = "import os; os.mkdir(os.environ['TMPDIR'] + '/' + os.readlink('/proc/self'))"
     install(tmp_path, trains=f"{mark}\nimport trains.part, base, signal; signal.pause()", trains__part="")

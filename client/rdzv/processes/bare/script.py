@@ -29,6 +29,7 @@ class Command:
         # Python does the same, and does not normalise the path.
         self.file = os.path.join(os.getcwd(), self.script)
         self.holds_main = self.module is None and _is_importable_from(self.file)
+        self.on_end: Callable[[BaseException | None], object] = id  # gets the exception that ends the script
 
     @property
     def path0(self) -> str | None:
@@ -58,16 +59,20 @@ class Command:
         try:
             if self.module is None and not self.holds_main:
                 self._run_file(namespace)
-                return
-            namespace["__loader__"] = importlib.machinery.BuiltinImporter
-            for name in ("__file__", "__cached__"):
-                namespace.pop(name, None)
-            runpy._run_module_as_main(self.module or "__main__", self.module is not None)  # type: ignore[attr-defined]
-        except SystemExit:
+            else:
+                self._run_module(namespace)
+        except BaseException as error:
+            self.on_end(error)
+            if not isinstance(error, SystemExit):
+                sys.excepthook = _without_us(sys.excepthook, self.on_end)
             raise
-        except BaseException:
-            sys.excepthook = _without_us(sys.excepthook)
-            raise
+        self.on_end(None)
+
+    def _run_module(self, namespace: dict[str, Any]) -> None:
+        namespace["__loader__"] = importlib.machinery.BuiltinImporter
+        for name in ("__file__", "__cached__"):
+            namespace.pop(name, None)
+        runpy._run_module_as_main(self.module or "__main__", self.module is not None)  # type: ignore[attr-defined]
 
     def _run_file(self, namespace: dict[str, Any]) -> None:
         namespace["__file__"] = self.file
@@ -94,7 +99,7 @@ def _is_importable_from(path: str) -> bool:
     return False
 
 
-def _without_us(hook: Callable[..., Any]) -> Callable[..., Any]:
+def _without_us(hook: Callable[..., Any], on_end: Callable[[BaseException], object]) -> Callable[..., Any]:
     """The interpreter's hook for uncaught exceptions, called with a traceback that starts in the script."""
 
     def shown(kind: type[BaseException], error: BaseException, traceback: types.TracebackType | None) -> None:
@@ -102,6 +107,10 @@ def _without_us(hook: Callable[..., Any]) -> Callable[..., Any]:
             traceback = traceback.tb_next
         error.__traceback__ = sys.last_traceback = traceback
         sys.excepthook = hook
-        hook(kind, error, traceback)
+        try:
+            hook(kind, error, traceback)
+        except SystemExit as end:
+            on_end(end)
+            raise
 
     return shown

@@ -351,7 +351,8 @@ def main() -> Command:
     # Its destruction would take longer than all of this.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(imports))
     if (log := forked.log) is not None:
-        imports.exit.watch(log)
+        imports.exit.watch(log, imports.importer.hidden.modules)
+        command.on_end = imports.exit.script_ends
         log.start(surroundings.SurroundingsReader(imports.environ).read_if_changed)
     return command
 
