@@ -14,7 +14,7 @@ import torch
 
 import rdzv
 from rdzv.launcher.pages import WorkerPage
-from rdzv.page.layout import FACTS, FACTS_BYTES, PATH, Word
+from rdzv.page.layout import FACTS, FACTS_BYTES, PATH, Sigterm, Word
 from tests.paths import ROOT
 
 # what must be installed, and how many phases its script has
@@ -97,3 +97,27 @@ def check_stop(page, directory, step):
         assert loop["epoch_loop.batch_progress"]["total"]["processed"] == (3 if step == 1 else 4)
         assert loop["epoch_progress"]["total"]["processed"] == 0
     assert "goes on after its training" not in (directory / "printed").read_text()
+
+
+SIGTERM = """
+import signal, sys, types
+from transformers.trainer_jit_checkpoint import CheckpointManager
+from rdzv.integrations.transformers import RendezvousCallback
+
+CheckpointManager(None).setup_signal_handler()
+arguments = types.SimpleNamespace(enable_jit_checkpoint=True, world_size=2, process_index=0)
+RendezvousCallback().on_train_begin(arguments, None)
+print(signal.getsignal(signal.SIGTERM).__module__)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("answer", "printed"), [(Sigterm.ASK, "rdzv.page.sigterm"), (Sigterm.DEFAULT, "Add --drain-grace")]
+)
+def test_a_drain_replaces_the_trainers_own_save_on_sigterm(tmp_path, answer, printed):
+    page = WorkerPage(str(tmp_path / "page"))
+    page.words[Word.SIGTERM] = answer
+    environment = {**os.environ, PATH: page.path}
+    run = subprocess.run([sys.executable, "-c", SIGTERM], env=environment, capture_output=True, text=True, check=True)
+    assert printed in run.stdout + run.stderr

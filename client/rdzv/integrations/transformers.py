@@ -9,6 +9,8 @@ trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(output_dir))
 from __future__ import annotations
 
 import functools
+import logging
+import signal
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -18,10 +20,14 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers_batch import RECORD, RECORD_VERSION, Keeper, keeping
+from rdzv.page import mine, sigterm
+from rdzv.page.layout import Word
 from rdzv.reporting import progress
 from rdzv.stopping import leave, should_stop
 
 __all__ = ["RECORD", "RECORD_VERSION", "RendezvousCallback"]
+
+log = logging.getLogger(__name__)
 
 
 class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no types here
@@ -42,6 +48,8 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
         if self._keeper is not None:
             self._keeper.begin(state)
+        if getattr(args, "enable_jit_checkpoint", False) and args.world_size > 1:
+            _replace_save_on_sigterm(args)
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         if self._has_saved:
@@ -111,6 +119,19 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
             self._phase.begin("evaluation", is_paced=self._has_steps)
         elif control.should_save:
             self._phase.begin("checkpoint")
+
+
+def _replace_save_on_sigterm(args: Any) -> None:
+    """With `enable_jit_checkpoint`, each rank saves 3 s after its own SIGTERM. Ranks that are at different steps by
+    then deadlock, and nothing is saved. A drain saves at an agreed step."""
+    if (page := mine.page()) is None:
+        return
+    if not page.words[Word.SIGTERM]:
+        if args.process_index == 0:
+            log.warning("rdzv: with enable_jit_checkpoint, ranks can deadlock and save nothing. Add --drain-grace=60")
+    elif type(getattr(signal.getsignal(signal.SIGTERM), "__self__", None)).__name__ == "CheckpointManager":
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        sigterm.protect_worker(page)
 
 
 @functools.cache

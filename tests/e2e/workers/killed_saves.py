@@ -70,9 +70,9 @@ def deepspeed_config(stage):
 
 def import_deepspeed():
     import deepspeed
-    import deepspeed.comm.torch
 
-    deepspeed.comm.torch.build_shm_op = lambda: None  # it would compile an operator that gloo does not need
+    # It would compile an operator that gloo does not need.
+    importlib.import_module("deepspeed.comm.torch").build_shm_op = lambda: None
     return deepspeed
 
 
