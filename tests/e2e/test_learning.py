@@ -151,7 +151,8 @@ def test_a_signal_to_every_process_of_a_node_ends_no_zygote_that_has_learned(tmp
 
 
 EFFECTS = """
-import atexit, json, logging, os, random, sys, warnings
+import atexit, json, logging, os, random, sys, tempfile, warnings
+tempfile.TemporaryDirectory().cleanup()
 from atexit import register
 import base
 register(print, "exit at import")

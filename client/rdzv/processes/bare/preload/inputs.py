@@ -90,7 +90,8 @@ class Inputs(Observer):
         elif event == "open" and self._recorder.is_learning and isinstance(arguments[0], str | os.PathLike):
             path, flags = os.fsdecode(arguments[0]), arguments[2]
             is_data = not path.startswith(("/proc/", "/sys/", "/dev/")) and not path.endswith((".py", ".pyc"))
-            is_read = is_data and not flags & os.O_ACCMODE and "importlib.metadata" not in callers()
+            # tempfile opens a folder to remove it.
+            is_read = is_data and not flags & os.O_ACCMODE and {"importlib.metadata", "tempfile"}.isdisjoint(callers())
             if is_read and (record := self._recorder.current) is not None:
                 self._stamps.add(os.path.abspath(path), record.name)
 
