@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.agent.exit_codes import USAGE
+from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
 from tests.chaos import sandbox
 from tests.e2e.test_moving_daemon import Site
 
@@ -44,7 +44,7 @@ def test_workers_train_on_and_the_next_round_waits_for_the_folder(jobs, fault, r
         world = jobs.world(2, after=world)
         jobs.until(lambda: subprocess.run([*inside, "sh", "-c", fault, disk], check=False).returncode == 0, "the fault")
         late = jobs.launch("c", "2", endpoint=site.endpoint, conf={"trust_folder": "1"}, before=inside)
-        assert late.ends() == USAGE
+        assert late.ends() == (RUN_AGAIN if "space" in text else USAGE)
         assert late.printed(text)
         jobs.goes_on(world)
         jobs.order("rank-1", "exit 1")

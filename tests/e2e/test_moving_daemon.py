@@ -92,7 +92,7 @@ def test_hosts_die_one_after_another_and_the_job_keeps_its_state(jobs, site):
     assert "was lost" in site.ctl("events", "job")
     jobs.order("finish")
     assert site.nodes[world.nodes[0]].ends() == 0
-    assert len(site.remains()) == 1, "only the outcome is kept"
+    assert len(site.remains()) == (1 if site.cluster is None else 2), "only the outcome and the last hint are kept"
     assert not site.hint().address
 
 

@@ -272,7 +272,7 @@ def test_fields_of_a_newer_daemon_are_kept_when_an_older_one_writes(tmp_path: Pa
             line, _, head = value.partition(b"\n")
             newer = {**json.loads(line), "format": [1, 4], "cells": 3}
             newer["parts"] = {**newer["parts"], "history/0": 1}
-            raw = {**json.loads(head), "version": [1, 2], "colour": "red"}
+            raw = {**json.loads(head), "version": [1, 99], "colour": "red"}
             puts = {key: b"%s\n%s" % (json.dumps(newer).encode(), json.dumps(raw).encode())}
             puts[b"/rendezvousd/jobs/run/parts/history/0@1"] = b"?"
             request = [pb.RequestOp(put=pb.PutRequest(key=key, value=data)) for key, data in puts.items()]
@@ -287,7 +287,7 @@ def test_fields_of_a_newer_daemon_are_kept_when_an_older_one_writes(tmp_path: Pa
             line, _, head = (await client.range(key)).kvs[0].value.partition(b"\n")
             assert json.loads(line)["format"] == [1, 4]
             assert json.loads(line)["cells"] == 3
-            assert json.loads(head)["version"] == [1, 2]
+            assert json.loads(head)["version"] == [1, 99]
             assert json.loads(head)["colour"] == "red"
             assert json.loads(head)["watermark"]["restarts_used"] == 3
             assert (await client.range(b"/rendezvousd/jobs/run/parts/history/0@1")).kvs[0].value == b"?"
