@@ -38,6 +38,8 @@ def add_old_names(module: dict[str, Any]) -> None:
     for old, new in PHASES.items():
         module[old] = module[new]
         setattr(module["WorkerGroupPhase"], old, module[new])
+    phases, value = module["WorkerGroupPhase"], module["WorkerGroupPhase"].Value
+    phases.Value = lambda name: value(PHASES.get(name, name))
     for message, fields in FIELDS.items():
         for old, new in fields.items():
             setattr(module[message], old, property(attrgetter(new)))
@@ -49,10 +51,17 @@ def add_old_names(module: dict[str, Any]) -> None:
             raise AttributeError(f"module {module['__name__']!r} has no attribute {name!r}")
         for message in _FREQUENT:
             _accept(module[message], FIELDS[message])
+        _accept_phases(module["WorkerGroupStatus"])
         module.update({old: module[new] for old, new in TYPES.items()})
         return module[name]
 
     module["__getattr__"] = old_type
+
+
+def _accept_phases(message: Any) -> None:
+    """Let the constructor take the old name of a phase as a text."""
+    init = message.__init__
+    message.__init__ = lambda self, phase=None, **given: init(self, phase=PHASES.get(phase, phase), **given)
 
 
 def _accept(message: Any, fields: Mapping[str, str]) -> None:

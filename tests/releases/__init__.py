@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 HERE = Path(__file__).parent
-COMMITS = {"0.1": "5330021", "0.2": "1c8a458"}
+COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5"}
 
 
 def check_out(version, directory):
@@ -16,6 +16,16 @@ def check_out(version, directory):
     archive = subprocess.run(["git", "archive", COMMITS[version]], cwd=HERE.parents[1], capture_output=True, check=True)
     subprocess.run(["tar", "--extract", f"--directory={directory}"], input=archive.stdout, check=True)
     return {"PYTHONPATH": f"{directory}:{directory / 'client'}", "PYTHONSAFEPATH": "1"}
+
+
+def restore_folder(version, directory):
+    """Write the folder of the release's `--backend=folder`. A file has one character for each byte."""
+    for name, content in json.loads((HERE / version / "folder.json").read_text())["entries"].items():
+        if content is None:
+            (directory / name).mkdir(mode=0o700, parents=True)
+        else:
+            (directory / name).write_bytes(content.encode("latin-1"))
+            (directory / name).chmod(0o600)
 
 
 def etcd_keys(version):

@@ -4,6 +4,8 @@ etcd.json      all keys after the daemon was killed
 jobs.json      its last replies to GetJob, and the scope of the store that was filled
 events.jsonl   its --event-log (since 0.2)
 tokens         the file of its `rdzvctl token create` (since 0.2); these secrets were never in use
+folder.json    the same for --backend=folder: its entries, and the replies (since 0.3)
+state.pt       a file of `State.save` (since 0.3)
 surface.txt    see surface.py
 """
 
@@ -79,10 +81,20 @@ def fill_store(endpoint, scope):
     call(endpoint, "Store/QueuePop", scope=scope, key="work", op_id="pop")
 
 
-async def record_state(served, cluster, version):
+SAVE_STATE = """
+import sys, torch, rdzv
+model = torch.nn.Linear(2, 1)
+torch.nn.init.ones_(model.weight)
+model.eval()
+rdzv.State(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.5), step=7, seen=rdzv.PerRank([3])).save(sys.argv[1])
+"""
+
+
+async def record_jobs(served, version):
+    """Return the replies of a daemon about its jobs, and kill it."""
     endpoint, service = served.endpoint, "Rendezvous" if version == "0.1" else "Operator"
     await until(lambda: call(endpoint, "Rendezvous/GetDaemon").leads)
-    async with cast(endpoint) as make, connected(cluster.access()) as client:
+    async with cast(endpoint) as make:
         scope = await make_jobs(make, endpoint, version)
         fill_store(endpoint, scope)
         if version != "0.1":
@@ -92,9 +104,24 @@ async def record_state(served, cluster, version):
         run_ids = [job.run_id for job in call(endpoint, f"{service}/ListJobs").jobs]
         views = [call(endpoint, f"{service}/GetJob", run_id=run_id) for run_id in run_ids]
         served.process.kill()
+    return {"scope": MessageToDict(scope), "jobs": list(map(MessageToDict, views))}
+
+
+async def record_state(served, cluster, version):
+    jobs = await record_jobs(served, version)
+    async with connected(cluster.access()) as client:
         found = (await client.range(b"/", prefix_end(b"/"))).kvs
     keys = {kv.key.decode("latin-1"): kv.value.decode("latin-1") for kv in found if not kv.key.endswith(b"/leader")}
-    return {"etcd.json": keys, "jobs.json": {"scope": MessageToDict(scope), "jobs": list(map(MessageToDict, views))}}
+    return {"etcd.json": keys, "jobs.json": jobs}
+
+
+def record_folder(directory, version):
+    root = directory / "folder"
+    with daemon(directory, "--backend=folder", f"--folder={root}", "--lease-intervals=120", forked=False) as served:
+        jobs = aio.run(record_jobs(served, version))
+    paths = sorted(root.rglob("*"))
+    entries = {str(it.relative_to(root)): None if it.is_dir() else it.read_bytes().decode("latin-1") for it in paths}
+    return {"entries": entries, **jobs}
 
 
 def main(version):
@@ -112,6 +139,9 @@ def main(version):
         with daemon(Path(name), *options, forked=False) as served:
             for file, content in aio.run(record_state(served, cluster, version)).items():
                 (folder / file).write_text(json.dumps(content, indent=1) + "\n")
+        if version not in ("0.1", "0.2"):
+            (folder / "folder.json").write_text(json.dumps(record_folder(Path(name), version), indent=1) + "\n")
+            subprocess.run([sys.executable, "-c", SAVE_STATE, folder / "state.pt"], check=True)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 

@@ -65,6 +65,13 @@ def test_old_names_of_messages_and_fields():
     assert (new.known.round, new.HasField("held"), new.HasField("seen")) == (2, True, False)
 
 
+def test_old_names_of_phases_are_looked_up():
+    assert [pb.HeldPhase.Value(it) for it in ("FENCED", "HELD_PHASE_UNSPECIFIED", "RUNNING")] == [pb.LEASE_EXPIRED, 0, pb.RUNNING]
+    assert pb.Held(phase="FENCED").phase == pb.LEASE_EXPIRED
+    with pytest.raises(ValueError, match="no value defined"):
+        pb.HeldPhase.Value("ABSENT")
+
+
 def test_a_part_that_was_cut_into_pieces_is_translated():
     head = etcd_keys("0.1")[b"/rendezvousd/jobs/running/head"].partition(b"\n")[2]
     nodes = b'[["u","a",0,2,"",null,"",1.0,null,["r",1,"fenced",2],false,0,false]]'

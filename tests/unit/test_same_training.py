@@ -14,6 +14,7 @@ from torch import nn
 import rdzv
 from rdzv.inprocess import contents, default_generators, undo
 from rdzv.inprocess.state import State, tracker_of
+from tests.releases import HERE
 from tests.unit.thread_ranks import SideGroup
 from tests.unit.trainings import LARGE, Batches, break_in, form, learner, step, train, warnings_of
 
@@ -135,6 +136,14 @@ def test_a_checkpoint_has_the_plain_attributes(monkeypatch, tmp_path):
     old.save(tmp_path / "state.pt")
     new.restore(tmp_path / "state.pt")
     assert new.dropout.p == 0.1
+
+
+def test_a_checkpoint_of_release_0_3_is_restored():
+    model = nn.Linear(2, 1)
+    state = State(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), seen=rdzv.PerRank([]))
+    assert state.restore(HERE / "0.3" / "state.pt") == 7
+    assert (model.weight.tolist(), model.training, state.seen) == ([[1, 1]], False, [3])
+    assert state.optimizer.param_groups[0]["lr"] == 0.5
 
 
 def test_the_batch_of_a_broken_step_is_fetched_again_also_after_an_epoch(monkeypatch):

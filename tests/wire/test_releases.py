@@ -19,7 +19,7 @@ from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
 from tests.e2e.harness import until
 from tests.etcd import connected, etcd
-from tests.releases import COMMITS, HERE, etcd_keys
+from tests.releases import COMMITS, HERE, etcd_keys, restore_folder
 from tests.wire.calls import call, status
 from tests.wire.ctl import Rdzvctl, play, started
 from tests.wire.etcd_records import lead, stored
@@ -93,6 +93,18 @@ def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
     assert written["version"] == 1
     if version != "0.1":
         assert {key: type(written[key]) for key in logged[0]} == {key: type(it) for key, it in logged[0].items()}
+
+
+def test_a_daemon_serves_the_folder_of_a_release(tmp_path):
+    restore_folder("0.3", tmp_path / "folder")
+    before = json.loads((HERE / "0.3" / "folder.json").read_text())
+    with daemon(tmp_path, "--backend=folder", f"--folder={tmp_path / 'folder'}") as served:
+        until(lambda: status(served.endpoint, "Operator/GetJob", run_id="running") == "OK", "it leads")
+        for view in (ParseDict(job, pb.JobView()) for job in before["jobs"]):
+            assert lasting(call(served.endpoint, "Operator/GetJob", run_id=view.run_id)) == lasting(view)
+        scope = ParseDict(before["scope"], store_pb2.Scope())
+        assert call(served.endpoint, "Store/MultiGet", scope=scope, keys=["best/ü"]).values == [bytes(range(256))]
+    assert "ERROR" not in served.text()
 
 
 class Killed(Exception):
