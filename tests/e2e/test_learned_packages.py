@@ -12,7 +12,7 @@ import pytest
 from rdzv.processes.bare.preload.tested import TESTED
 from tests.e2e.learning_node import play
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 USES = {
     "numpy": "import numpy; print(numpy.linalg.det(numpy.eye(3)))",
@@ -104,7 +104,8 @@ def _lines(outcome):
 
 
 @pytest.mark.parametrize("order", [1, -1], ids=["libraries first", "frameworks first"])
-def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, order):
+def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, monkeypatch, order):
+    monkeypatch.setattr("tests.e2e.processes_harness.LIMIT_S", 600.0)  # all packages need a minute of CPU time
     if missing := [name for name in USES if importlib.util.find_spec(name) is None]:
         pytest.skip(f"make test-packages installs {', '.join(missing)}")
 
