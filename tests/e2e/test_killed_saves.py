@@ -17,14 +17,14 @@ PACKAGES = {
     "accelerate": "accelerate",
     "deepspeed": "deepspeed",
     "deepspeed_zero3": "deepspeed",
-    "timm": "torchvision",
-    "torchtitan": "torchtitan",
+    "timm": "timm torchvision",
+    "torchtitan": "torchtitan triton",
 }
 
 
 @pytest.mark.parametrize(("framework", "kills"), [("dcp", 4), *(slow(name, 30) for name in PACKAGES)])
 def test_no_finished_save_is_lost_and_no_torn_one_is_loaded(jobs, framework, kills):
-    if importlib.util.find_spec(PACKAGES[framework]) is None:
+    if not all(map(importlib.util.find_spec, PACKAGES[framework].split())):
         pytest.skip(f"{framework} is not installed")
     # Lightning moves a temporary file into place. Between two file systems, as on a cluster, that is a copy.
     with tempfile.TemporaryDirectory(dir="/dev/shm") as other, tempfile.TemporaryDirectory() as directory:

@@ -86,7 +86,8 @@ import sys, torch, rdzv
 model = torch.nn.Linear(2, 1)
 torch.nn.init.ones_(model.weight)
 model.eval()
-rdzv.State(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.5), step=7, seen=rdzv.PerRank([3])).save(sys.argv[1])
+optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+rdzv.State(model=model, optimizer=optimizer, step=7, seen=rdzv.PerRank([3])).save(sys.argv[1])
 """
 
 

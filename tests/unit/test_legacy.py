@@ -66,7 +66,11 @@ def test_old_names_of_messages_and_fields():
 
 
 def test_old_names_of_phases_are_looked_up():
-    assert [pb.HeldPhase.Value(it) for it in ("FENCED", "HELD_PHASE_UNSPECIFIED", "RUNNING")] == [pb.LEASE_EXPIRED, 0, pb.RUNNING]
+    assert [pb.HeldPhase.Value(it) for it in ("FENCED", "HELD_PHASE_UNSPECIFIED", "RUNNING")] == [
+        pb.LEASE_EXPIRED,
+        0,
+        pb.RUNNING,
+    ]
     assert pb.Held(phase="FENCED").phase == pb.LEASE_EXPIRED
     with pytest.raises(ValueError, match="no value defined"):
         pb.HeldPhase.Value("ABSENT")

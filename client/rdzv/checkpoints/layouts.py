@@ -73,7 +73,8 @@ def is_candidate(path: Path) -> bool:
 
 def identify(path: Path) -> Checkpoint:
     """Return the checkpoint at this path. It reads at most one file. Raises Incomplete, OSError."""
-    last_file, counters, position = _last_file(path), names.counters(path.name), {}
+    last_file, counters = _last_file(path), names.counters(path.name)
+    position: dict[str, int] = {}
     if last_file.name not in LAST_FILES:
         content = files.read_torch(last_file)
         for kind, keys in _POSITION.items():

@@ -267,7 +267,7 @@ class Undo:
 
     def __init__(self, values: Mapping[str, Any], parts: Parts, large: LargeTensors) -> None:
         self._parts = parts
-        self._attributes = list(map(dict.copy, map(vars, parts.modules)))
+        self._attributes = [vars(module).copy() for module in parts.modules]
         self._large = large
         self._optimized = [
             parameter
