@@ -91,15 +91,15 @@ BY_HISTORIES: dict[str, Mutation] = {
     ),
     "a lost node is charged": (
         root_cause.fix_root_cause,
-        "round_.cause.kind.is_failure",
-        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST)",
+        "round_.cause.kind.is_failure and round_.cause.uid",
+        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and round_.cause.uid",
     ),
     "a hang is decided before all nodes have replied": (
         hangs.settle,
         "len(check.replies) < len(round_.seats)",
         "False",
     ),
-    "failures are free": (root_cause.fix_root_cause, "round_.cause.kind.is_failure", "False"),
+    "failures are free": (root_cause.fix_root_cause, "round_.cause.uid not in out", "False"),
     "the first reported cause is the root cause": (
         root_cause.add_cause,
         "tuple(sorted((*round_.causes, cause), key=_order)[:CAUSES_MAX])",

@@ -79,8 +79,8 @@ BUGS: dict[str, Bug] = {
     "the loss of a node is charged": _bug(
         18,
         root_cause.fix_root_cause,
-        "round_.cause.kind.is_failure",
-        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST)",
+        "round_.cause.kind.is_failure and round_.cause.uid",
+        "(round_.cause.kind.is_failure or round_.cause.kind is CauseKind.NODE_LOST) and round_.cause.uid",
     ),
     "a pause of the daemon is taken for silence": _bug(
         146, Clock.now, "min(self._time() - self._ticked_at, CREDIT_MAX_S)", "self._time() - self._ticked_at"
@@ -178,7 +178,7 @@ BUGS: dict[str, Bug] = {
         4707, node_agreed_stop.given_up_at, "agent.drain_until + SLACK_S", "agent.drain_until + 100 * SLACK_S"
     ),
     # These need world/shapes.py.
-    "a round has any number of nodes": _bug(1_000_040, shape.seatable, "able - able % job.spec.unit", "able"),
+    "a round has any number of nodes": _bug(1_000_040, shape.seatable, "fit(job, able)", "able"),
     "segments mix racks": _bug(1_000_080, sealing._members, "if job.spec.segment_size:", "if False:"),
     "an unfit node gets a seat": _bug(
         1_000_020, counts._derive, "if node.health is not None or node.unfit:", "if False:"
