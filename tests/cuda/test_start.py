@@ -93,7 +93,7 @@ print("sum", torch.tensor([2.0]).cuda().item())
 """
 
 
-@pytest.mark.parametrize("options", [["--preload=raw_init"], []], ids=["named", "learned"])
+@pytest.mark.parametrize("options", [["--preload=raw_init"], ["--learn-packages=raw_init"]], ids=["named", "learned"])
 def test_a_module_that_initialises_the_driver_is_not_preloaded(jobs, gpus, options):
     (site := jobs.directory / "site-packages").mkdir()
     (site / "raw_init.py").write_text("import ctypes\nassert ctypes.CDLL('libcuda.so.1').cuInit(0) == 0\n")
