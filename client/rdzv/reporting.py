@@ -160,6 +160,12 @@ def note_world_sizes(multiple_of: int, divisor_of: int) -> None:
         page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF] = multiple_of, divisor_of
 
 
+def refuse_world_size() -> None:
+    """Ask for a round of another size. The worker then fails, which uses no restart if there is one."""
+    if (page := mine.page()) is not None:
+        page.words[Word.REFUSES_SIZE] = 1
+
+
 def _begin(words: memoryview[int], after_step: int) -> None:
     after_step = max(0, after_step)
     words[Word.BEGAN] = after_step + 1

@@ -40,7 +40,9 @@ def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> t
         return ()
     most = divisor_of // slots
     divisors = {it for low in range(1, math.isqrt(most) + 1) if not most % low for it in (low, most // low)}
-    counts = sorted(it for it in divisors if not it % options.unit and not it * slots % multiple_of)
+    counts = sorted(
+        it for it in divisors - job.work.refused_counts if not it % options.unit and not it * slots % multiple_of
+    )
     return tuple(counts) if any(options.min_nodes <= it <= options.max_nodes for it in counts) else ()
 
 

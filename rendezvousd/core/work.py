@@ -23,7 +23,8 @@ class Work(Struct, frozen=True, kw_only=True):
     holds_state: bool = False  # a worker waits for the next round with the whole state
     reached: Reached | None = None
     went_back: tuple[int, int] | None = None  # in its present round: from which step, and to which
-    world_sizes: tuple[int, int] | None = None  # its workers need a multiple of the first that divides the second
+    # Its workers need a multiple of the first that divides the second. The flag: they refuse their present size.
+    world_sizes: tuple[int, int, bool] | None = None
 
 
 class Change(Struct, frozen=True, kw_only=True):
@@ -46,3 +47,4 @@ class JobWork(Struct, frozen=True, kw_only=True):
     went_back_round: int = 0
     went_back_steps: tuple[int, int] | None = None  # as in Work
     node_counts: tuple[int, ...] = ()  # that give one of `Work.world_sizes`, sorted; empty: any
+    refused_counts: frozenset[int] = frozenset()  # of nodes, at which workers have refused to train

@@ -19,7 +19,7 @@ def read_work(it: pb.Work) -> Work:
         return _IDLE
     reached = Reached(min(it.reached.round, NUMBER_MAX), True, min(it.reached.step, NUMBER_MAX))
     back = min(it.went_back.from_step, NUMBER_MAX), min(it.went_back.to_step, NUMBER_MAX)
-    sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of
+    sizes = it.world_sizes.multiple_of, it.world_sizes.divisor_of, it.world_sizes.refused
     return Work(
         answers=it.answers,
         busy=cut(it.busy, BUSY_BYTES, one_line=True),

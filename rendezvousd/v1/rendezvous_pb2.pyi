@@ -837,15 +837,19 @@ class WorldSizes(google.protobuf.message.Message):
 
     MULTIPLE_OF_FIELD_NUMBER: builtins.int
     DIVISOR_OF_FIELD_NUMBER: builtins.int
+    REFUSED_FIELD_NUMBER: builtins.int
     multiple_of: builtins.int
     divisor_of: builtins.int
+    refused: builtins.bool
+    """the workers cannot train at the size of their round, even if the two numbers allow it"""
     def __init__(
         self,
         *,
         multiple_of: builtins.int = ...,
         divisor_of: builtins.int = ...,
+        refused: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["divisor_of", b"divisor_of", "multiple_of", b"multiple_of"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["divisor_of", b"divisor_of", "multiple_of", b"multiple_of", "refused", b"refused"]) -> None: ...
 
 global___WorldSizes = WorldSizes
 

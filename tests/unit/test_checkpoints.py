@@ -207,7 +207,41 @@ def test_a_copy_changes_times_but_not_the_step_in_a_file(tmp_path):
     save_in_order(tmp_path, steps, lambda number: {"iter_num": [*steps.values()][number], "optim": OPTIMIZER})
     assert latest(tmp_path) == "latest.pt"
     (tmp_path / "latest.pt").rename(tmp_path / "any name.pt")
+    (tmp_path / "epoch_2.pt").unlink()
     assert latest(tmp_path) == "any name.pt"
+
+
+@pytest.mark.parametrize("names", ["run_step_900_epoch_1.pt run_step_100_epoch_2.pt", "ckpt_500.pt ckpt_1k.pt"])
+def test_the_content_decides_between_names_that_mislead(tmp_path, names):
+    save_in_order(tmp_path, names.split(), lambda number: {"epoch": number})
+    assert latest(tmp_path) == names.split()[-1]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("model_100.pt", {"weight": 1}),
+        ("last_weights.pt", {"weight": 1}),
+        ("predictions_step_100.pt", torch.ones(2)),
+        ("pretrained.pt", {"step": 90000, "optimizer": OPTIMIZER}),
+    ],
+)
+def test_a_later_file_with_other_contents_is_no_checkpoint(tmp_path, name, content):
+    save_in_order(tmp_path, ["step-100.pt", name], [{"step": 100, "model": {}}, content].__getitem__)
+    assert latest(tmp_path) == "step-100.pt"
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "epoch_3_optimizer.pt epoch_3_model.pt epoch_4_model.pt",
+        "D_epoch_3.pth G_epoch_3.pth G_epoch_4.pth",
+        "ckpt_100_r1.pt ckpt_100_r0.pt ckpt_200_r0.pt",
+    ],
+)
+def test_a_step_needs_all_files_that_earlier_steps_have(tmp_path, names):
+    save_in_order(tmp_path, names.split())
+    assert latest(tmp_path) == names.split()[1]
 
 
 @pytest.mark.parametrize(
@@ -298,6 +332,10 @@ def test_accelerate_can_be_killed_while_it_overwrites_its_only_folder(tmp_path):
     (tmp_path / "state/pytorch_model.bin").touch()
     with pytest.raises(RuntimeError, match="mixture of two saves"):
         latest(tmp_path)
+    (tmp_path / "state/config.json").write_text("{}")  # the script has exported its model
+    assert latest(tmp_path) == "state"
+    accelerate(tmp_path / "state", "step_5", [0])
+    assert latest(tmp_path / "state") == "step_5"
 
 
 def test_trainer_marks_its_save_on_sigterm(tmp_path):

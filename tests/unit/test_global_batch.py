@@ -43,19 +43,24 @@ def test_a_user_may_change_the_batch_at_the_same_size_and_is_warned():
         Fixed(micro_batch="x", accumulation="x"),
     ],
 )
-def test_the_daemon_is_asked_for_exactly_the_sizes_that_keep_the_batch(fixed):
+def test_the_daemon_is_asked_for_all_sizes_that_keep_the_batch(fixed):
     for first, per_worker, asked in itertools.product(range(1, 5), repeat=3):
         batch = start = Batch(workers=first, per_worker=per_worker, asked=asked, accumulated=asked)
         for workers in (*range(1, 13), *range(12, 0, -1)):
             multiple_of, divisor_of = world_sizes(batch, fixed)
             now = Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked)
-            if workers % multiple_of == divisor_of % workers == 0:
+            try:
                 batch = kept(batch, now, fixed)
-                assert batch.size == start.size
-                assert batch.micro_batch <= per_worker
-            elif not fixed.accumulation:  # then it also accepts some sizes that no two numbers describe
-                with pytest.raises(WorldSizeError, match=f"cannot continue with {workers} in place of"):
-                    kept(batch, now, fixed)
+            except WorldSizeError:
+                assert fixed.micro_batch or fixed.accumulation or workers % multiple_of or divisor_of % workers
+            else:
+                assert workers % multiple_of == divisor_of % workers == 0
+                assert (batch.size, batch.micro_batch <= per_worker) == (start.size, True)
+
+
+def test_a_script_may_adapt_numbers_that_are_fixed_for_the_callback():
+    fixed, now = Fixed(micro_batch="x", accumulation="x"), Batch(workers=2, per_worker=8, asked=6, accumulated=6)
+    assert (kept(BEFORE, now, fixed), world_sizes(BEFORE, fixed)) == (now, (1, 96))
 
 
 def test_the_batch_of_release_0_3_is_read():

@@ -131,9 +131,9 @@ def test_going_back_counts_from_the_last_round_with_steps():
     assert sim.job.work.reached.step == 5
 
 
-def keeps_batch(sim, *nodes, of, **work):
+def keeps_batch(sim, *nodes, of, refuses=False, **work):
     for node in nodes:
-        reports(sim, node, world_sizes=(1, of * sim.round.master.slots), **work)
+        reports(sim, node, world_sizes=(1, of * sim.round.master.slots, refuses), **work)
 
 
 def test_global_batch_a_job_does_not_grow_to_a_size_that_its_workers_refuse():
@@ -175,3 +175,14 @@ def test_global_batch_a_refused_size_uses_no_restart_if_another_one_is_allowed(n
     keeps_batch(sim, a, of=4)
     sim.exchange()
     assert (None if sim.job.ending else sim.roster()) == roster
+
+
+def test_global_batch_a_refused_size_is_not_tried_again():
+    sim = JobSim("1:2", max_restarts=0)
+    a, _ = sim.run("a", "b")
+    a.fail(sim.now, failure())
+    keeps_batch(sim, a, of=4, refuses=True)
+    sim.exchange()
+    keeps_batch(sim, a, of=4)
+    sim.wait(100)
+    assert (sim.round.number, sim.roster()) == (2, ["a"])

@@ -129,6 +129,18 @@ def test_a_new_worker_gets_the_plain_attributes_that_the_script_has_changed(monk
     assert "without the value of state.model.losses, because" in warning
 
 
+def test_an_attribute_that_differs_between_ranks_is_named_and_not_carried_over(monkeypatch, caplog):
+    def body(state, rank):
+        vars(state.model).setdefault("offset", 100 * rank)
+        state.optimizer.step()
+
+    states = [learner(), learner()]
+    train(form(monkeypatch, states, {0, 1}), states, body)
+    form(monkeypatch, [new := learner(), states[1]], {0})
+    assert (hasattr(new.model, "offset"), states[1].model.offset) == (False, 100)
+    assert "without the value of state.model.offset" in caplog.text
+
+
 def test_a_checkpoint_has_the_plain_attributes(monkeypatch, tmp_path):
     old, new = learner(dropout=nn.Dropout(0.5)), learner(dropout=nn.Dropout(0.5))
     with step(old):

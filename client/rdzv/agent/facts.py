@@ -131,7 +131,7 @@ class SizesRequested(Struct, frozen=True, kw_only=True):
     """The workers can continue their training only at some world sizes."""
 
     round_uid: str
-    world_sizes: tuple[int, int]  # as in Work
+    world_sizes: tuple[int, int, bool]  # as in Work
 
 
 class CollectiveFailed(Struct, frozen=True, kw_only=True):

@@ -237,7 +237,7 @@ class Work(Struct, frozen=True, kw_only=True):
     holds_state: bool = False
     reached: tuple[int, int] | None = None  # round and step
     went_back: tuple[int, int] | None = None  # from which step, and to which
-    world_sizes: tuple[int, int] | None = None  # a multiple of the first that divides the second
+    world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
 
 
 class StopPromise(Struct, frozen=True, kw_only=True):
@@ -306,7 +306,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
     after_step: int | None = None  # that the job had reached before this round; None: unknown
     went_back: tuple[int, int] | None = None  # as in Work
-    world_sizes: tuple[int, int] | None = None  # the same
+    world_sizes: tuple[int, int, bool] | None = None  # the same
     watched: Watch | None = None  # what `busy` and `saves` were seen for; None: they are not known
     busy: tuple[str, ...] = ()  # what each busy worker does
     saves: bool = False  # as in Work

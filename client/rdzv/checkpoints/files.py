@@ -63,9 +63,10 @@ def attribute(outline: object, name: str) -> Any:
     return values.get(name) if isinstance(values, dict) else None
 
 
-def has_tensors_by_name(outline: object) -> bool:
-    """Return whether this is a dictionary or a model, and not a single value or tensor."""
-    return isinstance(outline.state if isinstance(outline, _Inert) else outline, dict)
+def keys(outline: object) -> frozenset[object] | None:
+    """Return the keys of a dictionary or the attributes of a model. A tensor has none. None: there is no outline."""
+    values = outline.state if isinstance(outline, _Inert) else outline
+    return None if outline is None else frozenset(values if isinstance(values, dict) else ())
 
 
 def has_optimizer(outline: object, depth: int = 3) -> bool:

@@ -34,15 +34,19 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
         raise ValueError(f"rdzv.latest_checkpoint needs a path on a mounted file system, not {text!r}")
     root = Path(text).expanduser()
     candidates = _candidates(root)
-    loadable = _loadable(_newest_first(candidates))
+    identified = _identified(candidates)
+    checkpoints = identified if root in candidates else layouts.without_side_files(identified)
+    loadable = _loadable(_newest_first(checkpoints))
     newest, lost = next(loadable, (None, None))
     if newest is not None and lost is not None:
         older = next((checkpoint for checkpoint, lacks in loadable if lacks is None), None)
         newest = _without_random_state(newest, lost, older)
     if _logs_for_node() and root not in candidates:
-        _name_unknown(root, candidates, newest)
+        _name_unknown(root, set(candidates) - {it.path for it in identified if it not in checkpoints}, newest)
     if newest is None:
         return None
+    if newest.path != root and newest.path.is_file() and not layouts.has_known_name(newest):
+        _warn(f"latest_checkpoint returns {newest.path}, because it has the state of an optimizer")
     if 0 < (ranks := layouts.random_states(newest.path)) < int(os.environ.get("WORLD_SIZE") or 1):
         _warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
     return str(newest.path)
@@ -59,8 +63,9 @@ def _candidates(path: Path) -> list[Path]:
         return [path]
     is_one = layouts.is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
     # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
-    has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-") or layouts.random_states(path)
-    if is_one and has_inner:
+    has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-")
+    is_state = layouts.random_states(path) and not any(names.is_numbered(it.name) for it in entries)
+    if is_one and (has_inner or is_state):
         return [path]
     found = [entry for entry in entries if layouts.is_candidate(entry)]
     if is_one and all(it.is_dir() and deepspeed.model_file(it) and not names.is_numbered(it.name) for it in found):
@@ -83,22 +88,30 @@ def _is_complete(path: Path) -> bool:
     return True
 
 
-def _newest_first(paths: list[Path]) -> list[Checkpoint]:
-    """Sort by the steps in names of one form, and then by the steps in the contents. Use the time of writing only if
-    these are equal or unknown, because a copy changes it."""
+def _identified(paths: list[Path]) -> list[Checkpoint]:
     found = []
     for path in paths:
         try:
             found.append(layouts.identify(path))
         except (Incomplete, FileNotFoundError) as error:
             _skip(path, error)
+    return found
+
+
+def _newest_first(found: list[Checkpoint]) -> list[Checkpoint]:
+    """Sort by the steps in names of one form, and then by the steps in the contents. Use the time of writing only if
+    these are equal or unknown, because a copy changes it."""
     kinds = [kind for kind in ("epoch", "step") if all(kind in it.position for it in found)]
 
     def age(it: Checkpoint) -> tuple[list[int], int, bool]:
         return [it.position[kind] for kind in kinds], it.written_ns, not names.is_best(it.path.name)
 
-    series = defaultdict(list)
-    for it in sorted(found, key=lambda it: ([*it.counters.values()], age(it)), reverse=True):
+    def place(it: Checkpoint) -> tuple[object, ...]:
+        """The content comes first if a name has more than counters: `ckpt_1k` follows `ckpt_500`."""
+        return ([] if is_plain else age(it)[0]), [*it.counters.values()], age(it)
+
+    series, is_plain = defaultdict(list), all(names.is_plain(it.path.name) for it in found)
+    for it in sorted(found, key=place, reverse=True):
         series[tuple(it.counters)].append(it)
     return list(heapq.merge(*(series[form] for form in sorted(series)), key=age, reverse=True))
 
@@ -139,8 +152,8 @@ def _without_random_state(newest: Checkpoint, lost: LostRandomState, older: Chec
     return newest
 
 
-def _name_unknown(root: Path, known: list[Path], chosen: Checkpoint | None) -> None:
-    if paths := list(islice(unknown.newer(root, set(known), chosen), NAMED_MAX + 1)):
+def _name_unknown(root: Path, known: set[Path], chosen: Checkpoint | None) -> None:
+    if paths := list(islice(unknown.newer(root, known, chosen), NAMED_MAX + 1)):
         listed = ", ".join(map(str, paths[:NAMED_MAX])) + (" and more" if len(paths) > NAMED_MAX else "")
         result = "finds no checkpoint" if chosen is None else f"returns {chosen.path}"
         _warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed}")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +43,8 @@ class Checkpoint:
     written_ns: int
     counters: dict[str, int]  # in its name, such as the step; the most significant one is first
     position: dict[str, int]  # in its content: the epoch and the step, as far as it has them
+    keys: frozenset[object] | None = None  # of the dictionary in its file; None: unknown
+    has_optimizer: bool = False
 
 
 @dataclass(frozen=True)
@@ -75,6 +78,7 @@ def identify(path: Path) -> Checkpoint:
     """Return the checkpoint at this path. It reads at most one file. Raises Incomplete, OSError."""
     last_file, counters = _last_file(path), names.counters(path.name)
     position: dict[str, int] = {}
+    content = None
     if last_file.name not in LAST_FILES:
         content = files.read_torch(last_file)
         for kind, keys in _POSITION.items():
@@ -84,7 +88,15 @@ def identify(path: Path) -> Checkpoint:
             if attribute(content, "lr_schedulers") is None:
                 raise Incomplete("it has only weights")
             counters = position = {"step": position.get("step", 0)}
-    return Checkpoint(path, last_file, last_file.stat().st_mtime_ns, counters, position)
+    return Checkpoint(
+        path,
+        last_file,
+        last_file.stat().st_mtime_ns,
+        counters,
+        position,
+        files.keys(content),
+        files.has_optimizer(content),
+    )
 
 
 def _last_file(path: Path) -> Path:
@@ -109,7 +121,7 @@ def verify(checkpoint: Checkpoint, before: Checkpoint | None) -> LostRandomState
     """Check all files of a checkpoint. `before`: the next older one. Raises Incomplete, OSError."""
     folder = checkpoint.path
     if not folder.is_dir():
-        _verify_companions(checkpoint)
+        _verify_companions(folder)
         return None
     paths = list(_walk(folder))
     if (folder / deepspeed.LATEST).is_file() or deepspeed.model_file(folder) is not None:
@@ -125,23 +137,53 @@ def verify(checkpoint: Checkpoint, before: Checkpoint | None) -> LostRandomState
         _verify_accelerate(folder, before)
     # A folder with the step in its name holds one step only. Times do not count there, because a copy changes them.
     if not names.counters(folder.resolve().name) and not checkpoint.last_file.name.endswith("_states.pt"):
-        for path in paths:
-            if _REWRITTEN.fullmatch(path.name) and path.stat().st_mtime_ns > checkpoint.written_ns:
-                raise Overwritten(f"{path.name} is newer than {checkpoint.last_file.name}")
+        _check_times(checkpoint, paths)
     return None
 
 
-def _verify_companions(checkpoint: Checkpoint) -> None:
-    """A script that writes `model_2000.pt` and `optim_2000.pt` can be killed between the two."""
-    if not checkpoint.path.name.startswith("model") or len(checkpoint.counters) != 1:
+def _check_times(checkpoint: Checkpoint, paths: list[Path]) -> None:
+    newer = [it.name for it in paths if it.stat().st_mtime_ns > checkpoint.written_ns]
+    for name in filter(_REWRITTEN.fullmatch, newer):
+        if not (_WEIGHTS.fullmatch(name) and "config.json" in newer):  # `save_pretrained` into the same folder
+            raise Overwritten(f"{name} is newer than {checkpoint.last_file.name}")
+
+
+def _verify_companions(path: Path) -> None:
+    """A script that writes several files for a step, like `model_2000.pt` and `optim_2000.pt`, can be killed between
+    them. A series belongs to this one if it has each of its earlier steps, or if its name shows that."""
+    if names.is_plain(path.name) or (own := names.series(path.name)) is None:
         return
-    (number,) = checkpoint.counters.values()
-    found = {it: of for it in sorted(checkpoint.path.parent.iterdir()) if (of := names.companion(it.name))}
-    for series in {series for series, other in found.values() if other < number}:
-        if (series, number) not in found.values():
-            raise Incomplete(f"earlier steps have {series}, and this one does not")
-    for path in (path for path, (_, other) in found.items() if other == number):
-        files.read_torch(path)
+    found: dict[str, dict[int, Path]] = defaultdict(dict)
+    for other in sorted(path.parent.iterdir()):
+        if (of := names.series(other.name)) is not None and not names.is_best(other.name):
+            found[of[0]][of[1]] = other
+    earlier = {number for number in found[own[0]] if number < own[1]}
+    for series, steps in found.items():
+        if series != own[0] and (names.is_companion(series) or (earlier and earlier <= steps.keys())):
+            if own[1] in steps:
+                files.read_torch(steps[own[1]])
+            elif min(steps) < own[1]:
+                raise Incomplete(f"earlier steps have {series}, and this one does not")
+
+
+def without_side_files(found: list[Checkpoint]) -> list[Checkpoint]:
+    """Leave out the files whose names prove little, unless their content is like that of the other checkpoints. Scripts
+    also save weights alone, predictions, and the model that they began with."""
+    named = [it for it in found if it.path.is_dir() or has_known_name(it)]
+    sure = [it for it in named if it.path.is_dir() or it.has_optimizer or names.is_plain(it.path.name)]
+
+    def is_alike(it: Checkpoint) -> bool:
+        return it.keys != frozenset() and (
+            not sure or any(it.keys and other.keys and other.keys <= it.keys for other in sure)
+        )
+
+    return [it for it in named if it in sure or is_alike(it)] or [it for it in found if it.has_optimizer]
+
+
+def has_known_name(checkpoint: Checkpoint) -> bool:
+    """Return whether a file is a checkpoint by its name, and not only by its content."""
+    name = checkpoint.path.name
+    return names.is_plain(name) or names.is_checkpoint(names.stem(name) or "")
 
 
 def random_states(folder: Path) -> int:

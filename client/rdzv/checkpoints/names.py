@@ -55,9 +55,21 @@ def is_checkpoint(name: str) -> bool:
     return is_named and not is_part(name) and not is_best(name)
 
 
-def companion(name: str) -> tuple[str, int] | None:
-    """Return the series and the number of a file like `optim_2000.pt`, which belongs to `model_2000.pt`."""
-    found = re.fullmatch(r"(\D+)(\d+)(.*)", name)
-    if found is None or stem(name) is None or _COMPANION_WORDS.isdisjoint(_words(found[1])):
+def is_plain(name: str) -> bool:
+    """Return whether nothing but a checkpoint has this name. Other names need evidence from the content."""
+    return name.endswith(".ckpt") or is_numbered(stem(name) or name)
+
+
+def is_companion(name: str) -> bool:
+    """Return whether a file like `optim_2000.pt` belongs to another one with the same number."""
+    return not _COMPANION_WORDS.isdisjoint(_words(name))
+
+
+def series(name: str) -> tuple[str, int] | None:
+    """Return a file's name with `*` for its first counter, and that counter. None: it has none."""
+    found = re.search(r"(?:epoch|step|iter|iteration|checkpoint|ckpt)[-_=]?(\d+)", name) or re.search(
+        r"[-_](\d+)", name
+    )
+    if found is None or stem(name) is None:
         return None
-    return f"{found[1]}*", int(found[2])
+    return f"{name[: found.start(1)]}*{name[found.end(1) :]}", int(found[1])

@@ -44,7 +44,7 @@ def _entries(directory: Path, known: Container[Path]) -> Iterator[Path]:
 def _is_newer(path: Path, chosen: Checkpoint | None) -> bool:
     if chosen is None:
         return True
-    if (companion := names.companion(path.name)) is not None and companion[1] in chosen.counters.values():
+    if names.is_companion(path.name) and (of := names.series(path.name)) and of[1] in chosen.counters.values():
         return False
     counters = names.counters(path.name)
     if counters and path.parent == chosen.path.parent and counters.keys() == chosen.counters.keys():
@@ -57,7 +57,7 @@ def _looks_like_one(path: Path) -> bool:
         return layouts.is_candidate(path)
     if names.stem(path.name) is not None:
         try:
-            return files.has_tensors_by_name(files.read_torch(path)) or names.is_checkpoint(path.stem)
+            return bool(files.keys(files.read_torch(path))) or names.is_checkpoint(path.stem)
         except files.Incomplete:
             return True
     return path.suffix in _OTHER_SUFFIXES and (path.suffix == ".safetensors" or names.is_checkpoint(path.stem))

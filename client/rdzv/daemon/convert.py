@@ -203,7 +203,9 @@ def _work_pb(work: Work) -> pb.Work:
         busy=work.busy,
         saves=work.saves,
         holds_state=work.holds_state,
-        world_sizes=None if sizes is None else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1]),
+        world_sizes=None
+        if sizes is None
+        else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1], refused=sizes[2]),
         reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
         went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
     )

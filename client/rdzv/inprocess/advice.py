@@ -62,7 +62,8 @@ UNKNOWN_PARAMETERS = (
 )
 ATTRIBUTES = (
     "this worker continues without the value of {what}, because state_dict() does not have it. Of other attributes of "
-    "a module, a new worker gets only numbers, strings and flags. Make it a buffer, or return it from get_extra_state()"
+    "a module, a new worker gets only numbers, strings and flags that all ranks agree on. Make it a buffer, return it "
+    "from get_extra_state(), or set it in each round"
 )
 NO_RESIZE = (
     "state.{name} differs between the ranks, and their number has changed from {old} to {new}. Values of ranks that "

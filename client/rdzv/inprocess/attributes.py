@@ -1,14 +1,15 @@
 """The attributes of modules that `state_dict()` leaves out, such as a dropout rate or a counter.
 
 A new worker gets the plain ones that the script has changed since it entered its loop. What it set before may belong to
-its process, like the name of its GPU. Attributes of other types are only compared.
+its process, like the name of its GPU. So do those that differ between the ranks. These, and attributes of other types,
+are only compared.
 """
 
 from __future__ import annotations
 
 import numbers
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 from typing import Any, TypeAlias
 
@@ -28,27 +29,45 @@ class Attributes:
 
     def __init__(self) -> None:
         self._first: dict[Name, dict[str, Any]] = {}
+        self._apart: set[tuple[Name, str]] = set()  # they differ between the ranks
 
     def note(self, modules: Mapping[Name, torch.nn.Module]) -> None:
         """Record the plain attributes of the modules that are new."""
         for name in modules.keys() - self._first.keys():
             self._first[name] = _plain(modules[name], vars(modules[name]))
 
+    def changed(self, modules: Mapping[Name, torch.nn.Module]) -> dict[tuple[Name, str], Any]:
+        """Return the plain attributes that the script has changed, by module and name."""
+        self.note(modules)
+        return {
+            (name, key): it
+            for name, module in modules.items()
+            for key, it in _changed(self._first[name], module).items()
+        }
+
+    def compare(self, ranks: Sequence[Mapping[tuple[Name, str], Any]]) -> None:
+        """Find the attributes that belong to a rank. `ranks`: what `changed` returns on each one at the same step."""
+        keys = {key for it in ranks for key in it}
+        self._apart |= {key for key in keys if len({repr(it.get(key, _MISSING)) for it in ranks}) > 1}
+
     def describe(self, modules: Mapping[Name, torch.nn.Module]) -> dict[str, Any]:
         """Return what `apply` needs in another process. Checkpoints have it, so its keys must not change."""
-        self.note(modules)
-        changed = {name: _changed(self._first[name], module) for name, module in modules.items()}
-        return {"changed": {name: it for name, it in changed.items() if it}, "digests": _digests(modules)}
+        changed = {key: it for key, it in self.changed(modules).items() if key not in self._apart}
+        return {"changed": changed, "apart": set(self._apart), "digests": _digests(modules)}
 
     def apply(self, modules: Mapping[Name, torch.nn.Module], described: Mapping[str, Any]) -> list[str]:
         """Take over the plain attributes of another process. Return the names of the others that differ."""
         self.note(modules)
-        for name, module in modules.items():
-            present = _plain(module, vars(module))
-            unchanged = {key: it for key, it in self._first[name].items() if key in present}
-            _set(module, unchanged | described["changed"].get(name, {}))
+        self._apart |= described["apart"]
+        for name, key in self.changed(modules).keys() - self._apart:
+            if key in self._first[name]:
+                _set(modules[name], {key: self._first[name][key]})
+        for (name, key), value in described["changed"].items():
+            if name in modules:
+                _set(modules[name], {key: value})
         mine, theirs = _digests(modules), described["digests"]
-        differing = (key for key, digest in theirs.items() if key[0] in modules and mine.get(key) != digest)
+        differing = [key for key, digest in theirs.items() if key[0] in modules and mine.get(key) != digest]
+        differing += sorted(self._apart - self.changed(modules).keys())
         return [".".join(filter(None, (*name, attribute))) for name, attribute in differing]
 
 

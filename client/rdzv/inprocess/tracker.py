@@ -25,6 +25,7 @@ from rdzv.inprocess.remade import Remade
 from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
 
 DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find those that are not
+ATTRIBUTES = "attributes"  # the same for plain attributes of modules
 NAMES_MAX = 5  # in a warning
 BUFFER_BYTES = 8 << 20  # of all ranks together. With more, a new worker gets the buffers of another rank
 
@@ -151,7 +152,13 @@ class Tracker:
         copy = dict(self._resume)
         if audits:
             copy[DIGESTS] = pickle.dumps((self.digests(), model_digests(self._lasting(), self._changing)))
-        if (table := self._send(Point.BEGIN, step, copy)) is not None and audits and compares:
+            copy[ATTRIBUTES] = pickle.dumps(self.attributes.changed(self._modules()))
+        if (table := self._send(Point.BEGIN, step, copy)) is None or not audits:
+            return
+        self.attributes.compare(
+            [pickle.loads(it) for it in {it[ATTRIBUTES] for it in table.copies() if ATTRIBUTES in it}]
+        )
+        if compares:
             found = [pickle.loads(it[DIGESTS]) for it in table.copies() if DIGESTS in it]
             self.lint.compare([of_values for of_values, _ in found])
             self.lint.compare_models([of_models for _, of_models in found])

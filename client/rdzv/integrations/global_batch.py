@@ -64,14 +64,9 @@ FREE = Fixed()
 
 
 def world_sizes(batch: Batch, fixed: Fixed) -> tuple[int, int]:
-    """Return two numbers. `kept` accepts the multiples of the first that divide the second."""
-    if fixed.workers or (fixed.micro_batch and fixed.accumulation):
-        return batch.workers, batch.workers
-    if fixed.micro_batch:
-        return 1, batch.workers * batch.accumulated
-    if fixed.accumulation:  # a micro-batch must not outgrow the script's, which may just fit into the GPU
-        return batch.workers * batch.micro_batch // batch.per_worker or 1, batch.workers * batch.micro_batch
-    return 1, batch.size
+    """Return two numbers. `kept` accepts only multiples of the first that divide the second. It may refuse some of
+    these too, which depends on the numbers that the script chooses at that size."""
+    return (batch.workers, batch.workers) if fixed.workers else (1, batch.size)
 
 
 def kept(before: Batch, now: Batch, fixed: Fixed = FREE, steps_with: Callable[[Batch], int] | None = None) -> Batch:
@@ -119,7 +114,7 @@ def _refusal(before: Batch, now: Batch, why: str) -> WorldSizeError:
     return WorldSizeError(
         f"rdzv: this training cannot continue with {now.workers} in place of {before.workers} workers. Its global "
         f"batch of {before.size} {_unit(before)} must stay, or samples would be skipped or repeated, and {why}. "
-        f"Run it with {before.workers} workers, or allow other sizes with --nnodes=MIN:MAX."
+        f"A world size of {before.workers} works."
     )
 
 

@@ -7,15 +7,16 @@ The numbers are chosen when Lightning asks the script for its training loader. T
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import DistributedSampler
 
 from rdzv.integrations import lightning_loader
-from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, kept, world_sizes
+from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
 from rdzv.integrations.lightning_loader import Batches
-from rdzv.reporting import note_world_sizes
+from rdzv.integrations.world_size import keep
 
 log = logging.getLogger("rdzv.integrations.lightning")
 
@@ -68,7 +69,8 @@ class Keeper:
             loader = trainer._data_connector._prepare_dataloader(loader, shuffle=True, mode="train")
             sampler = loader.batch_sampler.sampler
             is_known = workers == (sampler.num_replicas if type(sampler) is DistributedSampler else 1)
-        per_worker = loader.batch_sampler.batch_size if is_known else getattr(loader, "batch_size", None) or 0
+        per_worker = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
+        per_worker = per_worker or getattr(loader, "batch_size", None) or 0
         self._fixed = self._what_is_fixed(loader, is_known=is_known)
         before, now = (
             self._batch or self._before,
@@ -86,24 +88,22 @@ class Keeper:
             else:
                 batch = replace(batch, steps=steps)
         if batch.accumulated != (self._batch or now).accumulated:
-            trainer.accumulate_grad_batches = batch.accumulated
-            for name in IN_BATCHES:
-                if type(count := self._own[name]) is int and count > 0:
-                    setattr(trainer, name, -(-count * batch.accumulated // asked))
+            self._scale_options(batch.accumulated, loader)
         self._batch = batch
         return loader
 
     def _keep(self, before: Batch | None, now: Batch, steps_with: Any) -> Batch:
-        if before is not None:
-            self._request_sizes(before, now.workers)  # so that a refusal leads to a round of another size
-            now = kept(before, now, self._fixed, steps_with)
-        self._request_sizes(now, now.workers)
-        return now
+        return keep(before, now, self._fixed, steps_with, self._trainer.world_size // now.workers)
 
-    def _request_sizes(self, batch: Batch, workers: int) -> None:
-        replica = self._trainer.world_size // workers
-        multiple_of, divisor_of = world_sizes(batch, self._fixed)
-        note_world_sizes(multiple_of * replica, divisor_of * replica)
+    def _scale_options(self, accumulated: int, loader: Any) -> None:
+        trainer, asked = self._trainer, self._own["accumulate_grad_batches"]
+        trainer.accumulate_grad_batches = accumulated
+        for name in IN_BATCHES:
+            if type(count := self._own[name]) is int and count > 0:
+                setattr(trainer, name, -(-count * accumulated // asked))
+        if type(trainer.val_check_interval) is int and trainer.check_val_every_n_epoch is not None:
+            with suppress(TypeError):  # it has no length
+                trainer.val_check_interval = min(trainer.val_check_interval, len(loader))  # the last step may be short
 
     def _what_is_fixed(self, loader: Any, *, is_known: bool) -> Fixed:
         trainer, name = self._trainer, type(loader).__name__

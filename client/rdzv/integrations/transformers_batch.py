@@ -20,7 +20,8 @@ import transformers
 
 from rdzv import worker
 from rdzv.checkpoints import files
-from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer, kept, world_sizes
+from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
+from rdzv.integrations.world_size import keep
 from rdzv.reporting import note_world_sizes
 
 log = logging.getLogger("rdzv.integrations.transformers")
@@ -41,21 +42,17 @@ class Keeper:
         self.batch = Batch(
             workers=args.world_size // replica, per_worker=args.train_batch_size, asked=asked, accumulated=asked
         )
-        self._fixed, self._replica = _fixed(trainer), replica
-        if (
-            checkpoint is None
-            and self._before is not None
-            and (self._fixed.workers or not self._before.is_of(self.batch))
-        ):
+        fixed, self._own_loader = _fixed(trainer), trainer.get_train_dataloader
+        if checkpoint is None and self._before is not None and (fixed.workers or not self._before.is_of(self.batch)):
             self._before = None  # the training begins again, so any batch is right
-        if self._before is not None:
-            self._request_sizes(self._before)  # so that a refusal leads to a round of another size
-            self.batch = kept(self._before, self.batch, self._fixed, self._steps_with)
-        self._request_sizes(self.batch)
+        self.batch = keep(self._before, self.batch, fixed, self._steps_with, replica)
 
-    def _request_sizes(self, batch: Batch) -> None:
-        multiple_of, divisor_of = world_sizes(batch, self._fixed)
-        note_world_sizes(multiple_of * self._replica, divisor_of * self._replica)
+    def make_loader(self, *more: Any, **named: Any) -> Any:
+        """Stands for `get_train_dataloader`. Older trainers have taken the batch of a worker from the checkpoint."""
+        trainer = self._trainer
+        if self._before is not None and self._before.size == self.batch.size and not trainer.args.auto_find_batch_size:
+            trainer._train_batch_size = self.batch.micro_batch
+        return self._own_loader(*more, **named)
 
     def _steps_with(self, batch: Batch) -> int:
         if not self._trainer.args.dataloader_drop_last or not hasattr(self._trainer.train_dataset, "__len__"):
@@ -108,11 +105,15 @@ def keeping(trainer: Any, checkpoint: str | None) -> Iterator[Keeper | None]:
     args.gradient_accumulation_steps = batch.accumulated
     if batch.reduced:
         args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
-    trainer.set_initial_training_values = keeper.count_steps
+    stand_ins = {"set_initial_training_values": keeper.count_steps, "get_train_dataloader": keeper.make_loader}
+    replaced = {name: it for name, it in vars(trainer).items() if name in stand_ins}  # by the script
+    vars(trainer).update(stand_ins)
     try:
         yield keeper
     finally:
-        del trainer.set_initial_training_values
+        for name in stand_ins:
+            del vars(trainer)[name]
+        vars(trainer).update(replaced)
         args.per_device_train_batch_size, args.gradient_accumulation_steps = own
         if batch.reduced:
             trainer._train_batch_size = args.train_batch_size
@@ -133,7 +134,7 @@ def _fixed(trainer: Any) -> Fixed:
     workers = micro_batch = accumulation = ""
     if order in ("group_by_length", "batch_rebalance"):
         workers = f"the order of {order} depends on the number of workers"
-    if any(
+    if "get_train_dataloader" in vars(trainer) or any(
         getattr(type(trainer), it) is not getattr(stock, it) for it in ("get_train_dataloader", "_get_train_sampler")
     ):
         micro_batch = f"{type(trainer).__name__} makes its own batches"
@@ -143,7 +144,7 @@ def _fixed(trainer: Any) -> Fixed:
         micro_batch = "the trainer divides its batch among several GPUs"
     if int(transformers.__version__.split(".")[0]) < 5:
         accumulation = "Transformers before version 5 cannot change its accumulation"
-    if args.deepspeed:
+    if trainer.is_deepspeed_enabled:
         micro_batch = accumulation = "DeepSpeed has fixed its batch"
     return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation)
 

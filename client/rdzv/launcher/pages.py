@@ -236,10 +236,11 @@ class Pages:
         began = ((page.words[Word.BEGAN] - 1, rank) for rank, page in enumerate(self._pages))
         return max((it for it in began if it[0] >= 0), default=None) if round_uid == self.round_uid else None
 
-    def world_sizes(self) -> tuple[int, int] | None:
+    def world_sizes(self) -> tuple[int, int, bool] | None:
         """Return the sizes that a worker has asked for, as in `Work.world_sizes`. None: any."""
         asked = ((page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]) for page in self._pages)
-        return next((it for it in asked if 0 < it[0] <= it[1] < 1 << 32), None)
+        refuses = any(page.words[Word.REFUSES_SIZE] for page in self._pages)
+        return next(((*it, refuses) for it in asked if 0 < it[0] <= it[1] < 1 << 32), None)
 
     def forbid_steps_before(self, step: int) -> None:
         """Let a worker fail if it begins after a smaller step."""

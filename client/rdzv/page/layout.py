@@ -37,6 +37,7 @@ class Word(enum.IntEnum):
     # The world sizes at which the worker can continue its training. 0: any.
     MULTIPLE_OF = 19
     DIVISOR_OF = 20
+    REFUSES_SIZE = 21  # 1: not the present one
     # The launcher writes these two.
     STEP_MIN = 17  # a worker that begins after a smaller step fails
     PHASE_GATE = 18  # no phase begins before this instant of CLOCK_MONOTONIC (ns)

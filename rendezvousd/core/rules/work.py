@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from rendezvousd.core import shape
 from rendezvousd.core.counts import stop_due_at, update_node
-from rendezvousd.core.model import Job, Node, OfferState
+from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.work import Change, Reached, Work
 
 
@@ -25,11 +25,18 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = wait_again(job, node, now)  # its other workers still have to stop
     if group is None or job.round is None or group.round_uid != job.round.uid:
         return job
-    if work.world_sizes is not None and (before is None or before.world_sizes != work.world_sizes):
-        job = replace(job, work=replace(job.work, node_counts=shape.node_counts(job, job.round, *work.world_sizes)))
+    if work.world_sizes is not None:
+        job = _with_sizes(job, job.round, *work.world_sizes)
     if work.went_back is None or job.work.went_back_round == group.round:
         return job
     return _went_back(job, group.round, *work.went_back)
+
+
+def _with_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:
+    """A refusal is remembered, because the workers of the next round would offer that size again."""
+    if refuses:
+        job = replace(job, work=replace(job.work, refused_counts=job.work.refused_counts | {len(round_.seats)}))
+    return replace(job, work=replace(job.work, node_counts=shape.node_counts(job, round_, multiple_of, divisor_of)))
 
 
 def answered(change: Change, node: Node) -> Change:

@@ -146,8 +146,7 @@ def run_rank(train, case, folder, rank, workers, port, calls):
     try:
         model, step, schedule = train(case, folder, workers)
     except WorldSizeError:
-        multiple_of, divisor_of = page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]
-        assert case.drop_last or workers % multiple_of or divisor_of % workers, "the daemon would choose this size"
+        assert (page.words[Word.DIVISOR_OF], page.words[Word.REFUSES_SIZE]) == (case.global_batch, 1)
         os._exit(REFUSED)
     if rank == 0:
         result = {"counts": model.counts.tolist(), "seen": model.seen.tolist(), "step": step, "schedule": schedule}
