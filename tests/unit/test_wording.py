@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from rdzv.agent import messages
 from rdzv.agent.facts import DrainRequested, LeaveRequested
-from rdzv.agent.model import Assignment, Cause, Ended, Outcome, Removed, Waiting, WaitReason
+from rdzv.agent.model import Assignment, Cause, Ended, Failure, Outcome, Removed, Waiting, WaitReason
 from rdzv.output.console import wrapped
 from rdzv.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.core.explain import explain_spare
@@ -22,6 +22,7 @@ SEAT = Assignment(
     master_port=40123, master_offer_id="o",
 )  # fmt: skip
 CAUSE = Cause(kind="WORKER_FAILED", text="rank 63 on node-8 was killed: out of memory")
+FAILURE = Failure(rank=63, local_rank=7, exit_code=1, signal=0, text="KeyError: 'loss'", ended_at=0.0)
 STOP = LeaveRequested(signal=15, reason="got SIGTERM")
 HEAD = "10.20.30.40:29400"
 AWAY = f"{HEAD}: Connection refused"
@@ -43,7 +44,9 @@ LINES: dict[str, list[str]] = {
         WARNINGS + messages.preload(SlowImport(name="torch", after_s=10, left_s=None)),
         WARNINGS + messages.preload(SlowImport(name="accelerate", after_s=10, left_s=110)),
     ],
-    "fell_back": [WARNINGS + messages.fell_back()],
+    "fell_back": [WARNINGS + messages.fell_back(FAILURE)],
+    "learns_again": [messages.learns_again()],
+    "barrier_given_up": [messages.barrier_given_up(300)],
     "warming_up": [messages.warming_up(57)],
     "no_zygote": [WARNINGS + messages.no_zygote("train.py sets TORCH_SHOW_CPP_STACKTRACES")],
     "draining": [messages.draining(DrainRequested(reason="got SIGTERM", grace_s=300))],

@@ -73,7 +73,7 @@ def fell_back(failure: Failure) -> str:
 
 
 def learns_again() -> str:
-    return "the same failure came without learned imports, so workers use them again"
+    return "the same failure came without learned imports; workers use them again"
 
 
 def warming_up(left_s: float) -> str:
@@ -215,7 +215,7 @@ def daemon_given_up(endpoints: str, timeout_s: float, error: str) -> str:
 
 
 def barrier_given_up(timeout_s: float) -> str:
-    return f"all workers of this node succeeded, and others still run after {timeout_s:g} s (--exit-barrier-timeout)"
+    return f"this node's workers succeeded; others still run after {timeout_s:g} s (--exit-barrier-timeout)"
 
 
 def spare_given_up(timeout_s: float, explain: str) -> str:
