@@ -7,7 +7,8 @@ import os
 import sys
 from collections.abc import Callable
 
-from rendezvousd import aio, logging_setup
+from rendezvousd import logging_setup
+from rendezvousd.common import aio
 from rendezvousd.config.load import CannotListen, ConfigError, load
 
 AGAIN, USAGE = 1, 2  # systemd starts the daemon again after the first, and not after the second

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from rendezvousd.backports import assert_never
+from rendezvousd.common.backports import assert_never
 from rendezvousd.core.events import (
     CloseRequested,
     Event,

@@ -11,7 +11,7 @@ import selectors
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import grpc
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 

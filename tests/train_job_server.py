@@ -12,7 +12,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
-from rdzv.launcher.train_job import CA_FILE, TOKEN_FILE, URL
+from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL
 from tests.certificates import make_certificates
 
 PATH = "/apis/trainer.kubeflow.org/v1alpha1/namespaces/default/trainjobs/train/status"

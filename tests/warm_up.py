@@ -11,7 +11,7 @@ from hypothesis import find, strategies
 # Collecting the tests does not import these.
 MODULES = (
     "rendezvousd.app.process",
-    "rdzv.launcher.launcher",
+    "rdzv.node.launcher.launcher",
     "sklearn.datasets",
     "transformers.trainer",
     "pytorch_lightning",

@@ -8,15 +8,15 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from rdzv.agent.exit_codes import RUN_AGAIN, USAGE, in_style
+from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE, in_style
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rdzv.cli.options import Options
-    from rdzv.launcher.launcher import Launcher
-    from rdzv.output.console import Console
-    from rdzv.output.terminal import Terminal
+    from rdzv.node.cli.options import Options
+    from rdzv.node.launcher.launcher import Launcher
+    from rdzv.node.output.console import Console
+    from rdzv.node.output.terminal import Terminal
 
 OUTCOME_FILE_S = 10.0  # to write it; the file system may hang
 STOPPED_BY = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -27,9 +27,9 @@ def main() -> int:
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
-    from rdzv.cli import nesting
-    from rdzv.cli.devices import BrokenHost
-    from rdzv.cli.options import UsageError, parse
+    from rdzv.node.cli import nesting
+    from rdzv.node.cli.devices import BrokenHost
+    from rdzv.node.cli.options import UsageError, parse
 
     outer = nesting.leave_outer_job(os.environ)
     try:
@@ -44,23 +44,23 @@ def main() -> int:
     if outer:
         from dataclasses import replace
 
-        from rdzv.agent.messages import nested
+        from rdzv.node.agent.messages import nested
 
         options = replace(options, notes=(nested(outer), *options.notes))
     # Some schedulers send a warning to all processes of a node. Workers inherit that they ignore it.
     for warning in {signal.Signals[name] for name in options.drain_signals} - set(STOPPED_BY):
         signal.signal(warning, signal.SIG_IGN)
-    from rdzv.processes.interpreter import problem
+    from rdzv.node.processes.interpreter import problem
 
     if text := problem(options, os.environ):
         print(f"rdzvrun: error: {text}", file=sys.stderr)
         return USAGE
-    from rdzv.launcher.launcher import Launcher
-    from rendezvousd import aio
+    from rdzv.node.launcher.launcher import Launcher
+    from rendezvousd.common import aio
 
     make: Callable[..., Launcher] = Launcher
     if options.self_test:
-        from rdzv.launcher.self_test.node import SelfTestNode, for_self_test
+        from rdzv.node.launcher.self_test.node import SelfTestNode, for_self_test
 
         options, make = for_self_test(options), SelfTestNode
     aio.run(run_node(options, began_at, make, _terminal if os.isatty(2) else None))
@@ -72,9 +72,9 @@ def run_joined() -> None:
     import socket
     from functools import partial
 
-    from rdzv.cli.options import parse
-    from rdzv.launcher.joined import JoinedNode
-    from rendezvousd import aio
+    from rdzv.node.cli.options import parse
+    from rdzv.node.launcher.joined import JoinedNode
+    from rendezvousd.common import aio
 
     began_at = time.monotonic()
     fd, pid, *argv = sys.argv[1:]
@@ -102,7 +102,7 @@ def _fill_stdio() -> None:
 
 
 def _terminal() -> Terminal:
-    from rdzv.output.terminal import Terminal
+    from rdzv.node.output.terminal import Terminal
 
     return Terminal()
 
@@ -114,17 +114,17 @@ async def run_node(
     line; None: without one."""
     from dataclasses import replace
 
-    from rdzv.agent import messages
-    from rdzv.agent.orders import LogLine, Topic
-    from rdzv.daemon.driver import CallbackFailed
-    from rdzv.hosting.host_plan import find_meeting
-    from rdzv.hosting.host_rule import CannotHost
-    from rdzv.hosting.own_daemon import NotServing
     from rdzv.net import credentials
     from rdzv.net.node_name import host_name
-    from rdzv.output.console import Console
-    from rdzv.output.writer import Writer
-    from rdzv.processes.spawner_process import SpawnError
+    from rdzv.node.agent import messages
+    from rdzv.node.agent.orders import LogLine, Topic
+    from rdzv.node.connection.driver import CallbackFailed
+    from rdzv.node.hosting.host_plan import find_meeting
+    from rdzv.node.hosting.host_rule import CannotHost
+    from rdzv.node.hosting.own_daemon import NotServing
+    from rdzv.node.output.console import Console
+    from rdzv.node.output.writer import Writer
+    from rdzv.node.processes.spawner_process import SpawnError
 
     job = options.run_id or str(options.arbiter or options.endpoints[0])
     credentials.use(options.rdzv_conf.credentials)
@@ -162,9 +162,9 @@ async def run_node(
 
 async def _write_outcome(path: str, code: int, console: Console) -> None:
     """Write the exit code to a file. The nodes of a job may share it, and all write the same."""
-    from rdzv.agent import messages
-    from rdzv.agent.orders import LogLine, Topic
     from rdzv.net.run_blocking import run_blocking
+    from rdzv.node.agent import messages
+    from rdzv.node.agent.orders import LogLine, Topic
 
     def write() -> None:
         with open(path, "w") as file:

@@ -26,7 +26,7 @@ def create_handler(params: Any) -> Any:
 
     The handler connects to a daemon at its first rendezvous.
     """
-    from rdzv.agent.exit_codes import USAGE
+    from rdzv.node.agent.exit_codes import USAGE
     from rdzv.torch_agent.exits import failed
     from rdzv.torch_agent.handler import Handler
     from rdzv.torch_agent.settings import settings

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 import rendezvousd
-from rendezvousd import aio
 from rendezvousd.app.event_log import logging_events
 from rendezvousd.app.garbage import keep_collector_away
 from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
 from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
+from rendezvousd.common import aio
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits

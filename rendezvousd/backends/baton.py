@@ -14,11 +14,11 @@ import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from rendezvousd import aio
 from rendezvousd.backends.folder_files import Files
+from rendezvousd.common import aio
+from rendezvousd.common.folder_tree import FolderError, hangs
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.lease_math import CLOCK_RATE
-from rendezvousd.folder_tree import FolderError, hangs
 
 NO_STATE = "none"
 # Marks of a baton that no daemon holds. After ENDED, the tree may be removed. REMOVED: it is being removed.

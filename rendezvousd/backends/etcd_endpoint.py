@@ -11,8 +11,8 @@ from typing import Any, Generic, TypeVar
 
 import grpc
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble, classify, stale_token
+from rendezvousd.common import aio
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rendezvousd import folder_tree
-from rendezvousd.hints import Hint
+from rendezvousd.common import folder_tree
+from rendezvousd.common.hints import Hint
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ import msgspec
 
 from rendezvousd.backends.baton import NO_STATE, Baton
 from rendezvousd.backends.folder_files import Files
-from rendezvousd.folder_tree import MAJOR, MINOR, FolderError, describe
+from rendezvousd.common.folder_tree import MAJOR, MINOR, FolderError, describe
 
 log = logging.getLogger(__name__)
 

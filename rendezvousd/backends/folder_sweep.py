@@ -9,8 +9,8 @@ import secrets
 import shutil
 import time
 
-from rendezvousd import folder_tree
 from rendezvousd.backends.baton import ENDED, REMOVED, newest
+from rendezvousd.common import folder_tree
 
 KEPT_S = 3600.0  # far more than an outcome is kept, because the file server has its own clock
 LOOKS_MAX = 64  # each job adds one tree, so this keeps up

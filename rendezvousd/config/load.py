@@ -14,6 +14,7 @@ from typing import Any, NoReturn
 
 import rendezvousd
 from rendezvousd import legacy
+from rendezvousd.common.text_files import read_text
 from rendezvousd.config.options import (
     CLIENT_VARIABLES,
     CONFIG_VARIABLE,
@@ -29,7 +30,6 @@ from rendezvousd.config.options import (
 )
 from rendezvousd.core.lease_math import LEASE_MAX_S
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.text_files import read_text
 
 EPILOG = f"""\
 examples:
@@ -115,7 +115,7 @@ def _merged(*sources: Mapping[str, _Given]) -> tuple[dict[str, _Given], list[str
 
 def _secured(config: Config, environ: Mapping[str, str]) -> Config:
     """Return the configuration with a token file, which is made if there is none."""
-    from rendezvousd.config.token_file import default_path, make_token_file  # most daemons start without
+    from rendezvousd.common.token_file import default_path, make_token_file  # most daemons start without
 
     if config.token_file:
         return config
@@ -330,7 +330,7 @@ def _check_tls(ca: tuple[str, str], cert: tuple[str, str], key: tuple[str, str])
     for option, path in (ca, cert, key):
         _check_file(option, path)
     if ca[1] or cert[1]:
-        from rendezvousd.config.tls_files import find_problem  # most daemons use no TLS
+        from rendezvousd.common.tls_files import find_problem  # most daemons use no TLS
 
         if problem := find_problem(ca, cert, key):
             raise ConfigError(problem)

@@ -6,7 +6,7 @@ expired waits, the root cause of a broken round, the end of the job, growth, sea
 
 from __future__ import annotations
 
-from rendezvousd.backports import assert_never
+from rendezvousd.common.backports import assert_never
 from rendezvousd.core.events import (
     CloseRequested,
     Event,

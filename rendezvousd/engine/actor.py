@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from rendezvousd import aio
 from rendezvousd.backends.base import Backend, Shared
+from rendezvousd.common import aio
 from rendezvousd.core.assignment import active_round_uid, urgent
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost

@@ -13,7 +13,7 @@ from typing import Any
 
 from aiohttp import web
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.config.load import Address, CannotListen
 from rendezvousd.core.errors import NoSuchJob, NotLeader, Refusal
 from rendezvousd.core.model import Job

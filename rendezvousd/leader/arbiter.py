@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from rendezvousd.backends.base import DurableBackend, DurableStores
-from rendezvousd.hints import Hint
+from rendezvousd.common.hints import Hint
 
 
 class Storage(Protocol):

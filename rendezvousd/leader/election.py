@@ -19,10 +19,10 @@ import logging
 import time
 from collections.abc import AsyncIterator
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd import DEFAULT_PREFIX
 from rendezvousd.backends.etcd_client import EtcdClient, pauses_s
 from rendezvousd.backends.etcd_errors import EtcdCompacted, EtcdError, EtcdRefused, lease_ended
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 

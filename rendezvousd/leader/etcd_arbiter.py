@@ -18,14 +18,14 @@ from typing import Any
 from rendezvousd.backends.etcd import BYTES_MAX, EtcdBackend, deposed, leads, to_delete
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
 from rendezvousd.backends.etcd_store import EtcdStores
+from rendezvousd.common.hints import Hint
+from rendezvousd.common.text_files import read_ascii, read_text
+from rendezvousd.common.tls_files import ca_warning
 from rendezvousd.config.load import ConfigError, EtcdOptions
-from rendezvousd.config.tls_files import ca_warning
 from rendezvousd.core.lease_math import leader_overlap_s
 from rendezvousd.etcd_pb import etcd_pb2 as pb
-from rendezvousd.hints import Hint
 from rendezvousd.leader.arbiter import STORES, Storage
 from rendezvousd.leader.election import Election, Term, takeover_s
-from rendezvousd.text_files import read_ascii, read_text
 
 log = logging.getLogger("rendezvousd.leadership")
 

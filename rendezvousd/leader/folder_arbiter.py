@@ -9,15 +9,15 @@ import os
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 
-from rendezvousd import aio, folder_tree
 from rendezvousd.backends.baton import ENDED, FREE, MARGIN, Baton
 from rendezvousd.backends.folder import FolderBackend, FolderStores
 from rendezvousd.backends.folder_files import Files, Lane
 from rendezvousd.backends.folder_state import Tables
 from rendezvousd.backends.folder_sweep import sweep
+from rendezvousd.common import aio, folder_tree
+from rendezvousd.common.hints import Hint
 from rendezvousd.config.load import Config, ConfigError
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.hints import Hint
 from rendezvousd.leader.arbiter import Storage
 from rendezvousd.leader.election import CAMPAIGN_S, boottime, first_error
 

@@ -18,9 +18,9 @@ from typing import TypeAlias
 
 import msgspec
 
-from rendezvousd import aio
 from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.history import Activity, JobEvent
 from rendezvousd.core.model import Job, JobUid

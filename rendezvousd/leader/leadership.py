@@ -14,9 +14,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from rendezvousd import aio
 from rendezvousd.backends.base import Shared, Stores
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common import aio
 from rendezvousd.config.load import Address, Config
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.engine.actor import Engine

@@ -14,8 +14,9 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from rendezvousd import aio
 from rendezvousd.backends.base import Stored
+from rendezvousd.common import aio
+from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
 from rendezvousd.config.load import Config
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
@@ -25,7 +26,6 @@ from rendezvousd.core.rules import hand_over
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import NodeLease
-from rendezvousd.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
 from rendezvousd.leader.arbiter import Storage
 from rendezvousd.leader.election import first_error
 

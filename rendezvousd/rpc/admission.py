@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit

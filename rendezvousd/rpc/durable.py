@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.core.errors import LimitExceeded, Refusal, StillLearning
 from rendezvousd.core.kv import shown
 from rendezvousd.core.kv_journal import Batch, Journal

@@ -12,7 +12,7 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 
 LOOPBACK = "127.0.0.1"
 FILES = 3  # descriptors of this process for each connection to gRPC

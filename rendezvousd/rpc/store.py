@@ -16,8 +16,9 @@ from weakref import WeakValueDictionary
 
 import grpc
 
-from rendezvousd import aio, legacy
+from rendezvousd import legacy
 from rendezvousd.backends.base import Stores
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
 from rendezvousd.core.model import JobUid

@@ -10,8 +10,8 @@ from typing import Any, TypeAlias
 
 import grpc
 
-from rendezvousd.config.tls_files import ca_warning, find_problem
-from rendezvousd.text_files import plain_pem, read_ascii
+from rendezvousd.common.text_files import plain_pem, read_ascii
+from rendezvousd.common.tls_files import ca_warning, find_problem
 
 log = logging.getLogger(__name__)
 

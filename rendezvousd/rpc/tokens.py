@@ -20,8 +20,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
-from rendezvousd.text_files import read_text
-from rendezvousd.token_lines import COMMON_NAME, fields_of, has_header, names_certificates
+from rendezvousd.common.text_files import read_text
+from rendezvousd.common.token_lines import COMMON_NAME, fields_of, has_header, names_certificates
 
 log = logging.getLogger("rendezvousd.tokens")
 

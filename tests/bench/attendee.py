@@ -8,11 +8,11 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 
-from rdzv.agent import facts, model, orders
-from rdzv.agent import step as agents
-from rdzv.daemon.convert import Identity
-from rdzv.daemon.session import Session
 from rdzv.net.endpoints import parse_endpoint
+from rdzv.node.agent import facts, model, orders
+from rdzv.node.agent import step as agents
+from rdzv.node.connection.convert import Identity
+from rdzv.node.connection.session import Session
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
 

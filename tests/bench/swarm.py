@@ -27,7 +27,7 @@ import grpc
 import psutil
 import uvloop
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed
 from tests.bench.streams import Http2Connection, connect

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterable, Iterator
 
-from rdzv.cli import arguments
+from rdzv.node.cli import arguments
 from rdzv.operator import command_line
 from rendezvousd.config import load as config
 

@@ -14,7 +14,7 @@ import tomli
 import yaml
 
 import rdzv
-from rdzv.cli import arguments
+from rdzv.node.cli import arguments
 from rdzv.operator import command_line
 from rendezvousd.rpc import tokens
 from tests.paths import ROOT

@@ -9,8 +9,8 @@ from functools import reduce
 
 import pytest
 
-from rdzv.cli.option_table import ARGUMENTS
-from rdzv.cli.options import parse
+from rdzv.node.cli.option_table import ARGUMENTS
+from rdzv.node.cli.options import parse
 from rendezvousd.config.load import load
 from rendezvousd.config.options import OPTIONS, Config
 from tests.docs.pages import PAGES
@@ -26,21 +26,21 @@ BACKENDS = {
 }
 # A page, its words with {} for the value, and the constant: a module and the attributes below it.
 CONSTANTS = [
-    ("rdzvrun", "until the daemon is {} old", "rdzv.hosting.hosting:STALE_NAME_S"),
-    ("rdzvrun", "but split after {}", "rdzv.output.line_prefixer:LINE_MAX"),
-    ("rdzvrun", "The launcher keeps {}", "rdzv.output.writer:PENDING_MAX"),
-    ("rdzvrun", "gives up after {} without progress", "rdzv.output.writer:STALL_S"),
-    ("rdzvrun", "when it changes, and every {}", "rdzv.output.wait:AGAIN_S"),
-    ("rdzvrun", "has not ended {} later", "rdzv.output.folding:HELD_S"),
-    ("rdzvrun", "the other workers have {} to end", "rdzv.agent.first_failure:WAIT_S"),
-    ("rdzvrun", "or its last {} lines", "rdzv.output.failure_report:_LAST_LINES"),
-    ("rdzvrun", "or after {} if the worker failed", "rdzv.processes.bare.spawner:LEFTOVER_S"),
-    ("rdzvrun", "`rdzvrun` waits {} for it", "rdzv.processes.bare.kill_tree:SWEEP_S"),
-    ("rdzvrun", "| {} S, or `--start-timeout`", "rdzv.agent.progress_watch:FIRST_STEPS_FACTOR"),
-    ("rdzvrun", "so far, and at least {}", "rdzv.agent.progress_watch:LEARNT_MIN_S"),
+    ("rdzvrun", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
+    ("rdzvrun", "but split after {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
+    ("rdzvrun", "The launcher keeps {}", "rdzv.node.output.writer:PENDING_MAX"),
+    ("rdzvrun", "gives up after {} without progress", "rdzv.node.output.writer:STALL_S"),
+    ("rdzvrun", "when it changes, and every {}", "rdzv.node.output.wait:AGAIN_S"),
+    ("rdzvrun", "has not ended {} later", "rdzv.node.output.folding:HELD_S"),
+    ("rdzvrun", "the other workers have {} to end", "rdzv.node.agent.first_failure:WAIT_S"),
+    ("rdzvrun", "or its last {} lines", "rdzv.node.output.failure_report:_LAST_LINES"),
+    ("rdzvrun", "or after {} if the worker failed", "rdzv.bare.spawner:LEFTOVER_S"),
+    ("rdzvrun", "`rdzvrun` waits {} for it", "rdzv.bare.kill_tree:SWEEP_S"),
+    ("rdzvrun", "| {} S, or `--start-timeout`", "rdzv.node.agent.progress_watch:FIRST_STEPS_FACTOR"),
+    ("rdzvrun", "so far, and at least {}", "rdzv.node.agent.progress_watch:LEARNT_MIN_S"),
     ("rdzvrun", "what their workers do, within {}", "rendezvousd.core.rules.hangs:REPLIES_S"),
-    ("rdzvrun", "1, 2, 4, ... {}", "rdzv.agent.round_facts:PAUSE_MAX_S"),
-    ("zygote", "restarts for it, for {} at most", "rdzv.agent.rules:WARM_UP_S"),
+    ("rdzvrun", "1, 2, 4, ... {}", "rdzv.node.agent.round_facts:PAUSE_MAX_S"),
+    ("zygote", "restarts for it, for {} at most", "rdzv.node.agent.rules:WARM_UP_S"),
     ("daemon", "it keeps {} events", "rendezvousd.app.event_log:WAITING_MAX"),
     ("daemon", "together send {} reports", "rendezvousd.core.lease_math:HEARTBEATS_PER_S"),
     ("daemon", "Above {} nodes the reply", "rendezvousd.engine.delivery:SMALL_MAX"),
@@ -50,12 +50,12 @@ CONSTANTS = [
     ("daemon", "| {} a second", "rendezvousd.rpc.admission:QUICK_REFUSALS"),
     ("daemon-loss", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
     ("daemon-loss", "round trip of {}", "rendezvousd.core.lease_math:ROUND_TRIP_S"),
-    ("operations", "`join_timeout` ({})", "rdzv.cli.rdzv_conf:DEFAULT_JOIN_S"),
-    ("failover", "(etcd: {};", "rdzv.hosting.meeting:ETCD_TTL_S"),
-    ("failover", "folder: {}, on Lustre", "rendezvousd.folder_tree:TTL_S"),
-    ("failover", "on Lustre {})", "rendezvousd.folder_tree:LUSTRE_TTL_S"),
-    ("failover", "nothing answers for {}", "rdzv.hosting.host_plan:ETCD_START_S"),
-    ("failover", "address {} times a second", "rendezvousd.hints:HINTS_PER_S"),
+    ("operations", "`join_timeout` ({})", "rdzv.node.cli.rdzv_conf:DEFAULT_JOIN_S"),
+    ("failover", "(etcd: {};", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
+    ("failover", "folder: {}, on Lustre", "rendezvousd.common.folder_tree:TTL_S"),
+    ("failover", "on Lustre {})", "rendezvousd.common.folder_tree:LUSTRE_TTL_S"),
+    ("failover", "nothing answers for {}", "rdzv.node.hosting.host_plan:ETCD_START_S"),
+    ("failover", "address {} times a second", "rendezvousd.common.hints:HINTS_PER_S"),
 ]
 
 
@@ -125,7 +125,7 @@ def test_the_settings_of_a_job():
 
 @pytest.mark.parametrize(("page", "words", "constant"), CONSTANTS)
 def test_a_number_in_a_sentence_is_that_of_the_code(page, words, constant, monkeypatch):
-    monkeypatch.syspath_prepend(ROOT / "client/rdzv/processes/bare")  # its programs import each other by name
+    monkeypatch.syspath_prepend(ROOT / "client/rdzv/bare")  # its programs import each other by name
     text = " ".join((ROOT / "docs" / f"{page}.md").read_text().split())
     found = re.search(VALUE.join(map(re.escape, words.split("{}"))), text)
     module, _, attributes = constant.partition(":")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import rdzv
-from rdzv.cli.rdzv_conf import KEYS
+from rdzv.node.cli.rdzv_conf import KEYS
 from rdzv.operator.command_line import options as operator_options
 from rendezvousd import legacy
 from tests.chaos import sandbox

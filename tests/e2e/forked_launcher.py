@@ -5,25 +5,25 @@ import sys
 from multiprocessing import Pipe
 
 from rdzv import run
-from rdzv.processes.bare import proc_title
+from rdzv.bare import proc_title
 from tests.forked import Server
 
 # Records the signals and limits of the launcher when it is imported, so no module of the list may import it.
-AFTER_THE_FORK = "rdzv.processes.spawner_process"
+AFTER_THE_FORK = "rdzv.node.processes.spawner_process"
 MODULES = [
     __name__,
     "importlib.metadata",
-    "rdzv.agent.step",
-    "rdzv.cli.nesting",
-    "rdzv.cli.options",
-    "rdzv.daemon.convert",
-    "rdzv.daemon.session",
-    "rdzv.hosting.host_plan",
-    "rdzv.hosting.moving",
-    "rdzv.launcher.draining",
-    "rdzv.output.console",
-    "rdzv.output.failure_report",
-    "rdzv.output.stdio",
+    "rdzv.node.agent.step",
+    "rdzv.node.cli.nesting",
+    "rdzv.node.cli.options",
+    "rdzv.node.connection.convert",
+    "rdzv.node.connection.session",
+    "rdzv.node.hosting.host_plan",
+    "rdzv.node.hosting.moving",
+    "rdzv.node.launcher.draining",
+    "rdzv.node.output.console",
+    "rdzv.node.output.failure_report",
+    "rdzv.node.output.stdio",
 ]
 # The launcher sets the variables before it imports gRPC.
 _server = Server(MODULES, GRPC_VERBOSITY="ERROR", GRPC_DNS_RESOLVER="native")

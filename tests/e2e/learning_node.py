@@ -6,9 +6,9 @@ import sys
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 
-from rdzv.launcher.worker_env import VARIES
-from rdzv.processes.facts import Learning, NotPreloaded, WorkerExited, ZygoteEnded, ZygotePlan
-from rdzv.processes.supervisor import Supervisor
+from rdzv.node.launcher.worker_env import VARIES
+from rdzv.node.processes.facts import Learning, NotPreloaded, WorkerExited, ZygoteEnded, ZygotePlan
+from rdzv.node.processes.supervisor import Supervisor
 from tests.e2e.processes_harness import marked, until
 from tests.e2e.zygote_node import WarmNode
 

@@ -9,8 +9,8 @@ import resource
 import signal
 import sys
 
-from rdzv.processes.facts import ProcessFact, WorkerCommand
-from rdzv.processes.supervisor import Supervisor
+from rdzv.node.processes.facts import ProcessFact, WorkerCommand
+from rdzv.node.processes.supervisor import Supervisor
 
 
 async def main(mode: str, argv: list[str]) -> None:

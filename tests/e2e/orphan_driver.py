@@ -10,9 +10,9 @@ import os
 import sys
 from pathlib import Path
 
-from rdzv.processes.bare import proc_tree
-from rdzv.processes.facts import ProcessFact, WorkerCommand, ZygotePlan
-from rdzv.processes.supervisor import Supervisor
+from rdzv.bare import proc_tree
+from rdzv.node.processes.facts import ProcessFact, WorkerCommand, ZygotePlan
+from rdzv.node.processes.supervisor import Supervisor
 from tests.e2e.processes_harness import zygote_among
 
 DIFFICULT = str(Path(__file__).with_name("difficult_worker.py"))

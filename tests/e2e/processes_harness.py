@@ -15,9 +15,9 @@ from typing import TypeVar
 
 import psutil
 
-from rdzv.processes.facts import ProcessFact, WorkerCommand
-from rdzv.processes.supervisor import Supervisor
-from rendezvousd import aio
+from rdzv.node.processes.facts import ProcessFact, WorkerCommand
+from rdzv.node.processes.supervisor import Supervisor
+from rendezvousd.common import aio
 
 F = TypeVar("F", bound=ProcessFact)
 

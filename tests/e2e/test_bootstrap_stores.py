@@ -17,13 +17,13 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes import stores
-from rdzv.processes.bare import proc_tree
-from rdzv.processes.facts import HelperEnded
-from rdzv.processes.ports import NoPort
-from rdzv.processes.spawner_process import SpawnError
-from rdzv.processes.stores import StoreServer, StoresUnavailable
-from rendezvousd import aio
+from rdzv import bare
+from rdzv.bare import proc_tree
+from rdzv.node.processes.facts import HelperEnded
+from rdzv.node.processes.ports import NoPort
+from rdzv.node.processes.spawner_process import SpawnError
+from rdzv.node.processes.stores import StoreServer, StoresUnavailable
+from rendezvousd.common import aio
 from tests import needs
 from tests.e2e import harness
 from tests.e2e.harness import JobHarness
@@ -179,7 +179,7 @@ def test_a_store_needs_only_a_small_part_of_torch() -> None:
 def test_if_the_part_cannot_be_loaded_the_whole_of_torch_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, missing: str
 ) -> None:
-    setting = REFUSES.format(folder=str(Path(stores.__file__).with_name("bare"))) + PARTS_MISSING[missing]
+    setting = REFUSES.format(folder=str(Path(bare.__file__).parent)) + PARTS_MISSING[missing]
     script(tmp_path / "sitecustomize.py", [setting])
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
 

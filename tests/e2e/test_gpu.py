@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.cli.devices import count_devices
+from rdzv.node.cli.devices import count_devices
 from tests.e2e.harness import STAND_IN, WORKERS, JobHarness
 
 GPUS = count_devices("gpu", os.environ)

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.launcher.pages import WorkerPage
+from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import FACTS, FACTS_BYTES, PATH, Sigterm, Word
 from tests.paths import ROOT
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv import processes
-from rdzv.agent.exit_codes import RUN_AGAIN
+import rdzv.bare
+from rdzv.node.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import TOGETHER, JobHarness
 from tests.slow import slow
 
@@ -90,4 +90,4 @@ def test_workers_of_an_older_python_start_without_a_zygote(jobs: JobHarness) -> 
 
 @pytest.mark.parametrize("name", ["store_server", "bare_torch", "wire"])
 def test_code_that_an_older_python_runs_has_its_syntax(name: str) -> None:
-    ast.parse((Path(processes.__file__).with_name("bare") / f"{name}.py").read_text(), feature_version=(3, 9))
+    ast.parse(Path(rdzv.bare.__file__).with_name(f"{name}.py").read_text(), feature_version=(3, 9))

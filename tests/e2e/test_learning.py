@@ -10,8 +10,8 @@ import zipfile
 import psutil
 import pytest
 
-from rdzv.processes.bare.preload.tested import UNTESTED
-from rdzv.processes.facts import WorkerExited
+from rdzv.bare.preload.tested import UNTESTED
+from rdzv.node.processes.facts import WorkerExited
 from tests.e2e.learning_node import install, play
 from tests.e2e.processes_harness import marked, script, until
 from tests.wire.ctl import Rdzvctl

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from tests.e2e import difficult_worker
 from tests.e2e.processes_harness import LIMIT_S, comm, marked, state, until
 from tests.in_thread import in_thread

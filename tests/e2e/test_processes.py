@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes import supervisor
-from rdzv.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
-from rendezvousd import aio
+from rdzv.node.processes import supervisor
+from rdzv.node.processes.facts import HelperEnded, SpawnerEnded, SpawnFailed, WorkerExited
+from rendezvousd.common import aio
 from tests.e2e import difficult_worker
 from tests.e2e.processes_harness import LIMIT_S, fds, marked, node, own_descriptors, script, until
 from tests.in_thread import in_thread

@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from rdzv.processes.bare import proc_tree
-from rdzv.processes.facts import SpawnFailed, WorkerExited
+from rdzv.bare import proc_tree
+from rdzv.node.processes.facts import SpawnFailed, WorkerExited
 from tests.e2e.processes_harness import cmdline, marked, until
 from tests.e2e.zygote_node import WarmNode, warm
 

@@ -11,14 +11,14 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from rdzv.agent.exit_codes import RUN_AGAIN
+from rdzv.node.agent.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness
 
 # rdzvrun with a bug in a callback, which a signal triggers
 WITH_BUG = """
 import signal
 from rdzv import run
-from rdzv.daemon.driver import NodeDriver
+from rdzv.node.connection.driver import NodeDriver
 
 start = NodeDriver._start
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes.facts import LeftBehind, SpawnerEnded, WorkerExited
+from rdzv.node.processes.facts import LeftBehind, SpawnerEnded, WorkerExited
 from tests.e2e import difficult_worker
 from tests.e2e.processes_harness import cmdline, comm, marked, node, state, until
 

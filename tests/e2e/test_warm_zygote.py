@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes.facts import (
+from rdzv.node.processes.facts import (
     NotPreloaded,
     WorkerExited,
     ZygoteEnded,

@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes.bare import proc_tree
-from rdzv.processes.facts import (
+from rdzv.bare import proc_tree
+from rdzv.node.processes.facts import (
     HelperEnded,
     NotPreloaded,
     SlowImport,
@@ -25,7 +25,7 @@ from rdzv.processes.facts import (
     WorkerExited,
     ZygoteEnded,
 )
-from rendezvousd import aio
+from rendezvousd.common import aio
 from tests.e2e import difficult_worker
 from tests.e2e.harness import JobHarness
 from tests.e2e.processes_harness import (

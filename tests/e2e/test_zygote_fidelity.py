@@ -18,9 +18,9 @@ from typing import IO, Any, TypeAlias
 
 import pytest
 
-from rdzv.processes.facts import WorkerCommand, WorkerExited, ZygoteEnded, ZygotePlan
-from rdzv.processes.supervisor import Supervisor
-from rendezvousd import aio
+from rdzv.node.processes.facts import WorkerCommand, WorkerExited, ZygoteEnded, ZygotePlan
+from rdzv.node.processes.supervisor import Supervisor
+from rendezvousd.common import aio
 from tests.e2e.fidelity.cases import SCRIPTS
 from tests.e2e.processes_harness import LIMIT_S
 from tests.paths import ROOT

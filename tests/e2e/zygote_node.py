@@ -9,12 +9,12 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from rdzv.processes.facts import (
+from rdzv.node.processes.facts import (
     HelperEnded,
     WorkerCommand,
     ZygotePlan,
 )
-from rdzv.processes.supervisor import Supervisor
+from rdzv.node.processes.supervisor import Supervisor
 from tests.e2e.processes_harness import (
     LIMIT_S,
     SupervisedNode,

@@ -21,8 +21,8 @@ from pathlib import Path
 
 from google.protobuf.json_format import MessageToDict
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd_client import prefix_end
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon

@@ -20,6 +20,7 @@ from rendezvousd.v1 import rendezvous_pb2, store_pb2
 
 ROOT = Path(rdzv.__file__).parents[2]
 IS_FIRST = not (ROOT / "client/rdzv/ctl.py").exists()  # release 0.1 had other modules, and no tools for operators
+NODE = "rdzv.node" if (ROOT / "client/rdzv/node").is_dir() else "rdzv"  # since 0.4
 VARIABLE = re.compile(r"\b(?:[A-Z]+(?:_[A-Z]+)+|RANK)\b")
 
 
@@ -61,7 +62,7 @@ def _object(path, it):
 
 
 def options():
-    cli = "rdzv" if IS_FIRST else "rdzv.cli"
+    cli = "rdzv" if IS_FIRST else f"{NODE}.cli"
     arguments = import_module(f"{cli}.arguments")
     config = daemon_module("config.load", "config")
     yield from _parser("rendezvousd", config._parser() if IS_FIRST else config.parser())
@@ -144,7 +145,7 @@ def http():
 
 
 def exit_codes():
-    for name in ("rendezvousd.core.exit_codes", "rdzv.agent.exit_codes", "rendezvousd.cli"):
+    for name in ("rendezvousd.core.exit_codes", f"{NODE}.agent.exit_codes", "rendezvousd.cli"):
         yield from (f"exit {key} = {it}" for key, it in vars(import_module(name)).items() if type(it) is int)
     yield from (f"exit rdzvctl {it.name} = {it.value}" for it in import_module("rdzv.operator.failures").ExitCode)
 

@@ -12,8 +12,8 @@ import random
 import pytest
 
 from rdzv import stopping
-from rdzv.agent import agreed_stop as node
-from rdzv.launcher.pages import Pages
+from rdzv.node.agent import agreed_stop as node
+from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.core.rules import agreed_stop as daemon
 from tests.sim.agreed_stop.world import Schedule
 from tests.sim.test_mutations import Mutation, mutated

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv import reporting
-from rdzv.agent import progress_watch
-from rdzv.agent.progress_watch import TICK_S, Limits, ProgressWatch
-from rdzv.launcher.pages import WorkerPage
+from rdzv.node.agent import progress_watch
+from rdzv.node.agent.progress_watch import TICK_S, Limits, ProgressWatch
+from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import NO_STEP, WAITS, Word
 from rendezvousd.core import excuses
 from rendezvousd.core.hang import Collective

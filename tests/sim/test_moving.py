@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.agent import left_out
+from rdzv.node.agent import left_out
 from rendezvousd.core.rules import hand_over, node_loss
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.test_mutations import mutated

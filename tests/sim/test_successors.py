@@ -8,12 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv.agent.candidacy import Candidate, Role, role
-from rdzv.agent.model import JobWatermark
-from rdzv.daemon import leader_watch
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
-from rendezvousd.hints import HINTS_PER_S, Hint
+from rdzv.node.agent.candidacy import Candidate, Role, role
+from rdzv.node.agent.model import JobWatermark
+from rdzv.node.connection import leader_watch
+from rendezvousd.common.hints import HINTS_PER_S, Hint
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.sim.baton.files import FileServer, SimFiles
 from tests.simloop import simulate

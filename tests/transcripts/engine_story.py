@@ -7,8 +7,8 @@ import contextlib
 
 from msgspec.structs import replace
 
-from rdzv.daemon.split_brain import LeaderIdentity
 from rdzv.net.endpoints import Endpoint
+from rdzv.node.connection.split_brain import LeaderIdentity
 from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
 from rendezvousd.core.assignment import active_round_uid, desired_state

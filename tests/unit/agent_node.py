@@ -6,11 +6,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from rdzv.agent.facts import DesiredStateReceived, Fact, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
-from rdzv.agent.model import Assignment, DesiredState, JobWatermark, Status, Waiting, WaitReason
-from rdzv.agent.orders import Order
-from rdzv.agent.step import Config, begin, step
-from rendezvousd.backports import Self
+from rdzv.node.agent.facts import DesiredStateReceived, Fact, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
+from rdzv.node.agent.model import Assignment, DesiredState, JobWatermark, Status, Waiting, WaitReason
+from rdzv.node.agent.orders import Order
+from rdzv.node.agent.step import Config, begin, step
+from rendezvousd.common.backports import Self
 
 T = TypeVar("T")
 GATHERING = Waiting(reason=WaitReason.GATHERING)

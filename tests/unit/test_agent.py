@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from rdzv.agent.exit_codes import RUN_AGAIN
-from rdzv.agent.facts import (
+from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rdzv.node.agent.facts import (
     DaemonAway,
     DesiredStateReceived,
     MasterReached,
@@ -18,8 +18,8 @@ from rdzv.agent.facts import (
     WorkerEnded,
     WorkersStarted,
 )
-from rdzv.agent.model import Cause, Ended, Outcome, Waiting, WaitReason, WorkerGroupPhase
-from rdzv.agent.orders import (
+from rdzv.node.agent.model import Cause, Ended, Outcome, Waiting, WaitReason, WorkerGroupPhase
+from rdzv.node.agent.orders import (
     DropStore,
     Exit,
     LogLine,
@@ -31,7 +31,7 @@ from rdzv.agent.orders import (
     Stop,
     Topic,
 )
-from rdzv.agent.step import report, wakes_at
+from rdzv.node.agent.step import report, wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 # ------------------------------------------------------------------------------------------------ offers

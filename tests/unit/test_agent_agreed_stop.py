@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.agent.agreed_stop import GATE_S, SLACK_S
-from rdzv.agent.facts import (
+from rdzv.node.agent.agreed_stop import GATE_S, SLACK_S
+from rdzv.node.agent.facts import (
     DaemonAway,
     DrainRequested,
     LeaveRequested,
@@ -14,10 +14,10 @@ from rdzv.agent.facts import (
     TimePassed,
     WorkersGone,
 )
-from rdzv.agent.messages import WENT_ON
-from rdzv.agent.model import AgreedStop, Removed, StopPromise, WorkerGroupPhase
-from rdzv.agent.orders import Exit, OpenGate, PrepareStop, Stop, StopAt
-from rdzv.agent.step import report, wakes_at
+from rdzv.node.agent.messages import WENT_ON
+from rdzv.node.agent.model import AgreedStop, Removed, StopPromise, WorkerGroupPhase
+from rdzv.node.agent.orders import Exit, OpenGate, PrepareStop, Stop, StopAt
+from rdzv.node.agent.step import report, wakes_at
 from tests.unit.agent_node import AgentSim, none, only
 
 WANTED = AgreedStop(call=0, reason="node b is drained")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.agent.exit_codes import RUN_AGAIN, USAGE
-from rdzv.agent.facts import DaemonAway, DaemonRefused, DesiredStateReceived, LeaveRequested, TimePassed
-from rdzv.agent.model import (
+from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE
+from rdzv.node.agent.facts import DaemonAway, DaemonRefused, DesiredStateReceived, LeaveRequested, TimePassed
+from rdzv.node.agent.model import (
     Cause,
     Ended,
     JobWatermark,
@@ -16,7 +16,7 @@ from rdzv.agent.model import (
     WaitReason,
     WorkerGroupPhase,
 )
-from rdzv.agent.orders import (
+from rdzv.node.agent.orders import (
     Exit,
     KillNow,
     LogLine,
@@ -26,7 +26,7 @@ from rdzv.agent.orders import (
     Stop,
     Topic,
 )
-from rdzv.agent.step import Agent, report, wakes_at
+from rdzv.node.agent.step import Agent, report, wakes_at
 from tests.unit.agent_node import LEASE_S, AgentSim, none, only
 
 # ------------------------------------------------------------------------------------------------ the end

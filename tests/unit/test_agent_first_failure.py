@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.agent.facts import Signalled, TimePassed, WorkerEnded
-from rdzv.agent.model import Cause
-from rdzv.agent.orders import Stop
-from rdzv.agent.step import wakes_at
+from rdzv.node.agent.facts import Signalled, TimePassed, WorkerEnded
+from rdzv.node.agent.model import Cause
+from rdzv.node.agent.orders import Stop
+from rdzv.node.agent.step import wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from rdzv.agent import gate
-from rdzv.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped
-from rdzv.agent.hardware import GpuReading, Reading
-from rdzv.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand
-from rdzv.agent.step import report, wakes_at
-from rdzv.cli.health import HealthOptions
+from rdzv.node.agent import gate
+from rdzv.node.agent.facts import CommandChecked, HardwareRead, TimePassed, Unreaped
+from rdzv.node.agent.hardware import GpuReading, Reading
+from rdzv.node.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand
+from rdzv.node.agent.step import report, wakes_at
+from rdzv.node.cli.health import HealthOptions
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 

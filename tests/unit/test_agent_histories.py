@@ -13,7 +13,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from rdzv.agent.facts import (
+from rdzv.node.agent.facts import (
     DaemonAway,
     DesiredStateReceived,
     DrainRequested,
@@ -35,7 +35,7 @@ from rdzv.agent.facts import (
     WorkersStarted,
     WorkersStopped,
 )
-from rdzv.agent.model import (
+from rdzv.node.agent.model import (
     AgreedStop,
     Assignment,
     DesiredState,
@@ -49,7 +49,7 @@ from rdzv.agent.model import (
     WaitReason,
     WorkerGroupPhase,
 )
-from rdzv.agent.orders import (
+from rdzv.node.agent.orders import (
     CollectEvidence,
     Dismiss,
     DropStore,
@@ -65,7 +65,7 @@ from rdzv.agent.orders import (
     Stop,
     StopAt,
 )
-from rdzv.agent.step import Config, begin, report, step, wakes_at
+from rdzv.node.agent.step import Config, begin, report, step, wakes_at
 from tests.slow import HUNT
 
 SLOTS = 2

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.agent.exit_codes import RUN_AGAIN
-from rdzv.agent.facts import DaemonAway, DesiredStateReceived, Fact, LeaseEnds, LinkClosed, MasterReached, TimePassed
-from rdzv.agent.lease import UNANSWERED_MAX, SentHeartbeats, WorkerLease
-from rdzv.agent.model import DesiredState, LoopPhase, WorkerGroupPhase
-from rdzv.agent.orders import (
+from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rdzv.node.agent.facts import (
+    DaemonAway,
+    DesiredStateReceived,
+    Fact,
+    LeaseEnds,
+    LinkClosed,
+    MasterReached,
+    TimePassed,
+)
+from rdzv.node.agent.lease import UNANSWERED_MAX, SentHeartbeats, WorkerLease
+from rdzv.node.agent.model import DesiredState, LoopPhase, WorkerGroupPhase
+from rdzv.node.agent.orders import (
     Exit,
     KillNow,
     LogLine,
@@ -19,7 +27,7 @@ from rdzv.agent.orders import (
     Stop,
     Topic,
 )
-from rdzv.agent.step import lease_ends_at, report, wakes_at, watchdog_ends_at
+from rdzv.node.agent.step import lease_ends_at, report, wakes_at, watchdog_ends_at
 from tests.unit.agent_node import GATHERING, LEASE_S, AgentSim, none, only
 
 DEALT_AT = 5000.0  # on another clock than the agent's `now`

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.agent.facts import LeaveRequested, SpawnFailed, TimePassed, WorkerEnded
-from rdzv.agent.model import NO_RETRY, OOM
-from rdzv.agent.orders import Exit, LogLine, OpenStore
-from rdzv.agent.round_facts import PAUSE_MAX_S
-from rdzv.agent.step import report, wakes_at
+from rdzv.node.agent.facts import LeaveRequested, SpawnFailed, TimePassed, WorkerEnded
+from rdzv.node.agent.model import NO_RETRY, OOM
+from rdzv.node.agent.orders import Exit, LogLine, OpenStore
+from rdzv.node.agent.round_facts import PAUSE_MAX_S
+from rdzv.node.agent.step import report, wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.agent import work
-from rdzv.agent.busy import BusyWatch, Look, all_save
-from rdzv.agent.facts import (
+from rdzv.node.agent import work
+from rdzv.node.agent.busy import BusyWatch, Look, all_save
+from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
     LeaveRequested,
@@ -16,10 +16,10 @@ from rdzv.agent.facts import (
     WorkersGone,
     WorkersSeen,
 )
-from rdzv.agent.model import COLLECTIVE, WENT_BACK, WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
-from rdzv.agent.orders import Exit, LeaveRound, LogLine, Stop
-from rdzv.agent.progress_watch import Reading
-from rdzv.agent.step import report, wakes_at
+from rdzv.node.agent.model import COLLECTIVE, WENT_BACK, WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
+from rdzv.node.agent.orders import Exit, LeaveRound, LogLine, Stop
+from rdzv.node.agent.progress_watch import Reading
+from rdzv.node.agent.step import report, wakes_at
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 EVALUATES = ("rank 0 is in the phase 'evaluation'",)

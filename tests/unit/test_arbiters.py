@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.cli.options import UsageError, parse
 from rdzv.net.arbiters import Etcd, Folder, format_place, parse_place
 from rdzv.net.endpoints import Endpoint
+from rdzv.node.cli.options import UsageError, parse
 
 A = Endpoint("a", 2379)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.processes import bare
+from rdzv import bare
 
 FILES = sorted(path for path in Path(bare.__file__).parent.glob("[a-z]*.py"))
 

@@ -8,9 +8,9 @@ import signal
 
 import pytest
 
-from rdzv.cli.chaos import Chaos, Fault, parse_chaos, run_chaos, schedule
-from rdzv.cli.options import UsageError, parse
-from rendezvousd import aio
+from rdzv.node.cli.chaos import Chaos, Fault, parse_chaos, run_chaos, schedule
+from rdzv.node.cli.options import UsageError, parse
+from rendezvousd.common import aio
 
 HOUR_S = 3600.0
 

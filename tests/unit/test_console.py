@@ -9,11 +9,11 @@ from collections.abc import Callable
 
 import pytest
 
-from rdzv.agent.model import WORKER_FAILED, Cause, Failure
-from rdzv.agent.orders import Exit, LogLine, Topic
-from rdzv.output.console import NEAR_LINES, Console
-from rdzv.output.wait import AGAIN_S
-from rdzv.output.writer import OWN_MAX, Writer
+from rdzv.node.agent.model import WORKER_FAILED, Cause, Failure
+from rdzv.node.agent.orders import Exit, LogLine, Topic
+from rdzv.node.output.console import NEAR_LINES, Console
+from rdzv.node.output.wait import AGAIN_S
+from rdzv.node.output.writer import OWN_MAX, Writer
 
 
 @pytest.fixture(autouse=True)

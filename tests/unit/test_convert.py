@@ -10,9 +10,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from immutables import Map
 
-from rdzv.agent import model as agent
-from rdzv.agent.model import NodeReport, WorkerGroup
-from rdzv.daemon import convert as node
+from rdzv.node.agent import model as agent
+from rdzv.node.agent.model import NodeReport, WorkerGroup
+from rdzv.node.connection import convert as node
 from rendezvousd.core import hang as core
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rdzv.agent.model import Cause
-from rdzv.agent.orders import LogLine, Topic
-from rdzv.launcher.cpu_wait import CpuWait
+from rdzv.node.agent.model import Cause
+from rdzv.node.agent.orders import LogLine, Topic
+from rdzv.node.launcher.cpu_wait import CpuWait
 
 
 def line(kind: str = "NODE_LOST", node_uid: str = "me") -> LogLine:

@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.agent.text import cut
-from rdzv.output.failure_report import (
+from rdzv.node.agent.text import cut
+from rdzv.node.output.failure_report import (
     MESSAGE_BYTES_MAX,
     READ_BYTES_MAX,
     TRACEBACK_BYTES_MAX,
     ErrorReport,
     read_error_file,
 )
-from rdzv.processes.exits import describe_exit
+from rdzv.node.processes.exits import describe_exit
 from rdzv.secondary import looks_like_victim
 
 # As torch's @record writes it.

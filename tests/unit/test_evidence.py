@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.agent.model import Collective, WorkerEvidence
-from rdzv.launcher import evidence, timeouts
-from rdzv.launcher.pages import WorkerPage
-from rdzv.output.failure_report import last_words
+from rdzv.node.agent.model import Collective, WorkerEvidence
+from rdzv.node.launcher.watch import evidence, timeouts
+from rdzv.node.launcher.watch.pages import WorkerPage
+from rdzv.node.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
 from tests.e2e.harness import until
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.agent import exit_codes as launcher
+from rdzv.node.agent import exit_codes as launcher
 from rendezvousd.core import exit_codes as daemon
 from rendezvousd.core.model import Cause, CauseKind, Failure
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.output.folding import HELD_MAX, HELD_S, UNDECIDED_S, Folding
+from rdzv.node.output.folding import HELD_MAX, HELD_S, UNDECIDED_S, Folding
 
 VICTIM = """\
 [rank0]: Traceback (most recent call last):

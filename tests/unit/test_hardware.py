@@ -5,15 +5,15 @@ import os
 
 import pytest
 
-from rdzv.agent import hardware
-from rdzv.agent.hardware import Baseline, Reading
-from rdzv.cli.options import parse
-from rdzv.launcher.health import gpus as gpus_module
-from rdzv.launcher.health import infiniband
-from rdzv.launcher.health.gpus import Gpus
-from rdzv.launcher.health.infiniband import Ports, is_selected
-from rdzv.launcher.health.script_choice import script_choice
-from rdzv.processes.supervisor import Supervisor
+from rdzv.node.agent import hardware
+from rdzv.node.agent.hardware import Baseline, Reading
+from rdzv.node.cli.options import parse
+from rdzv.node.launcher.health import gpus as gpus_module
+from rdzv.node.launcher.health import infiniband
+from rdzv.node.launcher.health.gpus import Gpus
+from rdzv.node.launcher.health.infiniband import Ports, is_selected
+from rdzv.node.launcher.health.script_choice import script_choice
+from rdzv.node.processes.supervisor import Supervisor
 from tests.cuda.host import NO_COMPILER, Host, NvmlError
 
 needs_nvml = pytest.mark.skipif(bool(NO_COMPILER), reason=NO_COMPILER)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 
-from rdzv.launcher.health_check import serve_health_check
+from rdzv.node.launcher.health_check import serve_health_check
 
 
 def test_a_port_in_use_is_reported_and_harmless() -> None:

@@ -9,13 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from rdzv.cli.options import parse
-from rdzv.hosting import host_plan, host_rule
-from rdzv.hosting.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import tls_problem
 from rdzv.net.endpoints import Endpoint, parse_endpoints
 from rdzv.net.listener import Listener
-from rendezvousd import aio
+from rdzv.node.cli.options import parse
+from rdzv.node.hosting import host_plan, host_rule
+from rdzv.node.hosting.host_rule import CannotHost, HostRule, find_host
+from rendezvousd.common import aio
 
 OURS = ("10.0.0.1", "fd00::1", "127.0.0.1", "127.0.1.1")
 NAMES = {

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.cli.options import parse
-from rdzv.processes.interpreter import notes, problem
+from rdzv.node.cli.options import parse
+from rdzv.node.processes.interpreter import notes, problem
 from tests.e2e.harness import RDZVRUN
 
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from rdzv.bare.wire import Channel
 from rdzv.inprocess import launcher_link
 from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE, LauncherLink, connect
-from rdzv.processes.bare.wire import Channel
 from tests.e2e.harness import until
 
 

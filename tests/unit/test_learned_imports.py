@@ -5,13 +5,13 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from rdzv.agent.facts import WorkerEnded, ZygoteLearns
-from rdzv.agent.learned_imports import LearnedImports
-from rdzv.agent.model import PRELOAD, Cause, Failure, Waiting, WaitReason
-from rdzv.agent.rules import WARM_UP_S
-from rdzv.cli.options import parse
-from rdzv.launcher.worker_env import STAGGER_MAX_S, zygote_plan
-from rdzv.processes.facts import ForkedLife
+from rdzv.node.agent.facts import WorkerEnded, ZygoteLearns
+from rdzv.node.agent.learned_imports import LearnedImports
+from rdzv.node.agent.model import PRELOAD, Cause, Failure, Waiting, WaitReason
+from rdzv.node.agent.rules import WARM_UP_S
+from rdzv.node.cli.options import parse
+from rdzv.node.launcher.worker_env import STAGGER_MAX_S, zygote_plan
+from rdzv.node.processes.facts import ForkedLife
 from tests.job_sim import JobSim, failure
 from tests.unit.agent_node import GATHERING, AgentSim
 

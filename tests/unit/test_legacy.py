@@ -9,9 +9,10 @@ from unittest.mock import AsyncMock
 import grpc
 import pytest
 
-from rdzv.cli import options
-from rdzv.cli.rdzv_conf import parse_rdzv_conf
-from rendezvousd import aio, legacy
+from rdzv.node.cli import options
+from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
+from rendezvousd import legacy
+from rendezvousd.common import aio
 from rendezvousd.config import load as config
 from rendezvousd.rpc import permissions
 from rendezvousd.rpc.tokens import parse

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.output.line_prefixer import LINE_MAX, LinePrefixer
+from rdzv.node.output.line_prefixer import LINE_MAX, LinePrefixer
 
 PREFIX = b"[host:3] "
 PARTS = st.one_of(st.sampled_from([b"\n", b"\r", b"\r\n", b"", PREFIX, b"\x00\xff"]), st.binary(max_size=20))

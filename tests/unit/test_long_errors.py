@@ -6,9 +6,9 @@ import json
 
 import pytest
 
-from rdzv.agent.text import headline
-from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
-from rdzv.output.tail import Tail
+from rdzv.node.agent.text import headline
+from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
+from rdzv.node.output.tail import Tail
 from rdzv.secondary import looks_like_victim
 
 RECORD = '  File "/lib/torch/distributed/elastic/multiprocessing/errors/__init__.py", line 3, in wrapper\n    f()\n'

@@ -23,9 +23,9 @@ ALLOWED = {
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.
     ("client/rdzv/checkpoints/files.py", "pickle"),
     # A forked worker runs the user's training script, as `python script.py` does.
-    ("client/rdzv/processes/bare/script.py", "exec"),
+    ("client/rdzv/bare/script.py", "exec"),
     # It also repeats a statement of an installed module that the script imports.
-    ("client/rdzv/processes/bare/preload/known.py", "exec"),
+    ("client/rdzv/bare/preload/known.py", "exec"),
 }
 
 

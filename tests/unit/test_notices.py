@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.launcher import notices
-from rendezvousd import aio
+from rdzv.node.launcher import notices
+from rendezvousd.common import aio
 
 
 class Metadata(BaseHTTPRequestHandler):

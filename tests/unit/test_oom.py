@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rdzv.launcher.oom import moved, oom_kills
+from rdzv.node.launcher.oom import moved, oom_kills
 
 
 def tree(root: Path, files: dict[str, str]) -> str:

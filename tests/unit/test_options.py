@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from torch.distributed.argparse_util import check_env, env
 from torch.distributed.run import get_args_parser
 
-from rdzv.cli import numa
-from rdzv.cli.arguments import read
-from rdzv.cli.devices import DeviceError, count_devices
-from rdzv.cli.option_table import ARGUMENTS
-from rdzv.cli.options import Options, UsageError, entry_digest, parse
-from rdzv.cli.rdzv_conf import KEYS, known_keys
 from rdzv.net.endpoints import Endpoint
+from rdzv.node.cli import numa
+from rdzv.node.cli.arguments import read
+from rdzv.node.cli.devices import DeviceError, count_devices
+from rdzv.node.cli.option_table import ARGUMENTS
+from rdzv.node.cli.options import Options, UsageError, entry_digest, parse
+from rdzv.node.cli.rdzv_conf import KEYS, known_keys
 
 SCRIPT = __file__
 TORCHRUN = [action for action in get_args_parser()._actions if action.dest != "help"]
@@ -515,7 +515,7 @@ def test_workers_with_a_gpu_each_need_as_many_as_are_visible() -> None:
 
 def test_parsing_imports_no_large_module() -> None:
     code = (
-        "import sys; from rdzv.cli.options import parse; parse(['--standalone', sys.argv[1]], {});"
+        "import sys; from rdzv.node.cli.options import parse; parse(['--standalone', sys.argv[1]], {});"
         "heavy = {'torch', 'grpc', 'google.protobuf', 'numpy', 'asyncio', 'subprocess', 'importlib.metadata'};"
         "print(sorted(heavy & set(sys.modules)))"
     )

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv import reporting
-from rdzv.agent.model import Progress
-from rdzv.daemon.convert import progress_pb as progress_message
-from rdzv.launcher.pages import BASE, Pages
+from rdzv.node.agent.model import Progress
+from rdzv.node.connection.convert import progress_pb as progress_message
+from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH, VERSION, Word
 from rendezvousd.core import progress as core

@@ -10,7 +10,7 @@ import torch
 import rdzv
 from rdzv.inprocess import channel, commit
 from rdzv.inprocess.state import State, tracker_of
-from rdzv.launcher import evidence
+from rdzv.node.launcher.watch import evidence
 from rdzv.secondary import looks_like_victim
 from rendezvousd.core import hang
 from tests.unit.thread_ranks import Threads

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rdzv.cli.options import Options, UsageError, parse
-from rdzv.cli.rdzv_conf import known_keys, parse_rdzv_conf
 from rdzv.net.node_name import host_name
+from rdzv.node.cli.options import Options, UsageError, parse
+from rdzv.node.cli.rdzv_conf import known_keys, parse_rdzv_conf
 from rendezvousd.v1.rendezvous_pb2 import Timeouts
 
 

@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from rdzv.output.relay import Copy, Relay, Stream, channel
-from rdzv.output.tail import TAIL_BYTES
-from rdzv.output.writer import Writer
-from rendezvousd import aio
+from rdzv.node.output.relay import Copy, Relay, Stream, channel
+from rdzv.node.output.tail import TAIL_BYTES
+from rdzv.node.output.writer import Writer
+from rendezvousd.common import aio
 from tests.e2e.processes_harness import until
 from tests.in_thread import in_thread
 
@@ -222,7 +222,7 @@ def test_a_log_file_is_followed_to_its_end_and_matching_lines_are_copied(tmp_pat
 
 def test_a_log_file_that_cannot_be_read_delays_no_other_stream(monkeypatch: pytest.MonkeyPatch) -> None:
     """A read of a pipe without data blocks like one of a file whose file system hangs."""
-    monkeypatch.setattr("rdzv.output.relay.DRAIN_S", 0.1)
+    monkeypatch.setattr("rdzv.node.output.relay.DRAIN_S", 0.1)
 
     async def story() -> None:
         async with relaying() as (relay, writer, reader):

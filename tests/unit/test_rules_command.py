@@ -8,9 +8,9 @@ from dataclasses import asdict
 import pytest
 from msgspec.structs import replace
 
-from rdzv.cli import nesting
-from rdzv.cli.options import UsageError, parse
-from rdzv.cli.rdzv_conf import parse_rdzv_conf
+from rdzv.node.cli import nesting
+from rdzv.node.cli.options import UsageError, parse
+from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
 from rendezvousd.core.command import NOT_RUN, Command
 from rendezvousd.core.hosting import Hosting
 from tests.job_sim import JobSim

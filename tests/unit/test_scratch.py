@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from rdzv.processes import scratch
-from rdzv.processes.scratch import Scratch, prefix, remove_stale
+from rdzv.node.processes import scratch
+from rdzv.node.processes.scratch import Scratch, prefix, remove_stale
 
 
 def test_a_directory_of_a_killed_launcher_is_removed_and_one_in_use_is_not(tmp_path: Path) -> None:
     mine = Scratch(str(tmp_path))
     code = (
         "import sys, time\n"
-        "from rdzv.processes.scratch import Scratch\n"
+        "from rdzv.node.processes.scratch import Scratch\n"
         f"print(Scratch({str(tmp_path)!r}).path, flush=True)\n"
         "time.sleep(600)\n"
     )

@@ -8,12 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from rdzv.agent.model import Cause
-from rdzv.agent.orders import Exit, LogLine, Topic
-from rdzv.output.console import Console
-from rdzv.output.terminal import Terminal
-from rdzv.output.wait import AGAIN_S, QUIET_S, Wait
-from rdzv.output.writer import Writer
+from rdzv.node.agent.model import Cause
+from rdzv.node.agent.orders import Exit, LogLine, Topic
+from rdzv.node.output.console import Console
+from rdzv.node.output.terminal import Terminal
+from rdzv.node.output.wait import AGAIN_S, QUIET_S, Wait
+from rdzv.node.output.writer import Writer
 from tests.screen import Screen
 
 PATIENCE_S = 60.0  # for the thread that writes

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, LogsDest, Std
 
-from rdzv.cli.options import Options, parse
-from rdzv.output.failure_report import TRACEBACK_BYTES_MAX, last_words
-from rdzv.output.log_files import ERR, OUT, LogDir, last_bytes, streams_of
-from rdzv.output.stdio import routings
+from rdzv.node.cli.options import Options, parse
+from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words
+from rdzv.node.output.log_files import ERR, OUT, LogDir, last_bytes, streams_of
+from rdzv.node.output.stdio import routings
 from rdzv.secondary import looks_like_victim
 
 SLOTS = 3

@@ -13,7 +13,7 @@ import pytest
 
 import rdzv
 from rdzv import stopping
-from rdzv.launcher.pages import Pages
+from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Word
 

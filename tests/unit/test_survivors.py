@@ -7,13 +7,13 @@ import os
 import socket
 from typing import Any
 
-from rdzv.agent.facts import LinkClosed, LoopChanged, TimePassed
-from rdzv.agent.model import RESTART_REQUESTED, Cause, LoopPhase
-from rdzv.agent.orders import Dismiss, Exit, GiveUp, LeaveRound, PeerFinished, Spawn, Stop
-from rdzv.agent.step import wakes_at
-from rdzv.launcher.survivors import Survivors
-from rdzv.processes.bare.wire import Channel
-from rendezvousd import aio
+from rdzv.bare.wire import Channel
+from rdzv.node.agent.facts import LinkClosed, LoopChanged, TimePassed
+from rdzv.node.agent.model import RESTART_REQUESTED, Cause, LoopPhase
+from rdzv.node.agent.orders import Dismiss, Exit, GiveUp, LeaveRound, PeerFinished, Spawn, Stop
+from rdzv.node.agent.step import wakes_at
+from rdzv.node.launcher.survivors import Survivors
+from rendezvousd.common import aio
 from tests.unit.agent_node import GATHERING, AgentSim, only
 
 PAUSE_S, LIMIT_S = 0.01, 60.0

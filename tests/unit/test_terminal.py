@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rdzv.output.terminal import Terminal
+from rdzv.node.output.terminal import Terminal
 
 
 @pytest.fixture(autouse=True)

@@ -12,9 +12,9 @@ import jsonschema
 import pytest
 from msgspec.structs import replace
 
-from rdzv.agent.model import Progress, WorkerGroup
-from rdzv.launcher import train_job
-from rdzv.launcher.train_job import CA_FILE, TOKEN_FILE, URL, Pace, Reporter, status_of
+from rdzv.node.agent.model import Progress, WorkerGroup
+from rdzv.node.launcher import train_job
+from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL, Pace, Reporter, status_of
 from tests.paths import ROOT
 from tests.train_job_server import TrainJobServer, train_job_server
 from tests.unit.test_worker_env import ASSIGNED

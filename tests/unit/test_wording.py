@@ -7,11 +7,11 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from rdzv.agent import messages
-from rdzv.agent.facts import DrainRequested, LeaveRequested
-from rdzv.agent.model import Assignment, Cause, Ended, Failure, Outcome, Removed, Waiting, WaitReason
-from rdzv.output.console import wrapped
-from rdzv.processes.facts import NotPreloaded, SlowImport
+from rdzv.node.agent import messages
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Outcome, Removed, Waiting, WaitReason
+from rdzv.node.output.console import wrapped
+from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.core.explain import explain_spare
 from tests.job_sim import JobSim
 

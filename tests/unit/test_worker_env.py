@@ -10,9 +10,9 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from rdzv.agent.model import Assignment
-from rdzv.cli.options import parse
-from rdzv.launcher.worker_env import script_missing, worker_argv, worker_environment
+from rdzv.node.agent.model import Assignment
+from rdzv.node.cli.options import parse
+from rdzv.node.launcher.worker_env import script_missing, worker_argv, worker_environment
 from rendezvousd.config.load import Config, load
 
 PROBE = """

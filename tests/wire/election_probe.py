@@ -11,8 +11,8 @@ from __future__ import annotations
 import asyncio
 import sys
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.leader.election import Election, Term, boottime
 

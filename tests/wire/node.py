@@ -12,7 +12,7 @@ from typing import Any
 import grpc
 
 from rdzv.net import credentials
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 JOIN = "/rendezvousd.v1.Rendezvous/Join"

@@ -9,10 +9,10 @@ import urllib.request
 
 import pytest
 
-from rdzv.cli.options import parse
 from rdzv.net import credentials
 from rdzv.net.own_certificate import CERT
-from rendezvousd.config.tls_files import ca_warning
+from rdzv.node.cli.options import parse
+from rendezvousd.common.tls_files import ca_warning
 from tests.daemon import daemon
 from tests.paths import ROOT
 from tests.ports import free_port

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from rdzv.net.arbiters import parse_place
 from rdzv.net.resolver import Resolver
-from rendezvousd import aio
+from rendezvousd.common import aio
+from rendezvousd.common.hints import Hint, etcd_prefix
 from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import TimePassed
 from rendezvousd.core.model import Ending, Outcome
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Envelope
-from rendezvousd.hints import Hint, etcd_prefix
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from rendezvousd.leader.tenure import RECORDS, Tenure

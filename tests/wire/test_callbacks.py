@@ -8,9 +8,9 @@ from pathlib import Path
 import grpc
 import pytest
 
-from rdzv.agent.orders import LogLine, Topic
-from rdzv.daemon.driver import CallbackFailed, NodeDriver, WorkerOrder
-from rendezvousd import aio
+from rdzv.node.agent.orders import LogLine, Topic
+from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
+from rendezvousd.common import aio
 from tests.daemon import daemon
 
 METHOD = "/rendezvousd.v1.Rendezvous/GetDaemon"

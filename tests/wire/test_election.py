@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from rendezvousd.leader.election import TTL_S, Election, Term, boottime

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd_client import Access, EtcdClient, Secrets, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdError, EtcdRefused, Trouble
+from rendezvousd.common import aio
 from rendezvousd.config.load import ConfigError, load
 from rendezvousd.config.options import EtcdOptions
 from rendezvousd.leader.etcd_arbiter import access

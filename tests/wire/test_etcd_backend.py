@@ -12,10 +12,10 @@ import pytest
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
+from rendezvousd.common import aio
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import NodeReported

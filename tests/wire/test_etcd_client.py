@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd import aio
 from rendezvousd.backends import etcd_health
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdError, EtcdRefused, EtcdUnknown, Trouble
+from rendezvousd.common import aio
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
 from tests.etcd import PATIENCE_S, EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from rendezvousd import aio
 from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
 from rendezvousd.backends.etcd_store import EtcdStores
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.kv import Namespace
 from rendezvousd.core.model import JobUid

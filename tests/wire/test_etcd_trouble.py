@@ -10,11 +10,11 @@ import pytest
 
 from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.store_calls import Caller, Declined, NoAnswer
-from rendezvousd import aio
 from rendezvousd.backends.etcd_endpoint import Access, Endpoint, Secrets
 from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
 from rendezvousd.backends.etcd_health import diagnose
 from rendezvousd.backends.etcd_store import EtcdStores
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2, store_pb2
 from tests.daemon import daemon
 from tests.etcd import connected, etcd, until

@@ -18,22 +18,22 @@ from pathlib import Path
 import pytest
 
 from rdzv import ctl
-from rdzv.agent.candidacy import Role
-from rdzv.cli.rdzv_conf import RdzvConf
-from rdzv.hosting import moving
-from rdzv.hosting.host_rule import CannotHost
-from rdzv.hosting.meeting import meet
-from rdzv.hosting.own_daemon import NotServing
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
+from rdzv.node.agent.candidacy import Role
+from rdzv.node.cli.rdzv_conf import RdzvConf
+from rdzv.node.hosting import moving
+from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.meeting import meet
+from rdzv.node.hosting.own_daemon import NotServing
 from rdzv.operator.failures import ExitCode
-from rendezvousd import aio, folder_tree
 from rendezvousd.backends import folder_sweep
 from rendezvousd.backends.baton import Baton
 from rendezvousd.backends.folder_files import Files
+from rendezvousd.common import aio, folder_tree
+from rendezvousd.common.folder_tree import FolderError
+from rendezvousd.common.hints import Hint, escaped, unescaped
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.folder_tree import FolderError
-from rendezvousd.hints import Hint, escaped, unescaped
 from rendezvousd.leader.election import boottime
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.etcd import until
@@ -376,7 +376,7 @@ def test_a_full_folder_is_no_mistake_of_the_user(folders, monkeypatch):
 
 
 def test_a_job_of_one_node_publishes_an_address_that_other_hosts_reach(folders, monkeypatch):
-    monkeypatch.setattr("rdzv.hosting.meeting.host_address", lambda: "10.9.0.1")
+    monkeypatch.setattr("rdzv.node.hosting.meeting.host_address", lambda: "10.9.0.1")
     assert enter(folders[0])[0].address == "10.9.0.1"
 
 

@@ -11,7 +11,7 @@ import pytest
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.core.errors import NoSuchNode
 from rendezvousd.core.model import Job, JobSpec, JobUid, Node, NodeSpec, NodeUid
 from rendezvousd.rpc.operator import _chosen

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from google.protobuf.json_format import ParseDict
 
-from rendezvousd import aio
 from rendezvousd.backends import etcd as backends
 from rendezvousd.backends.etcd import EtcdBackend, to_delete, to_put
+from rendezvousd.common import aio
 from rendezvousd.core.model import CauseKind, MembershipEnd
 from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.v1 import rendezvous_pb2 as pb

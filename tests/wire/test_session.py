@@ -13,7 +13,8 @@ from typing import Any
 import grpc
 import pytest
 
-from rdzv.agent.model import (
+from rdzv.net.endpoints import Endpoint
+from rdzv.node.agent.model import (
     Assignment,
     DesiredState,
     Failure,
@@ -24,11 +25,10 @@ from rdzv.agent.model import (
     WorkerGroup,
     WorkerGroupPhase,
 )
-from rdzv.daemon import session
-from rdzv.daemon.convert import Identity
-from rdzv.daemon.session import METHOD, Session
-from rdzv.net.endpoints import Endpoint
-from rendezvousd import aio
+from rdzv.node.connection import session
+from rdzv.node.connection.convert import Identity
+from rdzv.node.connection.session import METHOD, Session
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.in_thread import in_thread
 from tests.ports import free_port

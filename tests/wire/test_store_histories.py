@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import pytest
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
 from tests.etcd import etcd, until

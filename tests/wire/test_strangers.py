@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from rdzv.net import credentials
-from rendezvousd import aio
+from rendezvousd.common import aio
 from tests.certificates import make_certificates
 from tests.daemon import daemon
 from tests.in_thread import in_thread

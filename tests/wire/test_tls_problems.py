@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.hosting.host_rule import CannotHost, HostRule, find_host
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, parse_endpoint
 from rdzv.net.tls_problem import tls_problem
+from rdzv.node.hosting.host_rule import CannotHost, HostRule, find_host
 from tests.certificates import make_ca, make_certificate, make_certificates
 from tests.daemon import DaemonProcess, daemon
 from tests.wire.ctl import Rdzvctl

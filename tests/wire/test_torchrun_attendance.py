@@ -9,7 +9,7 @@ from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rdzv.torch_agent.driver import TorchNode
 from rdzv.torch_agent.settings import settings
-from rendezvousd import aio
+from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
 from tests.wire.node import cast

@@ -52,7 +52,7 @@ def join(
     this process. If the job ends before this process has left its loop, the loop raises RuntimeError with the
     reason.
     """
-    from rdzv.cli.options import UsageError, parse
+    from rdzv.node.cli.options import UsageError, parse
 
     if slots != 1:
         raise ValueError(f"slots={slots!r}: expected 1, because a process has one rank. Call rdzv.join() in each one")

@@ -34,10 +34,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
-from rdzv.processes.bare.wire import Channel, Gone, to_bytes
+from rdzv.bare.wire import Channel, Gone, to_bytes
 
 if TYPE_CHECKING:
-    from rdzv.processes.bare.wire import Body
+    from rdzv.bare.wire import Body
 
 VARIABLE = "RENDEZVOUSD_CHANNEL"  # DESCRIPTOR:INODE of the worker's end
 ROUND_UID = "RENDEZVOUSD_ROUND_UID"

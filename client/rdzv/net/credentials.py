@@ -16,8 +16,8 @@ from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from rdzv.net.own_certificate import CERT as CERT
-from rendezvousd.text_files import plain_pem, read_ascii
-from rendezvousd.token_lines import fields_of, has_header, names_certificates
+from rendezvousd.common.text_files import plain_pem, read_ascii
+from rendezvousd.common.token_lines import fields_of, has_header, names_certificates
 
 if TYPE_CHECKING:
     import ssl

@@ -11,8 +11,8 @@ import grpc
 from rdzv.net.arbiters import Etcd
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
+from rendezvousd.common.text_files import read_ascii, read_text
 from rendezvousd.etcd_pb import etcd_pb2 as pb
-from rendezvousd.text_files import read_ascii, read_text
 
 CALL_S = 1.0  # a healthy member answers in milliseconds, and another one may be healthy
 _DENIED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.INVALID_ARGUMENT)

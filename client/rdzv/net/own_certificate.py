@@ -12,6 +12,6 @@ def certificate_warnings(conf: Mapping[str, str], environ: Mapping[str, str]) ->
     path = conf.get("tls_cert") or environ.get(CERT)
     if not path:
         return []
-    from rendezvousd.config.tls_files import ca_warning
+    from rendezvousd.common.tls_files import ca_warning
 
     return [warning] if (warning := ca_warning(path)) else []

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from rdzv.net import credentials
 from rdzv.net.arbiters import Arbiter, Etcd, Folder
 from rdzv.net.endpoints import Endpoint, parse_endpoint
-from rendezvousd import folder_tree
-from rendezvousd.hints import Hint, etcd_prefix, parse_hint, unescaped
+from rendezvousd.common import folder_tree
+from rendezvousd.common.hints import Hint, etcd_prefix, parse_hint, unescaped
 
 if TYPE_CHECKING:
     from rdzv.net.etcd_reader import EtcdReader

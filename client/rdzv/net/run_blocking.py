@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 from typing import TypeVar
 
-from rendezvousd import aio
+from rendezvousd.common import aio
 
 T = TypeVar("T")
 

@@ -21,7 +21,7 @@ from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
-from rendezvousd.hints import Hint
+from rendezvousd.common.hints import Hint
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 Reply = TypeVar("Reply")

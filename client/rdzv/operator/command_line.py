@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 import rdzv
-from rdzv.cli.argument_parser import ArgumentParser
-from rdzv.cli.spelling import closest
 from rdzv.net.arbiters import parse_place
+from rdzv.node.cli.argument_parser import ArgumentParser
+from rdzv.node.cli.spelling import closest
 from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 

@@ -22,7 +22,7 @@ from rdzv.operator.records import Event, Job
 from rdzv.operator.safe_text import one_line, paragraph
 from rdzv.operator.show import get_job, not_found, read_events, summary
 from rdzv.operator.topics import Topic
-from rendezvousd.hints import job_tag
+from rendezvousd.common.hints import job_tag
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 POLL_S = 0.5

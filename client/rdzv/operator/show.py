@@ -7,7 +7,7 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 
-from rdzv.cli.spelling import closest
+from rdzv.node.cli.spelling import closest
 from rdzv.operator import records
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node

@@ -17,10 +17,10 @@ from rdzv.net.credentials import TOKEN_FILE
 from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
-from rendezvousd.config.token_file import SECRET_BYTES, default_path
+from rendezvousd.common.text_files import read_text
+from rendezvousd.common.token_file import SECRET_BYTES, default_path
+from rendezvousd.common.token_lines import HEADER, fields_of, has_header, names_certificates
 from rendezvousd.rpc.tokens import ROLES, Token, parse
-from rendezvousd.text_files import read_text
-from rendezvousd.token_lines import HEADER, fields_of, has_header, names_certificates
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
 RETRY_S = 0.25

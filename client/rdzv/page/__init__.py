@@ -4,7 +4,7 @@ layout.py    where each value is
 mine.py      the page of this process, for `rdzv.progress` and its relatives
 evidence.py  how this process can say what it does while it hangs
 
-The launcher's end is rdzv.launcher.pages.
+The launcher's end is rdzv.node.launcher.watch.pages.
 
 Every value is one 8-byte word, which is never torn. Several words may be from different moments, because a worker can
 be stopped or killed between two of them. So a reader never waits for words that agree.

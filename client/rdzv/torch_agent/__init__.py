@@ -5,7 +5,7 @@
 handler.py          torch's RendezvousHandler, which its agent calls
 agent_store.py      the store in which torch's agents exchange ranks, answered from the daemon's assignment
 thread.py           calls from the agent's thread into the thread with the daemon connection
-driver.py           the node: executes the orders of rdzv.agent, without its own workers
+driver.py           the node: executes the orders of rdzv.node.agent, without its own workers
 session_process.py  the daemon connection, in a separate process without torch
 bootstrap.py        the bootstrap stores
 settings.py         torch's parameters and our keys, parsed

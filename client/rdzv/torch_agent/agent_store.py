@@ -15,8 +15,8 @@ from typing import Any
 from torch.distributed import DistStoreError, HashStore
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 
-from rdzv.agent.exit_codes import USAGE
-from rdzv.agent.model import Assignment
+from rdzv.node.agent.exit_codes import USAGE
+from rdzv.node.agent.model import Assignment
 from rdzv.torch_agent.exits import failed
 from rdzv.torch_agent.settings import ROLE, SLOTS, Settings
 from rdzv.torch_agent.thread import Node

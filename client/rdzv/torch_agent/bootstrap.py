@@ -6,8 +6,8 @@ from typing import Any
 
 from torch.distributed import TCPStore
 
-from rdzv.processes.bare import bare_torch
-from rdzv.processes.ports import Ports
+from rdzv.bare import bare_torch
+from rdzv.node.processes.ports import Ports
 
 
 class Stores:

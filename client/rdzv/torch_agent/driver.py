@@ -1,4 +1,4 @@
-"""A node whose workers belong to torch's agent; `rdzv.agent` makes the decisions.
+"""A node whose workers belong to torch's agent; `rdzv.node.agent` makes the decisions.
 
 torch's agent learns of a round from `next_assignment`, and that it must stop its workers from `stop_requested`. When it
 asks for the next assignment, its workers have stopped. All calls belong to one event loop, but any thread may read
@@ -14,20 +14,20 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-from rdzv.agent import facts, messages, model, orders
-from rdzv.agent import step as agents
-from rdzv.daemon.driver import NodeDriver, WorkerOrder
-from rdzv.daemon.worker_token import WorkerTokenFile
 from rdzv.net import credentials
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.run_blocking import run_blocking
-from rdzv.processes.ports import StoreError
-from rdzv.processes.scratch import Scratch
+from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node.agent import step as agents
+from rdzv.node.connection.driver import NodeDriver, WorkerOrder
+from rdzv.node.connection.worker_token import WorkerTokenFile
+from rdzv.node.processes.ports import StoreError
+from rdzv.node.processes.scratch import Scratch
 from rdzv.torch_agent.bootstrap import Stores
 from rdzv.torch_agent.session_process import SessionProcess
 from rdzv.torch_agent.settings import Settings
-from rendezvousd.backports import assert_never
+from rendezvousd.common.backports import assert_never
 
 log = logging.getLogger("rdzv.torchrun")
 

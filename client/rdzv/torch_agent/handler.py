@@ -20,10 +20,10 @@ from torch.distributed.elastic.rendezvous import (
 from torch.distributed.elastic.rendezvous.api import RendezvousStoreInfo
 
 from rdzv import worker
-from rdzv.agent.model import Assignment, Ended, Outcome
 from rdzv.net import credentials
 from rdzv.net.arbiters import format_place
-from rdzv.processes.exits import describe_exit
+from rdzv.node.agent.model import Assignment, Ended, Outcome
+from rdzv.node.processes.exits import describe_exit
 from rdzv.torch_agent import BACKEND
 from rdzv.torch_agent.agent_store import AgentStore
 from rdzv.torch_agent.exits import failed, is_torchrun

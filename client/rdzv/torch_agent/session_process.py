@@ -24,19 +24,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rdzv.agent.model import DesiredState, NodeReport
-from rdzv.hosting.host_rule import CannotHost
-from rdzv.hosting.hosting import DaemonHost, HostPlan
-from rdzv.hosting.moving import Meeting, MovingHost, watch_leader
-from rdzv.hosting.own_daemon import END_S, Command, NotServing, Warnings
 from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
-from rendezvousd import aio
+from rdzv.node.agent.model import DesiredState, NodeReport
+from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.hosting import DaemonHost, HostPlan
+from rdzv.node.hosting.moving import Meeting, MovingHost, watch_leader
+from rdzv.node.hosting.own_daemon import END_S, Command, NotServing, Warnings
+from rendezvousd.common import aio
 
 if TYPE_CHECKING:
-    from rdzv.daemon.convert import Identity
-    from rdzv.daemon.session import Session
+    from rdzv.node.connection.convert import Identity
+    from rdzv.node.connection.session import Session
 
 _LENGTH = struct.Struct("!I")
 PARENT_S = 0.5  # interval to check that the parent process is alive
@@ -48,7 +48,7 @@ _CODE = "import sys; sys.path[:] = sys.argv[3:]; from rdzv.torch_agent.session_p
 
 @dataclass(frozen=True, slots=True)
 class _Start:
-    """The arguments for the Session in the other process (see rdzv.daemon.session.Session)."""
+    """The arguments for the Session in the other process (see rdzv.node.connection.session.Session)."""
 
     endpoints: tuple[Endpoint, ...]
     identity: Identity
@@ -62,7 +62,7 @@ class _Start:
 
 
 class SessionProcess:
-    """A proxy for rdzv.daemon.session.Session. The callbacks are called from the loop that runs `run`."""
+    """A proxy for rdzv.node.connection.session.Session. The callbacks are called from the loop that runs `run`."""
 
     def __init__(
         self,
@@ -207,7 +207,7 @@ async def _read(reader: asyncio.StreamReader) -> tuple[Any, ...] | None:
 
 def main() -> None:
     """Run the daemon connection for the parent process, until that process ends."""
-    from rdzv.processes.bare.signal_state import ignore_signals
+    from rdzv.bare.signal_state import ignore_signals
 
     ignore_signals()  # signals are meant for torchrun: this process must still report that its workers have stopped
     aio.run(_main(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2])))
@@ -229,7 +229,7 @@ async def _end_of(parent: int) -> None:
 
 
 async def _serve_parent(sock: socket.socket) -> None:
-    from rdzv.daemon.session import Session
+    from rdzv.node.connection.session import Session
 
     sock.setblocking(False)
     reader, writer = await asyncio.open_connection(sock=sock)

@@ -10,22 +10,6 @@ from dataclasses import dataclass
 from typing import Any
 
 import rdzv
-from rdzv.agent import messages
-from rdzv.cli.rdzv_conf import (
-    DEFAULT_JOIN_S,
-    NAME_MAX_BYTES,
-    RdzvConf,
-    parse_rdzv_conf,
-    scheduler_job,
-    scheduler_submission,
-)
-from rdzv.daemon.convert import Identity
-from rdzv.hosting.host_rule import CannotHost, HostRule
-from rdzv.hosting.hosting import HostPlan
-from rdzv.hosting.loopback import opens
-from rdzv.hosting.meeting import meet
-from rdzv.hosting.moving import Meeting
-from rdzv.hosting.own_daemon import NotServing
 from rdzv.net import credentials
 from rdzv.net.address import given_address_problem
 from rdzv.net.arbiters import Place, parse_place
@@ -33,6 +17,22 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.interfaces import host_address
 from rdzv.net.node_name import host_name
 from rdzv.net.own_certificate import certificate_warnings
+from rdzv.node.agent import messages
+from rdzv.node.cli.rdzv_conf import (
+    DEFAULT_JOIN_S,
+    NAME_MAX_BYTES,
+    RdzvConf,
+    parse_rdzv_conf,
+    scheduler_job,
+    scheduler_submission,
+)
+from rdzv.node.connection.convert import Identity
+from rdzv.node.hosting.host_rule import CannotHost, HostRule
+from rdzv.node.hosting.hosting import HostPlan
+from rdzv.node.hosting.loopback import opens
+from rdzv.node.hosting.meeting import meet
+from rdzv.node.hosting.moving import Meeting
+from rdzv.node.hosting.own_daemon import NotServing
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger("rdzv.torchrun")

@@ -11,11 +11,11 @@ from concurrent.futures import CancelledError, Future
 from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rdzv.agent.model import Assignment, Cause
-from rdzv.hosting.own_daemon import END_S
-from rdzv.output.wait import substance
+from rdzv.node.agent.model import Assignment, Cause
+from rdzv.node.hosting.own_daemon import END_S
+from rdzv.node.output.wait import substance
 from rdzv.torch_agent.settings import Settings
-from rendezvousd import aio
+from rendezvousd.common import aio
 
 if TYPE_CHECKING:
     from rdzv.torch_agent.driver import TorchNode

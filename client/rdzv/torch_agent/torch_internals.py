@@ -17,8 +17,8 @@ from typing import Any
 from torch.distributed.elastic.agent.server.api import RunResult, SimpleElasticAgent
 from torch.distributed.launcher.api import LaunchConfig
 
-from rdzv.agent.model import Assignment, Cause
-from rdzv.cli.options import digest_entry
+from rdzv.node.agent.model import Assignment, Cause
+from rdzv.node.cli.options import digest_entry
 
 log = logging.getLogger("rdzv.torchrun")
 

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 import torch.distributed as dist
 
+from rdzv.bare.wire import Channel, Gone
 from rdzv.inprocess.launcher_link import ROUND_UID, VARIABLE
-from rdzv.processes.bare.wire import Channel, Gone
 
 LIMIT_S = 120
 

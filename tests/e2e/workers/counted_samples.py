@@ -18,7 +18,7 @@ import torch
 
 import rdzv
 from rdzv.integrations.global_batch import WorldSizeError
-from rdzv.launcher.pages import WorkerPage
+from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import PATH, Word
 from tests.ports import free_port
 

@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from rdzv.agent import state
-from rdzv.agent.facts import DaemonAway, DesiredStateReceived
-from rdzv.daemon import convert
+from rdzv.node.agent import state
+from rdzv.node.agent.facts import DaemonAway, DesiredStateReceived
+from rdzv.node.connection import convert
 from rendezvousd.core.events import Event, NodeReported
 from rendezvousd.core.explain import explain
 from rendezvousd.core.lease_math import Pace

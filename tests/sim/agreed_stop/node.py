@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any
 from greenlet import greenlet
 
 from rdzv import stopping
-from rdzv.agent import orders
-from rdzv.agent.facts import Fact, MasterReached, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
-from rdzv.agent.state import Agent
-from rdzv.agent.step import step
-from rdzv.launcher import draining, pages
+from rdzv.node.agent import orders
+from rdzv.node.agent.facts import Fact, MasterReached, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
+from rdzv.node.agent.state import Agent
+from rdzv.node.agent.step import step
+from rdzv.node.launcher import draining
+from rdzv.node.launcher.watch import pages
 from tests.sim.agreed_stop.memory import WORDS, View
 
 if TYPE_CHECKING:

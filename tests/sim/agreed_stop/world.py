@@ -13,11 +13,11 @@ from functools import lru_cache
 
 from greenlet import getcurrent
 
-from rdzv.agent.agreed_stop import GATE_S
-from rdzv.agent.facts import DrainRequested, TimePassed
-from rdzv.agent.model import WorkerGroupPhase
-from rdzv.agent.state import Agent
-from rdzv.agent.step import Config, begin
+from rdzv.node.agent.agreed_stop import GATE_S
+from rdzv.node.agent.facts import DrainRequested, TimePassed
+from rdzv.node.agent.model import WorkerGroupPhase
+from rdzv.node.agent.state import Agent
+from rdzv.node.agent.step import Config, begin
 from rendezvousd.core import events
 from rendezvousd.core.model import Job, NodeUid
 from tests.sim.agreed_stop.daemon import Daemon, Link, spec

@@ -10,8 +10,8 @@ import asyncio
 import errno
 from collections import defaultdict
 
-from rendezvousd.folder_tree import FIRST_BATON
-from rendezvousd.hints import Hint
+from rendezvousd.common.folder_tree import FIRST_BATON
+from rendezvousd.common.hints import Hint
 
 
 class FileServer:

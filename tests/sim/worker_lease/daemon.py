@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from rendezvousd import aio
 from rendezvousd.backends.base import Shared
+from rendezvousd.common import aio
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.errors import NoSuchJob, NotLeader
 from rendezvousd.core.events import Event

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from rdzv.agent.lease import SentHeartbeats, WorkerLease
+from rdzv.node.agent.lease import SentHeartbeats, WorkerLease
 from rendezvousd.core.model import (
     RoundUid,
 )

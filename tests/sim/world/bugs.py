@@ -10,13 +10,13 @@ from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
 
-from rdzv.agent import agreed_stop as node_agreed_stop
-from rdzv.agent import rules, state
-from rdzv.daemon.driver import NodeDriver
-from rdzv.daemon.session import Session
 from rdzv.inprocess import newest
-from rdzv.launcher.launcher import Launcher
-from rdzv.launcher.survivors import Survivors
+from rdzv.node.agent import agreed_stop as node_agreed_stop
+from rdzv.node.agent import rules, state
+from rdzv.node.connection.driver import NodeDriver
+from rdzv.node.connection.session import Session
+from rdzv.node.launcher.launcher import Launcher
+from rdzv.node.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
 from rendezvousd.core import counts, lease_math, ranks, shape
 from rendezvousd.core.kv import Namespace

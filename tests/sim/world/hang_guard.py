@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from rdzv.agent import facts, model, orders
-from rdzv.cli.options import Options
+from rdzv.node.agent import facts, model, orders
+from rdzv.node.cli.options import Options
 from tests.sim.world.nodes import current_node
 
 WATCH_S = 0.5  # after which a hang is noticed
@@ -62,6 +62,6 @@ class HangGuard:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.launcher import launcher
+    from rdzv.node.launcher import launcher
 
     return [(launcher, "HangGuard", HangGuard)]

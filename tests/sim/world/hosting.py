@@ -8,9 +8,9 @@ from collections.abc import Callable, Coroutine, Sequence
 from types import SimpleNamespace
 from typing import Any
 
-from rdzv.hosting.own_daemon import NotServing, OwnDaemon
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.listener import Listener
+from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon
 from rendezvousd.app.hosted import no_longer_needed
 from rendezvousd.config.load import load
 from rendezvousd.engine.leader_gate import LeaderGate
@@ -124,7 +124,7 @@ def _getaddrinfo(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.hosting import host_rule, hosting
+    from rdzv.node.hosting import host_rule, hosting
     from rendezvousd.app import hosted
 
     return [

@@ -1,6 +1,6 @@
 """Workers that can go on in the next round (`--recovery=inprocess`): their end of the socket to the launcher.
 
-The launcher's end is the real `rdzv.launcher.survivors`.
+The launcher's end is the real `rdzv.node.launcher.survivors`.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from rdzv.bare.wire import to_bytes
 from rdzv.inprocess.launcher_link import STUCK_S
-from rdzv.processes.bare.wire import to_bytes
 from tests.sim.world.nodes import NodeMachine, current_node
 
 if TYPE_CHECKING:
-    from rdzv.processes.bare.wire import Body
+    from rdzv.bare.wire import Body
     from tests.sim.world.training import Worker
 
 DELIVERY_S = (0.0001, 0.002)
@@ -181,7 +181,7 @@ def _socketpair() -> tuple[WorkerSocket, WorkerSocket]:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.launcher import survivors
+    from rdzv.node.launcher import survivors
 
     return [
         (survivors, "Link", SimLink),

@@ -11,14 +11,14 @@ from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
-from rdzv.daemon import leader_watch
-from rdzv.daemon.leader_watch import LeaderWatch
-from rdzv.hosting import moving
-from rdzv.launcher import hosting_node, launcher
 from rdzv.net.resolver import Resolver
+from rdzv.node.connection import leader_watch
+from rdzv.node.connection.leader_watch import LeaderWatch
+from rdzv.node.hosting import moving
+from rdzv.node.launcher import hosting_node, launcher
 from rendezvousd.backends import baton, folder_state
+from rendezvousd.common.hints import Hint, etcd_prefix, parse_hint
 from rendezvousd.etcd_pb import etcd_pb2
-from rendezvousd.hints import Hint, etcd_prefix, parse_hint
 from rendezvousd.leader import leadership, tenure
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.sim.baton.files import FileServer, SimFiles

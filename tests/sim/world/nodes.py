@@ -11,11 +11,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rdzv.cli.options import Options, parse
-from rdzv.launcher.launcher import Launcher
-from rdzv.output.console import Console
-from rdzv.processes import facts as process_facts
-from rdzv.processes.stores import StoresUnavailable
+from rdzv.node.cli.options import Options, parse
+from rdzv.node.launcher.launcher import Launcher
+from rdzv.node.output.console import Console
+from rdzv.node.processes import facts as process_facts
+from rdzv.node.processes.stores import StoresUnavailable
 from tests.sim.world.machines import Process, World
 from tests.sim.world.network import Network
 from tests.sim.world.training import Training, Worker
@@ -274,9 +274,9 @@ def _world() -> Any:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.daemon import driver, session, split_brain
-    from rdzv.launcher import hosting_node, launcher, own_address
     from rdzv.net import channels, probe
+    from rdzv.node.connection import driver, session, split_brain
+    from rdzv.node.launcher import hosting_node, launcher, own_address
 
     return [
         (launcher, "StoreServer", SimStoreServer),

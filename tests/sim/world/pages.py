@@ -7,8 +7,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from rdzv import stopping
-from rdzv.agent import model
-from rdzv.launcher import pages, work_watch
+from rdzv.node.agent import model
+from rdzv.node.launcher.watch import pages, work_watch
 from rdzv.page.layout import STEPS, Word
 from tests.sim.world.nodes import current_node
 

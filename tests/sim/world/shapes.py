@@ -7,7 +7,7 @@ import random
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from rdzv.agent.hardware import GpuReading, Reading
+from rdzv.node.agent.hardware import GpuReading, Reading
 from tests.sim.world.nodes import NodeMachine, current_node
 from tests.sim.world.plan import Fault, Plan, Shape
 from tests.sim.world.round_record import ObservedRound
@@ -77,7 +77,7 @@ class Gpus:
 
 def patches(plan: Plan) -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.launcher.health import checks
+    from rdzv.node.launcher.health import checks
 
     return [(checks, "Gpus", Gpus), (checks, "has_nvidia_driver", lambda _: plan.wide.shape is not None)]
 

@@ -1,4 +1,4 @@
-"""A launcher's processes. The real `rdzv.launcher.workers` prepares them."""
+"""A launcher's processes. The real `rdzv.node.launcher.workers` prepares them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, TypeVar
 
-from rdzv.agent import model
-from rdzv.output.stdio import Files
-from rdzv.processes import facts as process_facts
-from rdzv.processes import supervisor as processes
+from rdzv.node.agent import model
+from rdzv.node.output.stdio import Files
+from rdzv.node.processes import facts as process_facts
+from rdzv.node.processes import supervisor as processes
 from tests.sim.world.inprocess import RoundsLoop
 from tests.sim.world.nodes import NodeMachine, SimStoreServer, current_node, run_blocking
 from tests.sim.world.pages import Caller, SimPages
@@ -204,7 +204,7 @@ def _now() -> float:
 
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.launcher import workers
+    from rdzv.node.launcher import workers
 
     return [
         (processes, "Supervisor", Supervisor),

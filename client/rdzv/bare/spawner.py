@@ -1,0 +1,442 @@
+"""The spawner: a small single-threaded process between the launcher and all processes that the launcher starts.
+
+The launcher has threads and gRPC and must not fork, but this process may. It starts and stops workers and helpers, and
+reaps everything below it. It cleans up when a process dies:
+
+    the launcher dies          the socket closes: the spawner kills everything below it, then exits
+    the spawner dies           its children die by their parent-death signal; the launcher, also a subreaper, kills
+                               the rest
+    a child loses its parent   the spawner adopts it, reaps it when it ends, and kills it at the next stop
+
+Processes are started by fork and exec, or forked by the zygote if the request says `fork` and there is a zygote. A
+process from the zygote is its grandchild, which the spawner adopts at once. So all processes are children of the
+spawner and are treated alike. If the zygote dies before it is ready, waiting processes are started by exec.
+
+The spawner is a fork of the keeper, which was started by path with these arguments: the descriptor of the socket, the
+ignored and the blocked signals of the launcher at its start (comma separated), and its limit of open files. The working
+directory and umask are inherited.
+
+Messages from the launcher have a field `do`:
+
+    zygote {argv, env, prepare, ...} + descriptors 0, 1, 2
+                               `prepare` is sent to the zygote. The other fields are those of ZygotePlan
+    read_source {}             learn the imports from the script's source, if no worker has run
+    fall_back {is_on}          do without learned imports, or use them again
+    start {id, kind: worker|helper, fork, argv, env, cpus, reports_steps} + descriptors, which become 0, 1, 2, ... of
+                               the new process. For `reports_steps` see optimizer_steps.py
+    withdraw {}                cancel workers that still wait for the zygote
+    stop {signal, grace_s, next_round, keep}   stop workers and everything else except helpers. `keep` has the ids of
+                               workers that go on, with everything that they have started
+    skip_grace {}              end the grace of the current stop
+    signal {id, signal}        signal one worker that runs its program, and none of its children
+    end {id}                   kill one helper, which has nothing to save
+
+Messages to the launcher have a field `is`: ready; started {id, pid}; failed {id, text}: it was never started; ended
+{id, exit_code, signal, at}, `at` by CLOCK_MONOTONIC; leftovers {names, kill_s}; stopped {left}; zygote_ended {text,
+missing, exit_code, signal}; slow {name, after_s, left_s}: workers wait for the import of a module; refused {name, text,
+exit_code, signal}: the zygote skips this module. imports {id, at, seconds} and learning {state, not_preloaded}: see
+WorkerImports and Learning in facts.py. forbidden {text} replaces ready, and is the last message.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import resource
+import select
+import signal
+import time
+
+TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
+if TYPE_CHECKING:
+    from typing import NoReturn
+
+    from rdzv.bare import proc_tree
+    from rdzv.bare.kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
+    from rdzv.bare.signal_state import IGNORING, Given
+    from rdzv.bare.starting import Order, start
+    from rdzv.bare.wire import Body, Channel, Gone
+    from rdzv.bare.zygotes import Zygotes
+else:  # run by path: sys.path[0] is this directory
+    import proc_tree
+    from kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
+    from signal_state import IGNORING, Given
+    from starting import Order, start
+    from wire import Channel, Gone
+    from zygotes import Zygotes
+
+# If the next round waits for this node, leftovers of workers that ended by themselves are killed this long after the
+# start of a stop. multiprocessing's resource_tracker needs milliseconds to end, a data loader some tenths of a second.
+LEFTOVER_S = 2.0
+# Report leftovers once if they are alive this long after all workers.
+NAME_AFTER_S = 1.0
+NAMES_MAX = 5
+# A fork takes milliseconds. If a requested fork is missing this long after the grace, the zygote is stuck.
+STUCK_S = 2.0
+# The spawner has its own session, so it receives these only if they are sent to all processes of the node. For ECHO_S
+# after that, the launcher's copy of the signal is not sent to the workers.
+BROADCAST = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+ECHO_S = 5.0
+
+PR_SET_CHILD_SUBREAPER = 36
+
+
+class Process:
+    """A process that was started here and is not reaped yet."""
+
+    __slots__ = ("exec_fd", "ident", "is_worker", "pid", "received")
+
+    def __init__(self, order: Order, pid: int, exec_fd: int = -1) -> None:
+        self.ident = order.ident
+        self.pid = pid
+        self.is_worker = order.is_worker
+        self.exec_fd = exec_fd  # reports the result of the exec; -1 after that, or without an exec
+        self.received: list[tuple[int, float]] = []  # signals to all processes, and when
+
+    def signal_once(self, number: int) -> None:
+        """Send a signal, unless the process has just received the same one."""
+        since = time.monotonic() - ECHO_S
+        self.received = [it for it in self.received if it[1] >= since]
+        first = next((it for it in self.received if it[0] == number), None)
+        if first is not None:
+            self.received.remove(first)
+        else:
+            send(os.kill, self.pid, number)
+
+
+class Stop:
+    """A stop in progress: TERM to the workers, then to their leftovers, and KILL to all at one deadline."""
+
+    __slots__ = ("give_up_at", "had_workers", "keep", "kill_at", "killed", "leftovers_at", "name_at", "signalled")
+
+    def __init__(self, kill_at: float, leftovers_at: float, keep: set[int]) -> None:
+        self.keep = keep
+        self.kill_at = kill_at
+        self.leftovers_at = leftovers_at  # when to kill leftovers of workers that ended by themselves
+        self.had_workers = False  # a worker received the signal of this stop
+        self.signalled: set[int] = set()  # leftovers that have received TERM
+        self.name_at = float("inf")
+        self.killed = False
+        self.give_up_at = float("inf")
+
+
+class Spawner:
+    def __init__(self, channel: Channel, wakeup_fd: int, given: Given) -> None:
+        self._channel = channel
+        self._wakeup_fd = wakeup_fd
+        self._given = given
+        self._processes: dict[int, Process] = {}  # by pid
+        self._groups: dict[int, bool] = {}  # of ended workers → whether they ended by themselves
+        self._stop: Stop | None = None
+        self._zygotes = Zygotes(self, given)
+
+    def run(self) -> NoReturn:
+        """Serve until the launcher is gone, which raises Gone."""
+        self._channel.post({"is": "ready"})
+        while True:
+            readable = self._wait()
+            if self._wakeup_fd in readable:
+                self._note_signals(os.read(self._wakeup_fd, 4096))
+            # Handle pending execs first, because later steps may start processes and reuse descriptor numbers.
+            for process in [p for p in self._processes.values() if p.exec_fd in readable]:
+                self._report_exec(process)
+            self._zygotes.read_forks()
+            self._reap()
+            self._zygotes.receive(readable)
+            if self._channel.fileno() in readable:
+                for body, fds in self._channel.receive():
+                    self._handle(body, fds)
+            self._channel.flush()
+            self._advance(time.monotonic())
+
+    def _note_signals(self, numbers: bytes) -> None:
+        for number in numbers:
+            for process in self._workers() if number in BROADCAST else ():
+                process.received.append((number, time.monotonic()))
+
+    def _wait(self) -> set[int]:
+        """Wait for the next event or deadline. Return the descriptors that can be read or have ended."""
+        poll = select.poll()
+        for channel in (self._channel, *self._zygotes.channels()):
+            poll.register(channel, select.POLLIN | (select.POLLOUT if channel.pending else 0))
+        poll.register(self._wakeup_fd, select.POLLIN)
+        for process in self._processes.values():
+            if process.exec_fd >= 0:
+                poll.register(process.exec_fd, select.POLLIN)
+        for start_fd in self._zygotes.descriptors():
+            poll.register(start_fd, select.POLLIN)
+        due = self._due(time.monotonic())
+        return {fd for fd, _ in poll.poll(None if due is None else due * 1000)}
+
+    def _due(self, now: float) -> float | None:
+        """Return the seconds until `_advance` is due; None: nothing is planned."""
+        instants = [self._zygotes.due_at()]
+        if (stop := self._stop) is not None:
+            instants.append(now + TICK_S if stop.killed else stop.kill_at)
+            if not stop.killed and not self._stopped_workers():
+                instants += [stop.leftovers_at, stop.name_at]
+        first = min(instants, default=float("inf"))
+        return None if first == float("inf") else max(0.0, first - now)
+
+    # ------------------------------------------------------------------------------------------------ orders
+
+    def _handle(self, body: Body, fds: list[int]) -> None:  # noqa: C901  one case for each message
+        match body["do"]:
+            case "start":
+                self._start(Order(body, fds))
+            case "withdraw":
+                self._zygotes.withdraw(lambda order: order.is_worker)
+            case "stop":
+                self._begin_stop(body["signal"], body["grace_s"], body["next_round"], set(body["keep"]))
+            case "read_source":
+                self._zygotes.read_source()
+            case "fall_back":
+                self._zygotes.fall_back(is_on=body["is_on"])
+            case "skip_grace":
+                if self._stop is not None:
+                    self._stop.kill_at = 0.0
+            case "signal":
+                self._signal(body["id"], body["signal"])
+            case "end":
+                self._end(body["id"])
+            case "zygote":
+                self._zygotes.start(Order({**body, "id": 0, "kind": "helper"}, fds))
+            case unknown:
+                raise ValueError(f"unknown request from the launcher: {unknown!r}")
+
+    def _start(self, order: Order) -> None:
+        if order.body["fork"]:
+            self._zygotes.take(order)
+        else:
+            self.execute(order)
+
+    def execute(self, order: Order) -> None:
+        """Start the process by fork and exec."""
+        try:
+            pid, exec_fd = start(order, self._given if order.is_worker else IGNORING)
+        except OSError as refused:
+            self.fail(order, f"cannot fork: {refused.strerror}")
+        else:
+            self._processes[pid] = Process(order, pid, exec_fd)
+
+    def fail(self, order: Order, text: str) -> None:
+        order.close()
+        self._zygotes.worker_ended(order.ident)
+        self._channel.post({"is": "failed", "id": order.ident, "text": text})
+
+    def _report_exec(self, process: Process) -> None:
+        """Report whether the exec of `process` succeeded. A process whose exec failed is forgotten."""
+        text = os.read(process.exec_fd, 4096).decode("utf-8", "replace")
+        os.close(process.exec_fd)
+        process.exec_fd = -1
+        if text:
+            os.waitpid(process.pid, 0)  # it only has to exit
+            del self._processes[process.pid]
+            self._channel.post({"is": "failed", "id": process.ident, "text": text})
+        else:
+            self._channel.post({"is": "started", "id": process.ident, "pid": process.pid})
+
+    def _begin_stop(self, number: int, grace_s: float, next_round: bool, keep: set[int]) -> None:
+        """Signal each worker, but not the processes that it started: it may need them to save its state."""
+        now = time.monotonic()
+        if self._stop is None:
+            self._stop = Stop(now + grace_s, now + LEFTOVER_S if next_round else float("inf"), keep)
+        else:
+            self._stop.kill_at = min(self._stop.kill_at, now + grace_s)
+            self._stop.keep &= keep
+        self._zygotes.withdraw(lambda order: order.is_worker)
+        self._zygotes.begin_stop(self._stop.keep, next_round=next_round)
+        for process in self._stopped_workers():
+            self._stop.had_workers = True
+            # Before its exec a process would lose the signal, and it has nothing to save.
+            process.signal_once(number if process.exec_fd < 0 else signal.SIGKILL)
+            signal_group(process, signal.SIGCONT)  # a stopped process cannot handle the signal
+
+    def _signal(self, ident: int, number: int) -> None:
+        for process in self._workers():
+            if process.ident == ident and process.exec_fd < 0:
+                process.signal_once(number)
+
+    def _end(self, ident: int) -> None:
+        self._zygotes.withdraw(lambda order: order.ident == ident)
+        for process in self._processes.values():
+            if process.ident == ident:
+                signal_group(process, signal.SIGKILL)
+
+    def forked(self, order: Order, pid: int) -> None:
+        """Add a process that the zygote has forked."""
+        order.close()
+        process = self._processes[pid] = Process(order, pid)
+        self._channel.post({"is": "started", "id": order.ident, "pid": pid})
+        if order.withdrawn:  # it has nothing to save, so it needs no grace
+            signal_group(process, signal.SIGKILL)
+
+    def post(self, body: Body) -> None:
+        """Send a message to the launcher."""
+        self._channel.post(body)
+
+    # ------------------------------------------------------------------------------------------------ deaths
+
+    def _reap(self) -> None:
+        """Reap all ended children, adopted ones included."""
+        while (dead := dead_child()) is not None:
+            if dead.si_pid not in self._processes:
+                self._zygotes.read_forks()  # the zygote may have reported its pid just now
+            process = self._processes.get(dead.si_pid)
+            if process is not None:
+                self._reap_process(process, dead)
+            elif not self._zygotes.reap(dead.si_pid, _how(dead)):
+                os.waitpid(dead.si_pid, 0)
+
+    def _reap_process(self, process: Process, dead: os.waitid_result) -> None:
+        if process.exec_fd >= 0:
+            self._report_exec(process)
+            if process.pid not in self._processes:
+                return
+        # The process group's number cannot be reused before its leader is reaped.
+        signal_group(process, signal.SIGTERM)
+        signal_group(process, signal.SIGCONT)
+        os.waitpid(process.pid, 0)
+        del self._processes[process.pid]
+        self._groups[process.pid] = self._stop is None
+        how = {**_how(dead), "at": time.monotonic(), "start": self._zygotes.worker_ended(process.ident)}
+        self._channel.post({"is": "ended", "id": process.ident, **how})
+
+    # ------------------------------------------------------------------------------------------------ time
+
+    def _advance(self, now: float) -> None:
+        """Do everything that is due."""
+        self._zygotes.advance(now, is_round=self._stop is None and bool(self._workers()))
+        if self._stop is not None:
+            self._advance_stop(self._stop, now)
+
+    def _advance_stop(self, stop: Stop, now: float) -> None:
+        """Continue a stop after its first signal. Send KILL when all workers have ended or the grace is over, until no
+        process is left."""
+        if not stop.killed:
+            if now < stop.kill_at and (
+                self._zygotes.has_pending_forks() or self._stopped_workers() or self._leftovers(stop, now)
+            ):
+                return
+            stop.killed = True
+            stop.give_up_at = now + SWEEP_S
+            for process in self._stopped_workers():
+                signal_group(process, signal.SIGKILL)
+        left = self._strays()
+        pending_forks = self._zygotes.has_pending_forks()
+        if pending_forks and now > stop.give_up_at - SWEEP_S + STUCK_S:
+            self._zygotes.kill()
+        # A child that ended while /proc was read may have hidden others, so an empty result is not final.
+        if (left or pending_forks or dead_child() is not None) and now < stop.give_up_at:
+            for pid in left:
+                send(os.kill, pid, signal.SIGKILL)
+            return
+        self._stop = None
+        self._groups.clear()
+        self._channel.post({"is": "stopped", "left": len(left)})
+
+    def _leftovers(self, stop: Stop, now: float) -> bool:
+        """Handle leftovers after all workers have ended: send TERM, and KILL after their time. Return whether any is
+        still allowed to run."""
+        left = self._strays()
+        if not left:
+            return dead_child() is not None
+        for pid in (*left, *proc_tree.descendants(os.getpid(), without=self._not_stopped())):
+            if pid not in stop.signalled:
+                stop.signalled.add(pid)
+                if _group(pid) not in self._groups:  # the others received it when their worker ended
+                    send(os.kill, pid, signal.SIGTERM)
+                    send(os.kill, pid, signal.SIGCONT)
+        if now >= stop.leftovers_at:
+            for pid in left:
+                if not stop.had_workers or self._groups.get(_group(pid)):
+                    send(os.kill, pid, signal.SIGKILL)
+            stop.leftovers_at = now + TICK_S  # for the leftovers of leftovers
+        if stop.name_at == float("inf") and not stop.signalled.isdisjoint(left):
+            stop.name_at = now + NAME_AFTER_S
+        elif now >= stop.name_at:
+            stop.name_at = stop.kill_at
+            names = [f"{proc_tree.name(pid)} (pid {pid})" for pid in left[:NAMES_MAX]]
+            more = [f"{len(left) - NAMES_MAX} more"] if len(left) > NAMES_MAX else []
+            self._channel.post({"is": "leftovers", "names": names + more, "kill_s": stop.kill_at - now})
+        return True
+
+    def _strays(self) -> list[int]:
+        """Return all children that a stop ends, adopted ones included. Deeper processes become children when their
+        parents die."""
+        # A fork of a zygote leaves the zygote's session after it has reported its pid. It may be adopted before.
+        zygotes = set(self._zygotes.pids()) - {0}
+        children = [pid for pid in proc_tree.children(os.getpid()) if _session(pid) not in zygotes]
+        self._zygotes.read_forks()
+        others = self._not_stopped()
+        return [pid for pid in children if pid not in others]
+
+    def _not_stopped(self) -> set[int]:
+        """Return the children that a stop leaves alone: helpers, and workers that go on. An adopted process may belong
+        to one of these workers, so then only those in the session of an ended worker are stopped."""
+        keep = self._stop.keep if self._stop is not None else ()
+        others = {pid for pid, it in self._processes.items() if not it.is_worker or it.ident in keep}
+        others.update(self._zygotes.pids())
+        if keep:
+            adopted = set(proc_tree.children(os.getpid())) - self._processes.keys()
+            others.update(pid for pid in adopted if _session(pid) not in self._groups)
+        return others
+
+    def _stopped_workers(self) -> list[Process]:
+        """Return the workers that the present stop ends."""
+        keep = self._stop.keep if self._stop is not None else ()
+        return [process for process in self._workers() if process.ident not in keep]
+
+    def _workers(self) -> list[Process]:
+        return [process for process in self._processes.values() if process.is_worker]
+
+
+def _how(dead: os.waitid_result) -> Body:
+    exited = dead.si_code == os.CLD_EXITED
+    return {"exit_code": dead.si_status if exited else 0, "signal": 0 if exited else dead.si_status}
+
+
+def _group(pid: int) -> int:
+    """Return the process group; 0: the process is gone."""
+    try:
+        return os.getpgid(pid)
+    except ProcessLookupError:
+        return 0
+
+
+def _session(pid: int) -> int:
+    """Return the session, which has the pid of the worker that the process comes from; 0: the process is gone."""
+    try:
+        return os.getsid(pid)
+    except ProcessLookupError:
+        return 0
+
+
+def signal_group(process: Process, number: int) -> None:
+    """Signal the process group of `process`. The group may not exist yet if the process has just started."""
+    if not send(os.killpg, process.pid, number):
+        send(os.kill, process.pid, number)
+
+
+def main(channel: Channel, given: Given, nofile: int) -> NoReturn:
+    """Run the spawner in a child of the keeper until the launcher is gone. `given`: signal settings for workers.
+    `nofile`: their soft limit of open files."""
+    keeper_pid = os.getppid()
+    os.setsid()
+    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (nofile, hard))
+    wakeup_fd, signal_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    signal.set_wakeup_fd(signal_fd, warn_on_full_buffer=False)
+    for number in (signal.SIGCHLD, *BROADCAST):
+        signal.signal(number, lambda *_: None)
+    try:
+        Spawner(channel, wakeup_fd, given).run()
+    except Gone:
+        pass
+    finally:
+        clear()
+        channel.close()
+        if keeper_pid and os.getppid() == keeper_pid:
+            os.kill(keeper_pid, signal.SIGCONT)  # a stopped keeper would never exit
+    os._exit(0)

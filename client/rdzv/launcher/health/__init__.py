@@ -1,1 +1,0 @@
-"""Read the health of this host. `rdzv.agent.hardware` evaluates the readings, and `rdzv.agent.gate` acts on them."""

@@ -1,0 +1,291 @@
+"""The events that can happen to a node: the input of `agent.step`.
+
+Instants (`..._at`, `now`) are seconds of this machine's monotonic clock. Durations end in `_s`.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from msgspec import Struct
+
+from rdzv.node.agent.hardware import Reading
+from rdzv.node.agent.model import DesiredState, LoopPhase, Watch, WorkerEvidence
+from rdzv.node.processes.facts import ForkedLife
+
+
+class DesiredStateReceived(Struct, frozen=True, kw_only=True):
+    desired_state: DesiredState
+
+
+class DaemonAway(Struct, frozen=True, kw_only=True):
+    """An attempt to reach a daemon failed, or the stream to it broke. `text` has the endpoint and the error."""
+
+    text: str
+    later_round: int = 0  # the arbiter shows that this round was sealed without this node; 0: it shows none
+
+
+class DaemonRefused(Struct, frozen=True, kw_only=True):
+    """A daemon refused this node. Trying again does not help."""
+
+    text: str
+
+
+class CannotHost(Struct, frozen=True, kw_only=True):
+    """This node should host the daemon and cannot."""
+
+    text: str
+
+
+class StoreOpened(Struct, frozen=True, kw_only=True):
+    """`address`: the only one on which the store listens; empty: on all addresses of this host."""
+
+    offer_id: str
+    port: int
+    address: str = ""
+
+
+class StoreFailed(Struct, frozen=True, kw_only=True):
+    offer_id: str
+    text: str
+
+
+class StoreLost(Struct, frozen=True, kw_only=True):
+    """An open store is gone. An empty `offer_id` means all stores. `unusable`: this host could not serve any store, so
+    the next one would fail too."""
+
+    offer_id: str
+    text: str
+    unusable: bool = False
+
+
+class MasterReached(Struct, frozen=True, kw_only=True):
+    round_uid: str
+
+
+class MasterUnreachable(Struct, frozen=True, kw_only=True):
+    round_uid: str
+    text: str
+
+
+class PeerTried(Struct, frozen=True, kw_only=True):
+    offer_id: str
+    reached: bool
+
+
+class WorkersStarted(Struct, frozen=True, kw_only=True):
+    round_uid: str
+
+
+class SpawnFailed(Struct, frozen=True, kw_only=True):
+    """A worker could not be started. Other workers may be running."""
+
+    round_uid: str
+    local_rank: int
+    text: str
+
+
+class WorkerEnded(Struct, frozen=True, kw_only=True):
+    round_uid: str
+    local_rank: int
+    exit_code: int
+    signal: int  # the signal that ended it, or 0
+    at: float
+    text: str = ""  # its error file, or the end of its stderr
+    preceding: str = ""  # as in Failure
+    victim: bool = False
+    kind: str = ""  # as in Failure
+    pid: int = 0
+    unix_s: float = 0.0  # wall clock time of its end, to print
+    stopped: bool = False  # it ended because should_stop() returned True
+    step: int | None = None  # the last one that all workers of the node have finished; None: none was reported
+    life: ForkedLife | None = None
+
+
+class WorkersGone(Struct, frozen=True, kw_only=True):
+    """No process of the round is left, descendants included."""
+
+    round_uid: str
+    step: int | None = None  # as in WorkerEnded
+    reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
+
+
+class WorkersSeen(Struct, frozen=True, kw_only=True):
+    """Which workers are busy. See rdzv.node.agent.busy."""
+
+    round_uid: str
+    watch: Watch
+    busy: tuple[str, ...] = ()
+    saves: bool = False
+
+
+class WorkersBegan(Struct, frozen=True, kw_only=True):
+    """The first step of this worker follows `after_step`."""
+
+    round_uid: str
+    local_rank: int
+    after_step: int
+
+
+class SizesRequested(Struct, frozen=True, kw_only=True):
+    """The workers can continue their training only at some world sizes."""
+
+    round_uid: str
+    world_sizes: tuple[int, int, bool]  # as in Work
+
+
+class CollectiveFailed(Struct, frozen=True, kw_only=True):
+    """A worker that can survive its round has an error like a victim, and the round has not broken."""
+
+    round_uid: str
+    local_rank: int
+    text: str
+
+
+class WorkersStopped(Struct, frozen=True, kw_only=True):
+    """All workers of the round were stopped without an order. torch's agent does this when one of them fails."""
+
+    round_uid: str
+
+
+class HangSuspected(Struct, frozen=True, kw_only=True):
+    """A worker has made no progress for longer than its limit, or (`suspected` is False) all make progress again."""
+
+    round_uid: str
+    suspected: bool
+
+
+class EvidenceCollected(Struct, frozen=True, kw_only=True):
+    """The reply to a hang check."""
+
+    round_uid: str
+    check: int
+    workers: tuple[WorkerEvidence, ...]
+    step: int | None = None  # as in WorkerEnded
+
+
+class LoopChanged(Struct, frozen=True, kw_only=True):
+    """A worker that can survive its round has another phase. `text`: why it has left its loop."""
+
+    round_uid: str
+    local_rank: int
+    phase: LoopPhase
+    text: str = ""
+    holds_state: bool = True  # for OUT: it can give the others the whole state
+
+
+class LinkClosed(Struct, frozen=True, kw_only=True):
+    """The socket to such a worker is closed."""
+
+    local_rank: int
+
+
+class Signalled(Struct, frozen=True, kw_only=True):
+    """This launcher has received a signal that it handles."""
+
+    signal: int
+
+
+class LeaveRequested(Struct, frozen=True, kw_only=True):
+    """This launcher is asked to leave the job, by a signal or for another reason (signal 0)."""
+
+    signal: int
+    reason: str
+    drained: bool = False  # after a DrainRequested, without an agreement
+    succeeded: bool = False  # its workers have, and it waits no longer for the others
+
+
+class DrainRequested(Struct, frozen=True, kw_only=True):
+    """This node must leave after its workers have saved their state, or after `grace_s`."""
+
+    reason: str
+    grace_s: float
+    by_daemon: bool = False  # an operator has asked the daemon
+
+
+class StopPromised(Struct, frozen=True, kw_only=True):
+    """What the workers answer to PrepareStop, as in StopPromise."""
+
+    round_uid: str
+    call: int = 0
+    refusal: str = ""
+
+
+class LeaseEnds(Struct, frozen=True, kw_only=True):
+    """No daemon has renewed the worker lease in time."""
+
+    round_uid: str
+    late_s: float  # since the workers should have received TERM
+    left_s: float  # until the workers are killed; 0: now
+
+
+class ZygoteLearns(Struct, frozen=True):
+    """The zygote has begun or finished learning the script's imports."""
+
+    is_learning: bool
+
+
+class HardwareRead(Struct, frozen=True, kw_only=True):
+    """The reply to the ReadHardware with this number."""
+
+    number: int
+    reading: Reading
+
+
+class CommandChecked(Struct, frozen=True, kw_only=True):
+    """The reply to the RunHealthCommand with this number. `failure`: for people; empty: the command has passed."""
+
+    number: int
+    failure: str
+
+
+class Unreaped(Struct, frozen=True):
+    """This many killed processes have not ended. It comes before WorkersGone, and with 0 when they have."""
+
+    count: int
+
+
+class TimePassed(Struct, frozen=True):
+    pass
+
+
+# about the workers of one round
+RoundFact: TypeAlias = (
+    MasterReached
+    | MasterUnreachable
+    | WorkersStarted
+    | SpawnFailed
+    | WorkerEnded
+    | WorkersGone
+    | WorkersStopped
+    | HangSuspected
+    | EvidenceCollected
+    | StopPromised
+    | WorkersSeen
+    | WorkersBegan
+    | SizesRequested
+    | CollectiveFailed
+)
+
+Fact: TypeAlias = (
+    DesiredStateReceived
+    | DaemonAway
+    | DaemonRefused
+    | CannotHost
+    | StoreOpened
+    | StoreFailed
+    | StoreLost
+    | RoundFact
+    | LeaveRequested
+    | DrainRequested
+    | Signalled
+    | PeerTried
+    | LoopChanged
+    | LinkClosed
+    | LeaseEnds
+    | ZygoteLearns
+    | HardwareRead
+    | CommandChecked
+    | Unreaped
+    | TimePassed
+)

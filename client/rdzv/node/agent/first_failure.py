@@ -1,0 +1,49 @@
+"""Wait for the worker that has failed first, if only its victims have ended.
+
+A worker that raises an exception often closes its connections, and then flushes its logs. Its peers exit before it. A
+stop would end it before it has printed its exception, and one of the victims would be the root cause.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.model import Failure
+from rdzv.node.agent.orders import Order
+from rdzv.node.agent.state import Agent
+
+WAIT_S = 2.0  # it is a part of the grace, and at most a quarter of it
+
+
+def note(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Record when the wait begins, and forget it after the order to stop."""
+    group = agent.worker_group
+    if agent.victims_since is None:
+        return (replace(agent, victims_since=now) if _only_victims(agent) else agent), []
+    is_over = group is None or group.stop_at is not None or group.terminated
+    return (replace(agent, victims_since=None) if is_over else agent), []
+
+
+def due_at(agent: Agent) -> float | None:
+    """Return until when the stop waits. None: it does not."""
+    if agent.victims_since is None or not _only_victims(agent):
+        return None
+    return agent.victims_since + min(WAIT_S, agent.config.stop_grace_s / 4)
+
+
+def waited_s(agent: Agent, now: float) -> float:
+    """Return how much of the grace the wait has used."""
+    return 0.0 if agent.victims_since is None else min(WAIT_S, now - agent.victims_since)
+
+
+def _only_victims(agent: Agent) -> bool:
+    group, state = agent.worker_group, agent.desired_state
+    if not agent.config.waits_for_first_failure or group is None or state is None or agent.leaving_for_good:
+        return False
+    runs = group.started_at is not None and group.stop_at is None and len(group.ended) < group.assignment.slots
+    if not runs or group.store_lost:
+        return False
+    known: list[Failure | None] = list(group.failures)
+    if not agent.is_current:
+        known.append(state.cause.failure if agent.break_kind and state.cause is not None else None)
+    return bool(known) and all(it is not None and it.victim and not it.kind for it in known)

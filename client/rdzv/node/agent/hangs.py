@@ -1,0 +1,39 @@
+"""What a node does about workers that may hang. The daemon decides whether they do."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
+from rdzv.node.agent.model import WORKER_HUNG, Hang, WorkerGroup
+from rdzv.node.agent.orders import CollectEvidence, Order
+from rdzv.node.agent.state import Agent
+
+# To stop workers that hang. A Python signal handler never runs inside a collective, so more time does not help.
+HUNG_GRACE_S = 1.0
+
+
+def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | EvidenceCollected) -> WorkerGroup:
+    """Return the group of this node after this fact about workers that may hang."""
+    hang = worker_group.hang if worker_group.hang is not None else Hang()
+    if isinstance(fact, HangSuspected):
+        return replace(worker_group, hang=replace(hang, suspected=fact.suspected))
+    stuck = agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
+    return replace(worker_group, hang=replace(hang, check=fact.check, workers=fact.workers, no_progress=stuck))
+
+
+def collect_evidence(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Find out what the workers do, once for each check of the daemon."""
+    worker_group, desired_state = agent.worker_group, agent.desired_state
+    if worker_group is None or desired_state is None or not agent.is_current or worker_group.stop_at is not None:
+        return agent, []
+    check = worker_group.round_uid, desired_state.hang_check
+    if not desired_state.hang_check or check == agent.hang_checked:
+        return agent, []
+    return replace(agent, hang_checked=check), [CollectEvidence(round_uid=check[0], check=check[1])]
+
+
+def stop_grace_s(agent: Agent) -> float:
+    """Return how long the workers have to stop."""
+    grace_s = agent.config.stop_grace_s
+    return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s

@@ -1,0 +1,17 @@
+"""A node that reaches the arbiter but not the daemon stops its workers if the job goes on without it (Left out)."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.orders import LogLine, Order, Topic
+from rdzv.node.agent.state import Agent
+
+
+def note(agent: Agent, later_round: int) -> tuple[Agent, list[Order]]:
+    """Return the agent that knows that this round was sealed, and that its own one is over."""
+    desired_state, group = agent.desired_state, agent.worker_group
+    if desired_state is None or group is None or not agent.is_current or later_round <= group.assignment.round:
+        return agent, []
+    text = f"round {later_round} runs without this node, which cannot reach the daemon: stopping its workers"
+    return replace(agent, desired_state=replace(desired_state, active_round_uid="")), [LogLine(Topic.WARN, text)]

@@ -1,0 +1,402 @@
+"""All console lines and exit texts of a launcher. No decisions, no I/O."""
+
+from __future__ import annotations
+
+import re
+import signal as signals
+from collections.abc import Mapping
+
+from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.model import (
+    Assignment,
+    Cause,
+    Ended,
+    Failure,
+    Outcome,
+    Removed,
+    Waiting,
+    WorkerGroup,
+)
+from rdzv.node.agent.orders import Exit
+from rdzv.node.agent.text import headline
+from rdzv.node.processes.facts import NotPreloaded, SlowImport
+
+DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
+
+_BROKE = re.compile(r"; round \d+ broke because .*", re.DOTALL)
+
+
+def waiting(status: Waiting, explain: str, *, cause_known: bool) -> str:
+    """`cause_known`: this node has printed why the last round broke, so that part of `explain` is left out."""
+    text = _BROKE.sub("", explain) if cause_known else explain
+    if not text:
+        return f"waiting ({status.reason.value})"
+    return text if text.startswith("waiting") else f"waiting: {text}"
+
+
+def stopping(left_s: float) -> str:
+    return f"waiting for the workers to stop, SIGKILL in {max(0.0, left_s):.0f} s"
+
+
+def formed(seat: Assignment) -> str:
+    last = seat.first_rank + seat.slots - 1
+    ranks = f"rank {seat.first_rank}" if seat.slots == 1 else f"ranks {seat.first_rank}-{last}"
+    text = f"round {seat.round}: 1 node, {ranks}"
+    if seat.group_size > 1:
+        text = f"round {seat.round}: {seat.group_size} nodes, {ranks} of {seat.world_size}, master {seat.master_addr}"
+    return f"{text}, restart {seat.restart_count}/{seat.max_restarts}" if seat.restart_count else text
+
+
+def broke(seat: Assignment, cause: Cause) -> str:
+    return f"round {seat.round} is over: {cause.text}"
+
+
+def no_cpu(lost: str, waited_s: float) -> str:
+    return f"{lost}\n  this launcher waited {waited_s:.0f} s for a CPU (busy host, or low CPU limit)"
+
+
+def unknown_round(seat: Assignment) -> str:
+    return f"round {seat.round} is over: the daemon does not know it, a new one starts"
+
+
+def left_behind(names: tuple[str, ...], kill_s: float) -> str:
+    return f"waiting for processes that the workers started, SIGKILL in {kill_s:.0f} s: {', '.join(names)}"
+
+
+def fell_back(failure: Failure) -> str:
+    error = headline(failure.text)[:200]
+    return (
+        f"rank {failure.rank} failed early{f' with {error}' if error else ''}; "
+        "the workers had learned imports; they now start without them; this uses no restart"
+    )
+
+
+def learns_again() -> str:
+    return "the same failure came without learned imports; workers use them again"
+
+
+def warming_up(left_s: float) -> str:
+    return f"preloading the script's imports before joining; {left_s:.0f} s at most"
+
+
+def preload(fact: NotPreloaded | SlowImport) -> str:
+    if isinstance(fact, NotPreloaded):
+        return f"not preloaded: {fact.text}"
+    text = f"the workers wait for import {fact.name}, {fact.after_s:.0f} s so far"
+    return text if fact.left_s is None else f"{text}; they start without it in {fact.left_s:.0f} s"
+
+
+def no_zygote(text: str) -> str:
+    return "\n  ".join(["workers start more slowly, as with --start-method=exec:", *text.splitlines()])
+
+
+def leaving(asked: LeaveRequested, kill_s: float) -> str:
+    """`kill_s`: the time that the workers have to stop."""
+    return f"{asked.reason}: stopping, SIGKILL in {kill_s:g} s"
+
+
+def draining(asked: DrainRequested) -> str:
+    return f"{asked.reason}: the workers save their state, SIGTERM in {asked.grace_s:g} s"
+
+
+def stop_wanted(reason: str) -> str:
+    return f"the workers stop after this step: {reason}"
+
+
+STILL_DRAINING = "got SIGTERM: the workers go on saving; a second one stops them"
+PROCESS_ENDED = "its process has ended"
+STARTING = "its workers were still being started"
+
+
+OF_TORCHRUN = "torchrun cannot let its workers save their state"
+WENT_ON = "its workers went on, because no daemon answered"
+
+
+def got(number: int) -> str:
+    return f"got {signals.Signals(number).name}"
+
+
+def still_in_round(within_s: float) -> str:
+    return f"its process has not left the round within {within_s:g} s"
+
+
+def replaces(local_ranks: list[int], within_s: float) -> str:
+    which, verb = ("local ranks", "are") if local_ranks[1:] else ("local rank", "is")
+    ranks = ", ".join(map(str, local_ranks))
+    return f"{which} {ranks} {verb} replaced: still in the round after {within_s:g} s (--inprocess-timeout)"
+
+
+def waits_for_state(busy: str) -> str:
+    return f"{busy}; the next round waits for it, because it has the state"
+
+
+def unsaved(text: str, rank: int) -> str:
+    return f"{text}; rank {rank} failed before it had saved its state"
+
+
+def unasked(rank: int) -> str:
+    return f"rank {rank} has not called rdzv.should_stop()"
+
+
+def left(asked: LeaveRequested | DrainRequested) -> str:
+    return f"left the job: {asked.reason}"
+
+
+def no_daemon(error: str, left_s: float, hint: str) -> str:
+    text = f"waiting for a daemon, {max(0.0, left_s):.0f} s left: {error}"
+    return f"{text}\n  {hint}" if hint else text
+
+
+def run_id(run_id: str, why: str = "") -> str:
+    return f"run id {run_id}{why}"
+
+
+def hosting(endpoint: str, *, is_ours: bool) -> str:
+    why = ", which is this host" if is_ours else ""
+    return f"no daemon answers at {endpoint}{why}:\n  hosting the rendezvous here (--host-daemon=never forbids it)"
+
+
+def unprotected_host() -> str:
+    return (
+        "any process that reaches this port can join the job:\n"
+        "  set RENDEZVOUSD_TOKEN in the launch script (see docs/security.md)"
+    )
+
+
+def hosted_by(node_name: str) -> str:
+    return f"the rendezvous is hosted by {node_name}"
+
+
+def default_endpoint(endpoint: str) -> str:
+    return f"the nodes meet at {endpoint}; for several hosts, give each node --rdzv-endpoint=FIRST_HOST"
+
+
+def nested(run_id: str) -> str:
+    return f"nested in a worker of job {run_id}; this is a separate job, without that job's endpoint and token"
+
+
+def no_master_port(port: int, error: str) -> str:
+    return f"cannot use --master-port={port}: {error}; the workers meet on a free port"
+
+
+def only_local(endpoint: str) -> str:
+    return f"only this machine can reach {endpoint}; for other hosts, give this node --local-addr=ITS_ADDRESS"
+
+
+def host_leaves(endpoint: str) -> str:
+    return f"the rendezvous leaves with this node; the others look for it at {endpoint}"
+
+
+def away_while_training(error: str, timeout_s: float | None) -> str:
+    bound = "" if timeout_s is None else f" for at most {timeout_s:g} s"
+    return f"no daemon, training continues{bound}: {error}"
+
+
+def cannot_store(trouble: str) -> str:
+    return f"the job waits until the daemon can store a change: {trouble}"
+
+
+def away_with_lease(error: str, lease_s: float) -> str:
+    return f"no daemon, the workers stop when their lease of {lease_s:g} s ends: {error}"
+
+
+def lease_ends(seat: Assignment, lease_s: float, error: str) -> str:
+    text = f"round {seat.round} is over on this node: the lease of {lease_s:g} s has ended"
+    return f"{text}\n  {error}" if error else text
+
+
+def lease_ended() -> str:
+    return "the lease has ended: all processes of this node were killed (--on-daemon-loss=stop)"
+
+
+def daemon_given_up(endpoints: str, timeout_s: float, error: str) -> str:
+    return f"no daemon at {endpoints} for {timeout_s:g} s (daemon_loss_timeout; last error: {error})"
+
+
+def barrier_given_up(timeout_s: float) -> str:
+    return f"this node's workers succeeded; others still run after {timeout_s:g} s (--exit-barrier-timeout)"
+
+
+def spare_given_up(timeout_s: float, explain: str) -> str:
+    return f"no seat became free within {timeout_s:g} s (spare_timeout): {explain}"
+
+
+def away_after_success(error: str, wait_s: float) -> str:
+    return f"no daemon; all workers of this node succeeded, it exits within {wait_s:.0f} s: {error}"
+
+
+def succeeded_without_daemon(wait_s: float) -> str:
+    if not wait_s:
+        return "job succeeded: all workers of the last node, after the daemon had left with its host"
+    return f"all workers of this node succeeded; no daemon for {wait_s:.0f} s"
+
+
+def succeeded_unstored(wait_s: float, trouble: str) -> str:
+    return f"all workers of this node succeeded; the daemon has stored nothing for {wait_s:.0f} s: {trouble}"
+
+
+def store_failed(error: str) -> str:
+    return f"cannot open a bootstrap store, trying again: {error}"
+
+
+def store_unusable(error: str) -> str:
+    return f"this host cannot serve a bootstrap store: {error}"
+
+
+def store_given_up(error: str, tried_s: float) -> str:
+    return f"this host could not open a bootstrap store for {tried_s:.0f} s: {error}"
+
+
+def own_store_lost(seat: Assignment) -> str:
+    return f"round {seat.round}: this node has lost its bootstrap store"
+
+
+FOREIGN_PROC = (
+    "/proc shows another PID namespace; rdzvrun cannot find processes that workers leave behind; "
+    "mount a new /proc (unshare --mount-proc), or add --isolate=pid"
+)
+
+
+def unreachable_store(where: str, error: str) -> str:
+    """The cause of the round's end, which the daemon sends, has a remedy."""
+    return f"cannot reach the bootstrap store at {where}; {error}"
+
+
+def given_address(problem: str) -> str:
+    return f"--local-addr: {problem}; other nodes get the address from which this host reaches the daemon"
+
+
+def no_health_check(port: int, why: str) -> str:
+    return f"TORCHELASTIC_HEALTH_CHECK_PORT={port}: no health check is served: {why}"
+
+
+def no_train_job_status(error: Exception) -> str:
+    return f"Kubeflow Trainer does not get the progress of this job: {problem(error) or 'no answer in time'}"
+
+
+def wrong_master_port(seat: Assignment, local_rank: int, host: str, port: str) -> str:
+    return (
+        f"rank {seat.first_rank + local_rank} waited for a store at {host} port {port}; "
+        f"the round's store is at port {seat.master_port}; use init_method='env://', and do not change MASTER_PORT; "
+        f"or give --master-port={port}"
+    )
+
+
+def slow_directory(path: str, files: str) -> str:
+    return f"waiting for {path} to respond: the workers' {files} are created there"
+
+
+def no_error_files(error: str) -> str:
+    return f"cannot create error files for the workers: {error}"
+
+
+def timer_expired(pid: int, scope: str, signal: str) -> str:
+    return f"a timer of worker process {pid} has expired ({scope}): {signal}"
+
+
+def no_timers(error: str) -> str:
+    return f"timers of workers do not work: {error}"
+
+
+def no_outcome_file(path: str, error: str) -> str:
+    return f"cannot write the outcome to {path}: {error}"
+
+
+def no_pages(error: str) -> str:
+    return f"rdzv.progress() has no effect: cannot share memory with the workers: {error}"
+
+
+def nothing_to_watch(timeout_s: float, *, reports_steps: bool) -> str:
+    """`reports_steps`: --progress=optimizer is given."""
+    if reports_steps:
+        return f"--hang-timeout has no effect yet; no optimizer of torch has made a step for {timeout_s:g} s"
+    return (
+        f"--hang-timeout has no effect yet; no worker has called rdzv.progress() for {timeout_s:g} s; "
+        "--progress=optimizer reports steps without a change of the script"
+    )
+
+
+def busy(rank: int, idle_s: float, limit_s: float) -> str:
+    return (
+        f"rank {rank} has made no progress for {idle_s:.0f} s; it reads or writes files, and has {limit_s:.0f} s; "
+        "use rdzv.phase() for long checkpoints"
+    )
+
+
+def traced(rank: int) -> str:
+    return f"rank {rank} is in a debugger; this does not count as a hang"
+
+
+def problem(error: Exception) -> str:
+    """Return the text of an exception, without its errno."""
+    if not isinstance(error, OSError) or error.strerror is None:
+        return str(error)
+    return error.strerror if error.filename is None else f"{error.strerror}: {error.filename}"
+
+
+def bug(error: BaseException | None) -> str:
+    return f"this launcher has a bug and cannot continue: {error!r}"
+
+
+def ignored(error: BaseException) -> str:
+    return f"ignored an error of a library: {error!r}"
+
+
+def interface(variables: Mapping[str, str]) -> str:
+    names, values = " and ".join(variables), ", ".join(sorted(set(variables.values())))
+    return f"workers get {names}={values}; the name of this host resolves to a loopback address"
+
+
+def pausing(pause_s: float, times: int) -> str:
+    return f"waiting {pause_s:g} s: the workers failed within a second, {times} times in a row"
+
+
+def refused(text: str) -> str:
+    return f"the daemon refused this node: {text}"
+
+
+def removed(status: Removed) -> str:
+    if status.by == DAEMON:
+        return refused(status.reason)
+    by = f" by {status.by}" if status.by else ""
+    return f"removed from the job{by}: {status.reason}" if status.reason else f"removed from the job{by}"
+
+
+def ended(status: Ended) -> str:
+    why = status.cause.text if status.cause is not None else ""
+    match status.outcome:
+        case Outcome.SUCCEEDED:
+            return "job succeeded"
+        case Outcome.FAILED:
+            return f"job failed: {why}" if why else "job failed"
+        case Outcome.CLOSED:
+            return f"job closed: {why}" if why else "job closed"
+        case Outcome.DRAINED if status.cause is not None and status.cause.failure is not None:
+            return f"job interrupted: {why}"
+        case Outcome.DRAINED:
+            return f"job drained: {why}" if why else "job drained"
+
+
+def no_daemon_found(endpoints: str, tried_s: float, error: str, worker_group: WorkerGroup | None) -> Exit:
+    """Return the Exit of a node that found no daemon. If its own workers failed, their failure sets the exit code."""
+    text = (
+        f"no daemon at {endpoints} for {tried_s:.0f} s: {error.removeprefix(f'{endpoints}: ')}\n"
+        "  Check that rdzvrun or rendezvousd runs there, and the port is open."
+    )
+    return _gave_up(text, worker_group)
+
+
+def nothing_stored(tried_s: float, trouble: str, worker_group: WorkerGroup | None) -> Exit:
+    """Return the Exit of a node whose daemon cannot store changes, with the exit code of `no_daemon_found`."""
+    return _gave_up(f"the daemon has stored nothing for {tried_s:.0f} s: {trouble}", worker_group)
+
+
+def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
+    if worker_group is None or not worker_group.failures:
+        return Exit(code=RUN_AGAIN, text=text)
+    failure = worker_group.failures[0]
+    code = 128 + failure.signal if failure.signal else failure.exit_code or 1
+    ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
+    cause = Cause(kind="", failure=failure, text=f"rank {failure.rank} {ended}")
+    return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)

@@ -1,0 +1,380 @@
+"""The values that the agent reads and writes: the daemon's desired state, and the node's own report.
+
+Instants (`..._at`, `now`) are seconds of this machine's monotonic clock and are never sent. Durations end in `_s`.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import TypeAlias
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from rdzv.node.agent.gate_state import Health
+
+# ------------------------------------------------------------------------------------------------ daemon to node
+
+
+# Kinds of a Cause, by their names in the protocol.
+WORKER_FAILED = "WORKER_FAILED"
+WORKER_HUNG = "WORKER_HUNG"
+RESTART_REQUESTED = "RESTART_REQUESTED"
+CHOSEN = ("GROWTH", "OPERATOR")  # a healthy round was broken to change its size
+
+# An offer id ends with this if no store is served at its port, which is then only free. Daemons pass ids on unchanged.
+UNSERVED = "-unserved"
+
+# Kinds of a Failure, as the protocol spells them.
+SPAWN = "spawn"  # the worker could not be started
+OOM = "oom"  # the kernel killed the worker for lack of memory
+ALONE = "alone"  # it lost its peers, because they had finished
+PRELOAD = "preload"  # see rdzv.node.agent.learned_imports
+# A restart would not help, so the job fails even if restarts are left.
+NO_RETRY = "no-retry"
+NO_PROGRESS = "no-progress"  # see rdzv.node.agent.no_progress
+WENT_BACK = "went-back"  # see rdzv.node.agent.work
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK)
+COLLECTIVE = "collective"  # the worker lives, but its collectives fail
+
+
+class WaitReason(enum.Enum):
+    GATHERING = "gathering"
+    SPARE = "spare"
+    GROWING = "growing"
+    RECOVERING = "recovering"
+    COOLDOWN = "cooldown"
+    UNKNOWN = "unknown"  # sent by a newer daemon
+
+
+class Outcome(enum.Enum):
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CLOSED = "closed"  # by an operator
+    DRAINED = "drained"  # all its nodes were
+
+
+class JobWatermark(Struct, frozen=True, kw_only=True):
+    """The greatest values of the job that this node has received."""
+
+    job_uid: str = ""
+    round: int = 0
+    round_uid: str = ""
+    group_size: int = 0
+    restarts_used: int = 0
+    charged_round: int = 0
+    charged_round_uid: str = ""
+
+
+class Assignment(Struct, frozen=True, kw_only=True):
+    """The seat of this node in a round, and what its workers need."""
+
+    round: int
+    round_uid: str
+    group_rank: int
+    group_size: int
+    first_rank: int
+    slots: int
+    world_size: int
+    role_first_rank: int
+    role_world_size: int
+    restart_count: int
+    max_restarts: int
+    master_addr: str
+    master_port: int
+    master_offer_id: str
+    store_generation: str = ""
+    notice: str = ""  # warnings about the nodes of this round, one per line
+    host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
+
+    @property
+    def store_served(self) -> bool:
+        """Return whether the bootstrap store is open before the workers start. If not, rank 0 opens it."""
+        return not self.master_offer_id.endswith(UNSERVED)
+
+
+class Failure(Struct, frozen=True, kw_only=True):
+    """How one worker process failed. `signal` is 0 if no signal ended it."""
+
+    rank: int
+    local_rank: int
+    exit_code: int
+    signal: int
+    text: str
+    ended_at: float
+    victim: bool = False  # it probably failed because another worker did
+    kind: str = ""  # "hung", one of the kinds above, or empty
+    pid: int = 0  # on its node; 0: unknown
+    ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
+    preceding: str = ""  # the lines of its stderr before the traceback
+
+
+class Cause(Struct, frozen=True, kw_only=True):
+    """Why a round broke or a job failed, according to the daemon."""
+
+    kind: str  # as named in the protocol; empty: this node itself found the cause
+    node_uid: str = ""
+    node_name: str = ""
+    failure: Failure | None = None
+    text: str = ""
+    final: bool = True
+
+
+class Startup(Struct, frozen=True, kw_only=True):
+    """Where the last start of this node's workers has spent its time. Only for people."""
+
+    round: int  # 0: it has had none
+    phases: Mapping[str, float]  # seconds of those that are known, by their names in the protocol
+    learning: str
+    not_preloaded: tuple[tuple[str, str, float], ...]  # package, reason, seconds
+
+
+class Waiting(Struct, frozen=True, kw_only=True):
+    reason: WaitReason
+    left_s: float = 0.0  # until the daemon decides in any case; 0: no limit
+
+
+class Ended(Struct, frozen=True, kw_only=True):
+    outcome: Outcome
+    exit_code: int
+    cause: Cause | None = None
+    may_exit: bool = False
+
+
+class Removed(Struct, frozen=True, kw_only=True):
+    by: str
+    reason: str
+    exit_code: int
+
+
+Status: TypeAlias = Assignment | Waiting | Ended | Removed
+
+
+class AgreedStop(Struct, frozen=True, kw_only=True):
+    """The workers of the active round must stop between two steps."""
+
+    call: int  # the call of should_stop() at which all stop; 0: not agreed yet
+    reason: str = ""
+
+
+class JobWork(Struct, frozen=True, kw_only=True):
+    """What the daemon knows of the work of all nodes."""
+
+    asks: bool = False  # whether the workers can leave the active round
+    state_is_held: bool = False  # a worker waits for the next round with the whole state
+    reached: tuple[int, int] | None = None  # the last round that has made steps, and its last step
+    went_back: str = ""  # to print
+
+
+class DesiredState(Struct, frozen=True, kw_only=True):
+    """The daemon's whole desired state of one node. `active_round_uid` names the only round whose workers may run."""
+
+    term: str
+    revision: int
+    job_uid: str
+    active_round_uid: str
+    watermark: JobWatermark
+    status: Status
+    lease_s: float
+    # when the heartbeat was sent that this answers, by CLOCK_BOOTTIME; only with --on-daemon-loss=stop
+    sent_at: float | None = None
+    daemon_id: str = ""
+    cause: Cause | None = None
+    explain: str = ""
+    write_trouble: str = ""  # why the daemon cannot store a change of the job
+    run_id: str = ""  # of a hosted daemon's only job, or the command's own one; empty: as in the options
+    hosted_by: str = ""  # the node of that launcher
+    successors: tuple[str, ...] = ()  # if the daemon moves: see candidacy.py
+    hang_check: int = 0  # workers may hang: reply with a Hang that has this number; 0: no check
+    agreed_stop: AgreedStop | None = None
+    checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`
+    peers: tuple[Offer, ...] = ()
+    drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
+    work: JobWork = JobWork()
+
+
+# ------------------------------------------------------------------------------------------------ node to daemon
+
+
+class WorkerGroupPhase(enum.Enum):
+    """The phase of the workers of one round, as in the protocol's WorkerGroupPhase."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    LEASE_EXPIRED = "lease expired"
+    DRAINED = "drained"
+
+
+class LoopPhase(enum.Enum):
+    """Where a worker is with respect to its loop over `rdzv.rounds()`. The values are those of its messages."""
+
+    STARTS = "starts"  # it has not reached the loop
+    IN = "in"  # it takes part in its round
+    OUT = "out"  # it waits for the next round
+    DONE = "done"  # it has left the loop with all others
+    LEFT = "left"  # it has left the loop before the others
+
+
+class Watch(enum.Enum):
+    """Why the launcher looks whether its workers are busy."""
+
+    ANSWER = "the daemon asks"
+    END_PHASES = "they are about to be stopped, so no further phase may begin"
+    LEAVE = "they must leave their round"
+
+
+class Work(Struct, frozen=True, kw_only=True):
+    """What the workers would lose if they were stopped now, and what they have lost. As in the protocol."""
+
+    answers: bool = False
+    busy: str = ""
+    saves: bool = False
+    holds_state: bool = False
+    reached: tuple[int, int] | None = None  # round and step
+    went_back: tuple[int, int] | None = None  # from which step, and to which
+    world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
+
+
+class StopPromise(Struct, frozen=True, kw_only=True):
+    """No worker of this node gets past this call of should_stop() without the daemon's word."""
+
+    call: int = 0  # counted from 1; 0: no promise
+    refusal: str = ""  # why the workers cannot stop by themselves
+
+
+class Collective(Struct, frozen=True, kw_only=True):
+    """The last collective that a worker has called in a process group."""
+
+    group: str
+    number: int
+    name: str  # with the sizes of its data
+    pending: bool
+
+
+class WorkerEvidence(Struct, frozen=True, kw_only=True):
+    """What one worker does. Everything but its ranks may be unknown."""
+
+    rank: int
+    local_rank: int
+    pid: int = 0
+    idle_s: float = 0.0  # since its last progress
+    limit_s: float = 0.0  # how long it may make no progress; 0: no limit
+    process_state: str = ""  # as in /proc
+    moves_data: bool = False  # it reads or writes files
+    stack: tuple[str, ...] = ()  # Python frames of the main thread, innermost first
+    collectives: tuple[Collective, ...] = ()
+    answers: bool = False  # `collectives` is known
+    no_stack: str = ""  # why `stack` is empty
+    is_awaited: bool = False  # other workers may wait for it until its own limit
+    steps: int = 0  # grows with its steps
+
+
+class Hang(Struct, frozen=True, kw_only=True):
+    """What this node knows of workers that may hang."""
+
+    suspected: bool = False  # a worker has made no progress for longer than its limit
+    check: int = 0  # the last check that this node has replied to
+    workers: tuple[WorkerEvidence, ...] = ()
+    no_progress: bool = False  # if the round breaks, more restarts would not help
+
+
+class WorkerGroup(Struct, frozen=True, kw_only=True):
+    """The workers of this node in one round. A node has one worker group at a time, and keeps the last one."""
+
+    assignment: Assignment
+    phase: WorkerGroupPhase = WorkerGroupPhase.STARTING
+    spawned: bool = False  # processes were ordered
+    terminated: bool = False  # no process is left, descendants included, and none will be started
+    ended: frozenset[int] = frozenset()  # local ranks whose process has ended
+    finished: bool = False  # a worker has succeeded
+    started_at: float | None = None  # when all workers were running
+    stop_at: float | None = None  # when the stop was ordered
+    lease_expired: bool = False  # stopped because no daemon renewed the lease
+    failures: tuple[Failure, ...] = ()  # earliest first
+    master_unreachable: bool = False
+    store_lost: bool = False
+    hang: Hang | None = None
+    stop_prepared: bool = False  # the daemon wants an agreed stop, and the workers were asked for a promise
+    promise: StopPromise | None = None
+    stop_call: int = 0  # the agreed call, which the workers know; 0: none
+    stopped: bool = False  # a worker has ended because of it
+    step: int | None = None  # the last one that its workers had reported when one ended; None: none
+    after_step: int | None = None  # that the job had reached before this round; None: unknown
+    went_back: tuple[int, int] | None = None  # as in Work
+    world_sizes: tuple[int, int, bool] | None = None  # the same
+    watched: Watch | None = None  # what `busy` and `saves` were seen for; None: they are not known
+    busy: tuple[str, ...] = ()  # what each busy worker does
+    saves: bool = False  # as in Work
+
+    @property
+    def round_uid(self) -> str:
+        return self.assignment.round_uid
+
+    @property
+    def alive(self) -> int:
+        """Return how many processes are alive, as far as known. It is at least 1 until the last descendant has
+        ended."""
+        if not self.spawned or self.terminated:
+            return 0
+        return max(1, self.assignment.slots - len(self.ended))
+
+    @property
+    def cannot_continue(self) -> bool:
+        """Return whether this node itself knows that the round is over."""
+        return (
+            self.phase in (WorkerGroupPhase.FAILED, WorkerGroupPhase.STOPPED, WorkerGroupPhase.LEASE_EXPIRED)
+            or self.lease_expired
+            or self.store_lost
+        )
+
+    def moved(self, phases: Mapping[WorkerGroupPhase, WorkerGroupPhase]) -> WorkerGroup:
+        """Return the group with its phase mapped. A phase that is not in `phases` stays."""
+        return replace(self, phase=phases.get(self.phase, self.phase))
+
+
+class Offer(Struct, frozen=True, kw_only=True):
+    """A fresh bootstrap store, and the round that this node knows to be over. Without a port it is being opened."""
+
+    offer_id: str
+    after: str
+    port: int | None = None
+    address: str = ""  # where the store listens; empty: on all addresses of this host
+    # The daemon that received this offer may have assigned it and then died. The offer is held back until it is known
+    # which daemon answers: a new one without that knowledge would assign the same store again.
+    unconfirmed: bool = False
+
+
+class Progress(Struct, frozen=True, kw_only=True):
+    """What the workers of this node have reported of their training, for people."""
+
+    workers: int  # that have reported anything
+    step: int | None  # the last finished one; of the worker that is behind the others
+    idle_s: float  # since the last report; of the worker that has been silent the longest
+    step_s: float  # median time of the last steps; 0: unknown
+    slowest: int = 0  # the local rank with the longest steps
+    slowest_s: float = 0.0  # its median time
+    phase: str = ""  # what a worker does instead of steps
+    facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
+
+
+class NodeReport(Struct, frozen=True, kw_only=True):
+    """The whole actual state of a node, without the constant parts. It is sent to the daemon."""
+
+    resumed: bool = False
+    lease_s: float = 0.0
+    observed_term: str = ""
+    observed_revision: int = 0
+    watermark: JobWatermark = field(default_factory=JobWatermark)
+    worker_group: WorkerGroup | None = None
+    offer: Offer | None = None  # only with a port
+    leaving: str | None = None  # the reason
+    outcome_seen: str = ""
+    health: Health | None = None  # None: the node checks nothing
+    reached: Mapping[str, bool] = field(default_factory=dict)  # whether it reaches the store of a peer, by offer id
+    drain: tuple[str, float] | None = None  # it leaves after an agreed stop: the reason, and the grace in seconds
+    work: Work | None = None  # None: this node cannot look at its workers

@@ -1,0 +1,197 @@
+"""The actions of a launcher: the output of `agent.step`."""
+
+from __future__ import annotations
+
+import enum
+from typing import TypeAlias
+
+from msgspec import Struct
+
+from rdzv.node.agent.model import Assignment, Cause, NodeReport, Offer
+
+
+class OpenStore(Struct, frozen=True):
+    offer_id: str
+
+
+class DropStore(Struct, frozen=True):
+    offer_id: str
+
+
+class ReachMaster(Struct, frozen=True, kw_only=True):
+    """Check whether the round's bootstrap store can be reached. `own_port`: this node's own store had it; 0: none."""
+
+    round_uid: str
+    addr: str
+    port: int
+    own_port: int = 0
+
+
+class ReachPeer(Struct, frozen=True):
+    """Connect to the store that another node offers, after `after_s`. The answer is PeerTried."""
+
+    offer: Offer
+    after_s: float = 0.0
+
+
+class Spawn(Struct, frozen=True):
+    """Start the workers of a round. `survivors`: the local ranks whose processes go on in it."""
+
+    assignment: Assignment
+    survivors: frozenset[int] = frozenset()
+
+
+class CollectEvidence(Struct, frozen=True, kw_only=True):
+    """Find out what each worker does, for the hang check with this number."""
+
+    round_uid: str
+    check: int
+
+
+class Stop(Struct, frozen=True, kw_only=True):
+    """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
+    after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
+    `survivors`: the local ranks that are left alone. `given_up`: those that are killed without a grace, because they
+    have not left their round in time. `after_s`: see rdzv.node.agent.agreed_stop.ECHO_S."""
+
+    round_uid: str
+    signal: int
+    grace_s: float
+    next_round: bool = False
+    survivors: frozenset[int] = frozenset()
+    given_up: frozenset[int] = frozenset()
+    after_s: float = 0.0
+
+
+class SignalWorkers(Struct, frozen=True, kw_only=True):
+    """Send a signal to each worker. `after_s`: as in Stop."""
+
+    signal: int
+    after_s: float
+
+
+class SpareWorkers(Struct, frozen=True):
+    """Let workers go on that have received a SIGTERM from outside. See rdzv.page.sigterm."""
+
+
+class LeaveRound(Struct, frozen=True):
+    """Ask these workers to leave their round and to wait for the next one. Start no further worker."""
+
+    local_ranks: frozenset[int]
+
+
+class PeerFinished(Struct, frozen=True):
+    """Notify these workers that another one of their round has ended without a failure."""
+
+    local_ranks: frozenset[int]
+
+
+class GiveUp(Struct, frozen=True):
+    """Close the sockets to these workers, which have not left their round in time."""
+
+    local_ranks: frozenset[int]
+
+
+class Dismiss(Struct, frozen=True):
+    """Notify all workers that no round follows for them."""
+
+
+class KillNow(Struct, frozen=True):
+    """Kill at once in the current stop."""
+
+
+class PrepareStop(Struct, frozen=True):
+    """Ask the workers at which call of should_stop() they can stop. The answer is StopPromised."""
+
+    round_uid: str
+
+
+class StopAt(Struct, frozen=True):
+    """Let the workers stop at this call of should_stop()."""
+
+    round_uid: str
+    call: int
+
+
+class OpenGate(Struct, frozen=True):
+    """Let the workers go on after a PrepareStop."""
+
+    round_uid: str
+
+
+class ReadHardware(Struct, frozen=True):
+    """Read the state of the GPUs and ports. The answer is HardwareRead."""
+
+    number: int
+
+
+class RunHealthCommand(Struct, frozen=True):
+    """Run the site's own check. The answer is CommandChecked."""
+
+    number: int
+
+
+class EndChecks(Struct, frozen=True, kw_only=True):
+    """Kill the site's check if it runs. `listens`: record Xids for the next reading; otherwise release the GPUs."""
+
+    listens: bool
+
+
+class SendReport(Struct, frozen=True, kw_only=True):
+    """Send this report to the daemon, at once or with the next heartbeat."""
+
+    report: NodeReport
+    at_once: bool
+
+
+class Topic(enum.Enum):
+    NEWS = "news"  # printed each time
+    WAIT = "wait"  # why the node waits; the console repeats it rarely
+    CAUSE = "cause"  # why a round broke; may arrive in two parts
+    WARN = "warn"
+
+
+class LogLine(Struct, frozen=True):
+    """A line for the console. `cause` is only for Topic.CAUSE. The line may be held back for `after_s`, because another
+    line may replace it."""
+
+    topic: Topic
+    text: str
+    cause: Cause | None = None
+    after_s: float = 0.0
+
+
+class Exit(Struct, frozen=True, kw_only=True):
+    """End the launcher. The last report has `flush_s` at most to reach the daemon."""
+
+    code: int
+    text: str
+    is_outcome: bool = False  # the code is the job's, not only this node's
+    cause: Cause | None = None
+    flush_s: float = 0.0
+    last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round
+
+
+HealthOrder: TypeAlias = ReadHardware | RunHealthCommand | EndChecks
+SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
+
+Order: TypeAlias = (
+    OpenStore
+    | DropStore
+    | ReachMaster
+    | ReachPeer
+    | Spawn
+    | CollectEvidence
+    | Stop
+    | SignalWorkers
+    | SpareWorkers
+    | SurvivorOrder
+    | HealthOrder
+    | KillNow
+    | PrepareStop
+    | StopAt
+    | OpenGate
+    | SendReport
+    | LogLine
+    | Exit
+)

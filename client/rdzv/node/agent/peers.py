@@ -1,0 +1,30 @@
+"""The node's part in a check of which nodes reach each other. See rendezvousd.core.rules.peers."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.facts import PeerTried
+from rdzv.node.agent.orders import Order, ReachPeer
+from rdzv.node.agent.state import Agent
+
+AGAIN_S = 3.0  # before a failed attempt is repeated
+
+
+def tried(agent: Agent, fact: PeerTried) -> Agent:
+    """Return the agent with the result of an attempt."""
+    reached = {**agent.reached, fact.offer_id: fact.reached}
+    return replace(agent, reached=reached, reaching=agent.reaching - {fact.offer_id})
+
+
+def check(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Connect to each peer that the daemon lists, until it is reached. Forget the others."""
+    state, uid = agent.desired_state, agent.config.node_uid
+    listed = state.peers if state is not None and uid in state.checkers else ()
+    if not listed and not agent.reached:
+        return agent, []
+    peers = {it.offer_id: it for it in listed if not it.offer_id.startswith(f"{uid}-")}
+    reached = {offer_id: it for offer_id, it in agent.reached.items() if offer_id in peers}
+    due = [offer_id for offer_id in peers if not reached.get(offer_id) and offer_id not in agent.reaching]
+    orders: list[Order] = [ReachPeer(peers[offer_id], AGAIN_S if offer_id in reached else 0.0) for offer_id in due]
+    return replace(agent, reached=reached, reaching=agent.reaching.union(due)), orders

@@ -1,0 +1,232 @@
+"""Apply the facts about the workers of one round: their start, their replies and their ends."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent import agreed_stop, messages, survivors, work
+from rdzv.node.agent.facts import (
+    CollectiveFailed,
+    EvidenceCollected,
+    HangSuspected,
+    MasterReached,
+    MasterUnreachable,
+    RoundFact,
+    SizesRequested,
+    SpawnFailed,
+    StopPromised,
+    WorkerEnded,
+    WorkersBegan,
+    WorkersGone,
+    WorkersSeen,
+    WorkersStarted,
+    WorkersStopped,
+)
+from rdzv.node.agent.hangs import with_hang
+from rdzv.node.agent.model import (
+    ALONE,
+    COLLECTIVE,
+    HOPELESS,
+    NO_PROGRESS,
+    PRELOAD,
+    SPAWN,
+    Failure,
+    WorkerGroup,
+    WorkerGroupPhase,
+)
+from rdzv.node.agent.no_progress import later
+from rdzv.node.agent.orders import (
+    LogLine,
+    Topic,
+)
+from rdzv.node.agent.rules import (
+    Step,
+)
+from rdzv.node.agent.state import Agent
+from rdzv.node.agent.text import cut
+from rendezvousd.common.backports import assert_never
+
+FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
+AT_ONCE_S = 1.0  # workers that fail sooner are still importing modules
+PAUSE_MIN_S = 1.0  # after the second such failure in a row; each further one doubles it
+PAUSE_MAX_S = 16.0  # below 30 s, after which the daemon gives away the seat of a node without an offer
+PAUSE_GROWTHS_MAX = 10  # the maximum is reached by then, and the power must not overflow
+# Bytes of one failure's text. With the note that cut() adds, this is below the daemon's own limit of 8 KiB.
+TEXT_MAX = 8128
+
+
+def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) -> Step:
+    """Return the node after a fact about its present worker group."""
+    match fact:
+        case MasterReached():
+            if (
+                worker_group.phase is not WorkerGroupPhase.STARTING
+                or worker_group.spawned
+                or worker_group.terminated
+                or not agent.is_current
+                or agent.leaving_for_good
+            ):
+                return agent, []
+            agent, spawn = survivors.spawn(agent, worker_group.assignment)
+            return replace(agent, worker_group=replace(worker_group, spawned=True)), [spawn]
+        case MasterUnreachable():
+            if worker_group.phase is not WorkerGroupPhase.STARTING or worker_group.spawned:
+                return agent, []
+            worker_group = replace(
+                worker_group, phase=WorkerGroupPhase.STOPPED, terminated=True, master_unreachable=True
+            )
+            return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [
+                LogLine(Topic.WARN, fact.text)
+            ]
+        case WorkersStarted():
+            worker_group = replace(
+                worker_group.moved({WorkerGroupPhase.STARTING: WorkerGroupPhase.RUNNING}), started_at=now
+            )
+            return replace(agent, worker_group=worker_group), []
+        case SpawnFailed():
+            return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
+        case WorkerEnded():
+            orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
+            agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
+            return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
+        case SizesRequested():
+            return replace(agent, worker_group=replace(worker_group, world_sizes=fact.world_sizes)), []
+        case WorkersGone() | WorkersStopped():
+            return _no_worker_left(agent, worker_group, fact, now)
+        case _:
+            return replace(agent, worker_group=_of_live_workers(agent, worker_group, fact, now)), []
+
+
+def _of_live_workers(
+    agent: Agent,
+    worker_group: WorkerGroup,
+    fact: HangSuspected | EvidenceCollected | StopPromised | WorkersSeen | WorkersBegan | CollectiveFailed,
+    now: float,
+) -> WorkerGroup:
+    """Return the worker group with what its workers have replied, or what the launcher has seen of them."""
+    match fact:
+        case HangSuspected() | EvidenceCollected():
+            return with_hang(agent, worker_group, fact)
+        case StopPromised():
+            return agreed_stop.promised(worker_group, fact)
+        case WorkersSeen():
+            return work.seen(worker_group, fact)
+        case WorkersBegan():
+            return work.began(agent, worker_group, fact, now)
+        case CollectiveFailed():
+            return _collective_failed(worker_group, fact, now)
+        case _:
+            assert_never(fact)
+
+
+def _collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: float) -> WorkerGroup:
+    if worker_group.stop_at is not None or worker_group.terminated:
+        return worker_group
+    failure = Failure(
+        rank=worker_group.assignment.first_rank + fact.local_rank,
+        local_rank=fact.local_rank,
+        exit_code=1,
+        signal=0,
+        text=cut(fact.text, TEXT_MAX),
+        ended_at=now,
+        victim=True,
+        kind=COLLECTIVE,
+    )
+    return _failed(worker_group, failure)
+
+
+def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone | WorkersStopped, now: float) -> Step:
+    """Apply WorkersGone, which counts only after an order to stop, or WorkersStopped, which counts only without one."""
+    ordered = worker_group.stop_at is not None
+    if worker_group.terminated or ordered is isinstance(fact, WorkersStopped):
+        return agent, []
+    if ordered:
+        stopped = WorkerGroupPhase.LEASE_EXPIRED if worker_group.lease_expired else WorkerGroupPhase.STOPPED
+        step = later(worker_group.step, fact.step) if isinstance(fact, WorkersGone) else worker_group.step
+        worker_group = replace(worker_group.moved({WorkerGroupPhase.STOPPING: stopped}), terminated=True, step=step)
+        agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
+        if isinstance(fact, WorkersGone) and fact.reached is not None:
+            agent = replace(agent, reached_step=(worker_group.assignment.round, fact.reached))
+        return _after_instant_failure(agent, worker_group, now)
+    # The report that they are stopped breaks the round for all nodes, and uses no restart.
+    phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPED)
+    worker_group = replace(worker_group.moved(phases), terminated=True, stop_at=now)
+    return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), []
+
+
+def _after_instant_failure(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
+    """Pause before the next offer if workers failed at once, from the second time in a row on. The script will probably
+    fail again."""
+    if not any(_failed_at_once(worker_group, failure) for failure in worker_group.failures):
+        return replace(agent, instant_failures=0), []
+    agent = replace(agent, instant_failures=agent.instant_failures + 1)
+    seat = worker_group.assignment
+    last = seat.restart_count >= seat.max_restarts or any(f.kind in HOPELESS for f in worker_group.failures)
+    if agent.instant_failures < 2 or last or agent.leaving_for_good:
+        return agent, []
+    pause_s = min(PAUSE_MIN_S * 2 ** min(agent.instant_failures - 2, PAUSE_GROWTHS_MAX), PAUSE_MAX_S)
+    agent = replace(agent, pause_until=now + pause_s)
+    return agent, [LogLine(Topic.NEWS, messages.pausing(pause_s, agent.instant_failures))]
+
+
+def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
+    """Return whether the worker failed at once. A signal is sent from outside, so it does not count."""
+    if failure.kind == SPAWN:
+        return True
+    return (
+        worker_group.started_at is not None
+        and not failure.signal
+        and failure.ended_at < worker_group.started_at + AT_ONCE_S
+    )
+
+
+def _spawn_failed(worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
+    if worker_group.stop_at is not None:
+        return worker_group  # the stop was ordered before
+    failure = Failure(
+        rank=worker_group.assignment.first_rank + fact.local_rank,
+        local_rank=fact.local_rank,
+        exit_code=1,
+        signal=0,
+        text=cut(fact.text, TEXT_MAX),
+        ended_at=now,
+        kind=SPAWN,
+    )
+    return _failed(worker_group, failure)
+
+
+def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:
+    if fact.local_rank in worker_group.ended:
+        return worker_group
+    step = later(worker_group.step, fact.step)
+    worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank}, step=step)
+    if fact.exit_code == 0 and fact.signal == 0:
+        worker_group = replace(worker_group, finished=True, stopped=worker_group.stopped or fact.stopped)
+        if len(worker_group.ended) < worker_group.assignment.slots:
+            return worker_group
+        end = WorkerGroupPhase.DRAINED if worker_group.stopped else WorkerGroupPhase.SUCCEEDED
+        return worker_group.moved({WorkerGroupPhase.STARTING: end, WorkerGroupPhase.RUNNING: end})
+    if worker_group.stop_at is not None and fact.at >= worker_group.stop_at:
+        return worker_group  # it ended after the order to stop, so its exit code does not matter
+    # The failure of a victim shows nothing about progress, and must not become the root cause.
+    stuck = not fact.victim and agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
+    kind = PRELOAD if agent.learned_imports.may_have_caused(fact) else fact.kind
+    failure = Failure(
+        rank=worker_group.assignment.first_rank + fact.local_rank,
+        local_rank=fact.local_rank,
+        exit_code=fact.exit_code,
+        signal=fact.signal,
+        text=cut(agent.learned_imports.text_of(fact), TEXT_MAX),
+        ended_at=fact.at,
+        victim=fact.victim,
+        kind=kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
+        pid=fact.pid,
+        ended_unix_s=fact.unix_s,
+        preceding=fact.preceding,
+    )
+    return _failed(worker_group, failure)
+
+
+def _failed(worker_group: WorkerGroup, failure: Failure) -> WorkerGroup:
+    failures = sorted((*worker_group.failures, failure), key=lambda f: f.ended_at)
+    return replace(worker_group, phase=WorkerGroupPhase.FAILED, failures=tuple(failures[:FAILURES_MAX]))

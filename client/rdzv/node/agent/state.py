@@ -1,0 +1,253 @@
+"""The state of one launcher, which `agent.step` changes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.gate_state import Gate, Health, unreaped
+from rdzv.node.agent.hardware import GPU
+from rdzv.node.agent.learned_imports import LearnedImports
+from rdzv.node.agent.lease import WorkerLease
+from rdzv.node.agent.model import (
+    DesiredState,
+    Ended,
+    JobWatermark,
+    LoopPhase,
+    NodeReport,
+    Offer,
+    Removed,
+    Watch,
+    Work,
+    WorkerGroup,
+    WorkerGroupPhase,
+)
+from rdzv.node.agent.no_progress import Steps
+from rdzv.node.agent.orders import Stop
+
+
+class Config(Struct, frozen=True, kw_only=True):
+    """The constant settings of a node."""
+
+    node_uid: str
+    endpoints: str  # to print
+    node_name: str = ""
+    run_id: str = ""  # empty: a daemon that serves only one job knows it
+    daemon_moves: bool = False  # another node takes over if the hosting node is lost
+    host_hint: str = ""  # who hosts the daemon, if none answers; to print
+    serves_stores: bool = True  # False: an offer is only a free port
+    stop_grace_s: float = 30.0
+    join_timeout_s: float = 600.0  # give up after this long without a daemon and without workers
+    has_worker_lease: bool = False  # workers end with their lease (--on-daemon-loss=stop)
+    # leave after this long without the daemon, even if workers run; None: never
+    daemon_loss_timeout_s: float | None = None
+    spare_timeout_s: float | None = None  # a spare leaves after this time; None: never
+    exit_barrier_timeout_s: float | None = None  # a node that has succeeded leaves after this time; None: never
+    no_progress_restarts: int = 0  # rounds in a row without a greater step, until the job fails; 0: no limit
+    drain_signals: frozenset[int] = frozenset()
+    drain_grace_s: float = 300.0
+    in_process: bool = False  # workers may survive a round (--recovery=inprocess)
+    leave_round_s: float = 10.0  # how long they may take to leave it
+    waits_for_first_failure: bool = False  # see rdzv.node.agent.first_failure
+    reads_hardware: bool = False  # see rdzv.node.agent.gate
+    has_health_command: bool = False
+    enforced_checks: frozenset[str] = frozenset()  # the others only warn
+    check_limit_s: float = 0.0  # the longest time until a check has a result
+    reports_domain: bool = False  # the user has given the node no label
+    never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
+    watches_work: bool = False  # the launcher gives the facts of rdzv.node.agent.work
+    on_step_loss: str = "warn"  # "fail": the job ends
+
+
+class Away(Struct, frozen=True, kw_only=True):
+    """No daemon answers."""
+
+    since: float
+    text: str  # the last error
+    reported: bool = False  # the console has a line about it
+
+
+class StoreTrouble(Struct, frozen=True, kw_only=True):
+    since: float
+    retry_at: float
+    text: str
+
+
+class HeldStop(Struct, frozen=True, kw_only=True):
+    """A stop that waits for workers to leave their round."""
+
+    order: Stop
+    due_at: float  # then it waits no longer
+    kill_at: float  # the end of its grace
+    is_overdue: bool = False  # it waits for a busy worker
+    is_final: bool = False  # it waits for no busy worker
+
+
+class Agent(Struct, frozen=True, kw_only=True):
+    """The whole state of a node. It is immutable: each fact returns a new one."""
+
+    config: Config
+    away: Away | None
+    idle_at: float  # when its last process ended, or when the launcher started
+    desired_state: DesiredState | None = None
+    unstored: Away | None = None  # the daemon answers, but cannot store a change
+    watermark: JobWatermark = field(default_factory=JobWatermark)
+    earlier_term: bool = False  # the node has followed a daemon of an earlier term
+    cause_printed: tuple[str, str] = ("", "")  # the round, and the cause of its end that was printed last
+    spare_since: float | None = None  # None: not a spare
+    warned: frozenset[str] = frozenset()  # warnings that came with the last round, not repeated for the next one
+    worker_group: WorkerGroup | None = None
+    # of `worker_group`, until it has terminated; only with --on-daemon-loss=stop
+    worker_lease: WorkerLease | None = None
+    loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
+    holders: frozenset[int] = frozenset()  # those of them that have left their last round with the whole state
+    held_stop: HeldStop | None = None
+    phases_since: float | None = None  # since when the stop waits for the end of phases
+    reached_step: tuple[int, int] | None = None  # as `reached` in Work
+    went_back_printed: str = ""
+    victims_since: float | None = None  # since when the stop waits for the first failure
+    skips_grace: bool = False  # in all further stops
+    signalled_at: float | None = None  # of the last signal
+    got_sigterm: bool = False
+    reached: Mapping[str, bool] = field(default_factory=dict)  # as in NodeReport
+    reaching: frozenset[str] = frozenset()  # offer ids with an open attempt
+    hang_checked: tuple[str, int] = ("", 0)  # the round and number of the last check for which evidence was ordered
+    steps: Steps = field(default_factory=Steps)  # of the rounds before `worker_group`
+    offer: Offer | None = None  # open, or being opened
+    hosted: str = ""  # the offer whose store serves the current round; empty: none
+    offers_made: int = 0  # a counter for offer ids
+    trouble: StoreTrouble | None = None
+    gate: Gate = field(default_factory=Gate)
+    instant_failures: int = 0  # rounds in a row whose workers failed within AT_ONCE_S on this node
+    learned_imports: LearnedImports = field(default_factory=LearnedImports)
+    learns_since: float | None = None  # None: the zygote is not learning
+    warms_up: bool = False  # a running round must not be broken for this node yet
+    pause_until: float = 0.0  # no offer is made before
+    leaving: LeaveRequested | None = None
+    drain: DrainRequested | None = None
+    drain_until: float = 0.0
+    final_status: Ended | Removed | None = None
+    final_status_at: float = 0.0
+    refused: str = ""
+    exited: bool = False
+
+    @property
+    def leaving_for_good(self) -> bool:
+        """Return whether this launcher only has to clean up and exit."""
+        return self.leaving is not None or self.final_status is not None or bool(self.refused)
+
+    @property
+    def no_processes(self) -> bool:
+        """Return whether no process of this node acts in any round."""
+        return self.worker_group is None or self.worker_group.terminated
+
+    @property
+    def succeeded(self) -> bool:
+        """Return whether all workers of this node succeeded, and their round is still the active one."""
+        return (
+            self.is_current
+            and self.worker_group is not None
+            and self.worker_group.phase is WorkerGroupPhase.SUCCEEDED
+            and not self.worker_group.store_lost
+        )
+
+    @property
+    def is_current(self) -> bool:
+        """Return whether the worker group belongs to the active round."""
+        return (
+            self.worker_group is not None
+            and self.desired_state is not None
+            and self.desired_state.active_round_uid == self.worker_group.round_uid
+        )
+
+    @property
+    def break_kind(self) -> str:
+        """Return the kind of the cause for which the daemon has ended the round of the worker group. Empty: it has not,
+        or a later round has ended too."""
+        desired_state, worker_group = self.desired_state, self.worker_group
+        if desired_state is None or worker_group is None or desired_state.cause is None or self.is_current:
+            return ""
+        return desired_state.cause.kind if desired_state.watermark.round_uid == worker_group.round_uid else ""
+
+    @property
+    def holds_state(self) -> bool:
+        """Return whether a worker waits for the next round with the whole state."""
+        return any(self.loops.get(rank) is LoopPhase.OUT for rank in self.holders)
+
+    @property
+    def has_checks(self) -> bool:
+        return self.config.reads_hardware or self.config.has_health_command
+
+    @property
+    def is_checking(self) -> bool:
+        """Return whether the node wants a seat, and its health since its last round is not known yet."""
+        return self.has_checks and not self.gate.is_seated and not self.gate.is_known
+
+    @property
+    def lease_s(self) -> float:
+        """Return the lease that the daemon has set; 0 before its first reply."""
+        return self.desired_state.lease_s if self.desired_state is not None else 0.0
+
+
+def report(agent: Agent) -> NodeReport:
+    """Return the node's whole state for the daemon."""
+    desired_state, offer = agent.desired_state, agent.offer
+    ended = isinstance(agent.final_status, Ended)
+    if agent.is_checking:
+        offer = None
+    return NodeReport(
+        resumed=agent.earlier_term or (desired_state is not None and agent.away is not None),
+        lease_s=agent.lease_s,
+        observed_term=desired_state.term if desired_state is not None else "",
+        observed_revision=desired_state.revision if desired_state is not None else 0,
+        watermark=agent.watermark,
+        reached=agent.reached,
+        worker_group=agent.worker_group,
+        offer=offer if offer is not None and offer.port is not None and not offer.unconfirmed else None,
+        leaving=agent.leaving.reason if agent.leaving is not None else None,
+        health=_health(agent) if agent.has_checks or agent.gate.unreaped else None,
+        outcome_seen=desired_state.job_uid if ended and desired_state is not None else "",
+        drain=None if agent.drain is None else (agent.drain.reason, agent.drain.grace_s),
+        work=_work(agent) if agent.config.watches_work else None,
+    )
+
+
+def _work(agent: Agent) -> Work:
+    group = agent.worker_group
+    if group is None:
+        return Work()
+    answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
+    return Work(
+        answers=answers,
+        busy=group.busy[0] if group.busy and (answers or waits) else "",
+        saves=group.saves,
+        holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
+        reached=agent.reached_step,
+        went_back=group.went_back,
+        world_sizes=group.world_sizes,
+    )
+
+
+def _health(agent: Agent) -> Health:
+    gate = agent.gate
+    return Health(
+        findings=(*gate.findings, *([unreaped(gate.unreaped)] if gate.unreaped else [])),
+        warning="; ".join(gate.warnings),
+        is_checking=agent.is_checking,
+        limit_s=agent.config.check_limit_s,
+        event=gate.event,
+        is_fault=gate.is_fault and GPU in agent.config.enforced_checks,
+        domain=gate.domain if agent.config.reports_domain else "",
+        is_degraded=bool(gate.doubts) and GPU in agent.config.enforced_checks,
+    )
+
+
+def material(node_report: NodeReport) -> NodeReport:
+    """Return the parts of a report that the daemon acts on. A change of any other part can wait for the next
+    heartbeat."""
+    return replace(
+        node_report, observed_term="", observed_revision=0, lease_s=0.0, watermark=JobWatermark(), resumed=False
+    )

@@ -1,0 +1,202 @@
+"""Parse the command line of rdzvrun into texts, and find the training script in it. options.py interprets the texts."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NoReturn
+
+import rendezvousd
+from rdzv.node.cli.argument_parser import ArgumentParser
+from rdzv.node.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
+from rdzv.node.cli.rdzv_conf import KEYS
+from rdzv.node.cli.spelling import closest
+
+
+class UsageError(Exception):
+    """The command line is wrong. The text is one line with the problem, its reason and a remedy."""
+
+    def __init__(self, text: str) -> None:
+        # The text quotes user input, which may have line breaks or invalid UTF-8.
+        super().__init__("".join(c if c.isprintable() else ascii(c)[1:-1] for c in text))
+
+
+_NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
+
+
+@dataclass(frozen=True, slots=True)
+class Given:
+    """One text, and where it was given: "--nnodes" or "PET_NNODES"."""
+
+    text: str
+    source: str
+
+    def refuse(self, why: str) -> NoReturn:
+        raise UsageError(f"{self.source}={self.text}: {why}")
+
+
+@dataclass(frozen=True, slots=True)
+class CommandLine:
+    given: Mapping[str, Given]  # by dest; a flag has "1" or "0"
+    script: str
+    script_args: tuple[str, ...]
+
+
+def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
+    """Separate options, script and the script's arguments. Raises UsageError, and SystemExit for --help,
+    --version and --print-completion."""
+    head, script, tail = _split(argv)
+    parsed = vars(parser().parse_args(head))
+    if "print_completion" in parsed:
+        _print_completion(Given(parsed["print_completion"], "--print-completion"))
+    if "self_test" in parsed:
+        script = _self_test(parsed, script)
+    if script is None:
+        raise UsageError("no training script: expected rdzvrun [options] script.py [arguments]; see rdzvrun --help")
+    given = {dest: Given(text, f"--{ARGUMENTS[dest].name}") for dest, text in parsed.items()}
+    for dest, argument in ARGUMENTS.items():
+        text = environ.get(argument.environment, "") if argument.variable else ""
+        if text and dest not in given:
+            given[dest] = Given(text, argument.environment)
+    return CommandLine(given, script, tuple(tail))
+
+
+def _print_completion(shell: Given) -> NoReturn:
+    import shtab
+
+    if shell.text not in shtab.SUPPORTED_SHELLS:
+        shell.refuse(f"expected {', '.join(shtab.SUPPORTED_SHELLS)}")
+    completed = parser()
+    script = completed.add_argument("script", nargs=argparse.REMAINDER, help="the script and its arguments")
+    script.complete = shtab.FILE  # type: ignore[attr-defined]  # shtab reads it
+    sys.stdout.write(shtab.complete(completed, shell.text) + "\n")
+    raise SystemExit
+
+
+def _self_test(parsed: dict[str, str], script: str | None) -> str:
+    """Return the script of the self-test, and let Python run it whatever the other options say."""
+    if script is not None:
+        raise UsageError(f"--self-test takes the place of the script: leave {script} out")
+    parsed.update(module="0", no_python="0")
+    return os.path.join(os.path.dirname(os.path.dirname(__file__)), "launcher", "self_test", "worker.py")
+
+
+def _split(argv: Sequence[str]) -> tuple[list[str], str | None, Sequence[str]]:
+    """Return the options, the script, and its arguments. Everything after the script belongs to the script."""
+    head: list[str] = []
+    at = 0
+    while at < len(argv):
+        token = argv[at]
+        if token == "--":
+            rest = argv[at + 1 :]
+            return head, rest[0] if rest else None, rest[1:]
+        if not token.startswith("-") or token == "-":
+            return head, token, argv[at + 1 :]
+        token = _spelled_out(token)
+        head.append(token)
+        at += 1
+        if _wants_next(token):
+            if at == len(argv) or _looks_like_option(argv[at]):
+                raise UsageError(f"{token} expects a value: {token} {_find(token).value}")
+            head.append(argv[at])
+            at += 1
+    return head, None, ()
+
+
+def _spelled_out(token: str) -> str:
+    """Return the option with its full name. torchrun accepts any prefix that is unique among its own options, and
+    public scripts use this. So our own options do not count here. Raises UsageError."""
+    name, equals, value = token.partition("=")
+    options = ARGUMENTS.values()
+    if not name.startswith("--") or name == "--help" or any(name in option.spellings for option in options):
+        return token
+    found = [o for o in options if not o.ours and any(spelling.startswith(name) for spelling in o.spellings)]
+    if len(found) > 1:
+        raise UsageError(f"{name} may be {' or '.join(f'--{option.name}' for option in found)}: write it out")
+    return f"--{found[0].name}{equals}{value}" if found else token
+
+
+def _wants_next(token: str) -> bool:
+    """Return whether the next token is the value of the option `token`."""
+    if token in ("-h", "--help", "--version"):
+        return False
+    has_value = "=" in token if token.startswith("--") else len(token) > 2
+    return _find(token).value is not None and not has_value
+
+
+def _find(token: str) -> Argument:
+    name = token.partition("=")[0] if token.startswith("--") else token[:2]
+    for argument in ARGUMENTS.values():
+        if name in argument.spellings or name == argument.short:
+            if argument.value is None and name != token:
+                raise UsageError(f"{token}: {name} takes no value")
+            return argument
+    raise UsageError(_unknown(token))
+
+
+def _unknown(token: str) -> str:
+    name = token.partition("=")[0]
+    close = closest(name.strip("-").replace("_", "-"), (a.name for a in ARGUMENTS.values()))
+    if close:
+        return f"unknown option {name}: did you mean --{close}?"
+    return f"unknown option {name}: see --help; options of the training script go after the script"
+
+
+def _looks_like_option(token: str) -> bool:
+    return token.startswith("-") and token != "-" and " " not in token and not _NEGATIVE_NUMBER.fullmatch(token)
+
+
+# ------------------------------------------------------------------------------------------------ argparse
+
+
+class _Parser(ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise UsageError(message)
+
+
+class _Version(argparse.Action):
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        sys.stdout.write(f"rdzvrun {rendezvousd.__version__}\n")
+        parser.exit()
+
+
+def _keys() -> str:
+    """Return the keys of --rdzv-conf, one per line."""
+    return "\n".join(f"  {name:<19} {meaning}" for name, meaning in KEYS.items())
+
+
+def parser() -> argparse.ArgumentParser:
+    parser = _Parser(
+        prog="rdzvrun",
+        usage="rdzvrun [options] script.py [arguments of the script]",
+        description="Run a training script on this node as part of a PyTorch job.",
+        epilog=EPILOG.format(keys=_keys()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+        argument_default=argparse.SUPPRESS,
+    )
+    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
+    for title, arguments in GROUPS.items():
+        group = parser.add_argument_group(title)
+        for argument in arguments:
+            flags = [argument.short] if argument.short else []
+            flags.append(f"--{argument.name}")
+            if argument.value is None:
+                group.add_argument(*flags, dest=argument.dest, action="store_const", const="1", help=argument.help)
+            else:
+                group.add_argument(*flags, dest=argument.dest, metavar=argument.value, help=argument.help)
+            for spelling in argument.spellings[1:]:
+                _add_silent(group, spelling, argument)
+    return parser
+
+
+def _add_silent(group: argparse._ArgumentGroup, spelling: str, argument: Argument) -> None:
+    """Add the spelling with underscores, without a line in the help."""
+    if argument.value is None:
+        group.add_argument(spelling, dest=argument.dest, action="store_const", const="1", help=argparse.SUPPRESS)
+    else:
+        group.add_argument(spelling, dest=argument.dest, help=argparse.SUPPRESS)

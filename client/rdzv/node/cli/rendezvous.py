@@ -1,0 +1,142 @@
+"""Where the nodes of a job meet, according to the options."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+
+from rdzv.net.arbiters import ETCD_PORT, Arbiter, Etcd, Folder, etcd, parse_place
+from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint
+from rdzv.node.cli.arguments import Given, UsageError
+from rdzv.node.cli.rdzv_conf import ETCD_FILES, RdzvConf, scheduler_job
+from rdzv.node.cli.values import Values, as_whole, reading
+
+ETCD_BACKENDS = ("etcd", "etcd-v2")
+NO_RUN_ID = "none"  # torchrun's default, for its lines that name an arbiter
+MASTER = Endpoint("127.0.0.1", 29500)  # torchrun's defaults of --master-addr and --master-port
+
+
+@dataclass(frozen=True, slots=True)
+class Rendezvous:
+    nodes: tuple[int, int]
+    endpoints: tuple[Endpoint, ...]  # empty: standalone
+    is_master_addr: bool = False
+    is_default: bool = False  # the user has named no host
+    master: Endpoint | None = None  # if standalone, where the workers must meet; None: on any free port
+    arbiter: Arbiter | None = None  # in place of `endpoints`
+    maybe_etcd: Etcd | None = None  # the arbiter, if an etcd answers at `endpoints`
+
+    @property
+    def is_standalone(self) -> bool:
+        return not self.endpoints and self.arbiter is None
+
+
+def find_rendezvous(
+    values: Values, environ: Mapping[str, str], nodes: tuple[int, int], conf: RdzvConf, notes: list[str]
+) -> Rendezvous:
+    """Return the daemon's endpoints, and how many nodes meet there."""
+    endpoints = values.text("rdzv_endpoint")
+    if values.flag("standalone"):
+        if nodes[0] > 1:
+            values.given["nnodes"].refuse("--standalone is for one node; leave it out, and give --rdzv-endpoint")
+        if nodes[1] > 1:
+            notes.append(f"--standalone is for one node: the maximum of --nnodes={nodes[0]}:{nodes[1]} has no effect")
+        if endpoints:
+            notes.append(f"{values.given['rdzv_endpoint'].source} has no effect: --standalone uses its own daemon")
+        return Rendezvous((1, 1), ())
+    if endpoints:
+        notes += [
+            f"{values.given[dest].source} has no effect: --rdzv-endpoint is given"
+            for dest in ("master_addr", "master_port")
+            if dest in values.given
+        ]
+        given = values.given["rdzv_endpoint"]
+        if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
+            notes[:] = without_notes(notes, ("store_type",))
+            path = os.path.abspath(endpoints)
+            # torchrun may have left its file there
+            return Rendezvous(nodes, (), arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
+        found = _at_endpoints(given, nodes)
+        if found.arbiter is not None and not values.text("rdzv_id") and not scheduler_job(environ):
+            given.refuse("many jobs may meet there: name this one with --rdzv-id, the same on all of its nodes")
+        if found.endpoints and values.text("rdzv_backend") in ETCD_BACKENDS:
+            return replace(found, maybe_etcd=reading(lambda text: _torchs_etcd(text, conf.torch_store))(given))
+        return found
+    return _at_master(values, environ, nodes, notes)
+
+
+def without_notes(notes: Iterable[str], keys: Iterable[str]) -> list[str]:
+    """Return the notes, except that these keys of --rdzv-conf have no effect."""
+    starts = tuple(f"--rdzv-conf: {key} has no effect" for key in keys)
+    return [note for note in notes if not note.startswith(starts)]
+
+
+def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
+    """Return the etcd that torchrun's etcd backends would use. None: the keys describe none, so they are ignored."""
+    access = {ours: keys[theirs] for theirs, ours in ETCD_FILES.items() if theirs in keys}
+    if keys.get("protocol") == "https" and "ca" not in access:
+        import ssl
+
+        access["ca"] = ssl.get_default_verify_paths().cafile or "/etc/ssl/certs/ca-certificates.crt"
+    if "cert" in access:
+        access.setdefault("key", access["cert"])  # one file may have both
+    members = tuple(parse_endpoint(item, ETCD_PORT) for item in text.split(","))
+    try:
+        return etcd(members, keys.get("etcd_prefix", ""), access)
+    except ValueError:
+        return None
+
+
+def _at_endpoints(given: Given, nodes: tuple[int, int]) -> Rendezvous:
+    found = reading(lambda text: parse_place(text, port_min=0))(given)
+    if not isinstance(found, tuple):
+        return Rendezvous(nodes, (), arbiter=found)
+    if all(endpoint.port for endpoint in found):
+        return Rendezvous(nodes, found)
+    # torchrun's users write localhost:0 for a rendezvous of one node on any free port.
+    if nodes[1] == 1 and all(is_loopback(endpoint.host) for endpoint in found):
+        return Rendezvous(nodes, ())
+    given.refuse("port 0 is not the port of a daemon; expected the port of rendezvousd")
+
+
+def _at_master(values: Values, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> Rendezvous:
+    port = values.take("master_port", 0, as_whole(0, 65535))
+    address = values.given.get("master_addr")
+    if nodes[1] > 1 and not values.text("master_addr"):
+        # Schedulers set these for scripts that do not use torchrun.
+        address = Given(environ.get("MASTER_ADDR", ""), "MASTER_ADDR")
+        if "master_port" not in values.given and environ.get("MASTER_PORT"):
+            port = as_whole(1, 65535)(Given(environ["MASTER_PORT"], "MASTER_PORT"))
+    if address is None or not address.text:
+        is_c10d = values.text("rdzv_backend") == "c10d"
+        here = Endpoint(MASTER.host, port or (DEFAULT_PORT if is_c10d else MASTER.port))
+        if nodes[1] == 1:
+            return Rendezvous(nodes, (), master=here if port else None)
+        _check_one_host(environ)
+        return Rendezvous(nodes, (here,), is_master_addr=True, is_default=True)
+    endpoint = reading(lambda text: parse_endpoint(text, port or DEFAULT_PORT))(address)
+    # Scripts for one node often name this host as the master, although no daemon runs there.
+    if nodes[1] > 1 or not _is_this_host(endpoint.host):
+        return Rendezvous(nodes, (endpoint,), is_master_addr=True)
+    if not port:
+        notes.append(f"{address.source} has no effect: one node needs no daemon, and its workers meet on a free port")
+    return Rendezvous(nodes, (), master=endpoint if port else None)
+
+
+def _check_one_host(environ: Mapping[str, str]) -> None:
+    """Raises UsageError if this command is known to run on several hosts. Each would train alone, as rank 0.
+    Only the first one may lack an endpoint, because the others can have its address."""
+    if environ.get("SLURM_NODEID") == "0":
+        return
+    hosts = environ.get("SLURM_STEP_NUM_NODES", "")
+    if hosts not in ("", "1") and not environ.get("SLURM_PTY_PORT"):  # an interactive shell runs on one of them
+        raise UsageError(
+            f"srun has started this command on {hosts} hosts, so it needs an endpoint where they meet: give all of "
+            "them the same --rdzv-endpoint=HOST[:PORT], one of the nodes or a host where rendezvousd runs"
+        )
+
+
+def _is_this_host(host: str) -> bool:
+    name = os.uname().nodename
+    return is_loopback(host) or host in (name, name.partition(".")[0])

@@ -1,0 +1,386 @@
+"""Conversion between the agent's values and the messages of the protocol."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable
+from dataclasses import asdict, dataclass, replace
+from operator import attrgetter
+from typing import Any
+
+from google.protobuf.message import Message
+from msgspec import Struct
+
+import rdzv
+from rdzv.node.agent.gate_state import Health
+from rdzv.node.agent.model import (
+    AgreedStop,
+    Assignment,
+    Cause,
+    DesiredState,
+    Ended,
+    Failure,
+    Hang,
+    JobWatermark,
+    JobWork,
+    NodeReport,
+    Offer,
+    Outcome,
+    Progress,
+    Removed,
+    Startup,
+    Status,
+    Waiting,
+    WaitReason,
+    Work,
+    WorkerGroup,
+    WorkerGroupPhase,
+)
+from rdzv.node.cli.options import Options, entry_digest
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+STARTUP_BYTES = 4096
+_PHASES = {
+    WorkerGroupPhase.STARTING: pb.STARTING,
+    WorkerGroupPhase.RUNNING: pb.RUNNING,
+    WorkerGroupPhase.SUCCEEDED: pb.SUCCEEDED,
+    WorkerGroupPhase.FAILED: pb.FAILED,
+    WorkerGroupPhase.STOPPING: pb.STOPPING,
+    WorkerGroupPhase.STOPPED: pb.STOPPED,
+    WorkerGroupPhase.LEASE_EXPIRED: pb.LEASE_EXPIRED,
+    WorkerGroupPhase.DRAINED: pb.DRAINED,
+}
+_WAITS = {
+    pb.GATHERING: WaitReason.GATHERING,
+    pb.SPARE: WaitReason.SPARE,
+    pb.GROWING: WaitReason.GROWING,
+    pb.RECOVERING: WaitReason.RECOVERING,
+    pb.COOLDOWN: WaitReason.COOLDOWN,
+}
+_GROWS = {"quiet": pb.GROW_QUIET, "polite": pb.GROW_POLITE, "now": pb.GROW_NOW, "never": pb.GROW_NEVER}
+_DAEMON_LOSSES = {"continue": pb.ON_DAEMON_LOSS_CONTINUE, "stop": pb.ON_DAEMON_LOSS_STOP}
+_OUTCOMES = {
+    pb.OUTCOME_SUCCEEDED: Outcome.SUCCEEDED,
+    pb.OUTCOME_FAILED: Outcome.FAILED,
+    pb.OUTCOME_CLOSED: Outcome.CLOSED,
+    pb.OUTCOME_DRAINED: Outcome.DRAINED,
+}
+
+
+def _shared(value: type[Struct], message: type[Message], *, without: str = "") -> Callable[[Any], dict[str, Any]]:
+    """Return a function that reads the fields that both types have, from an object of either type."""
+    names = [name for name in value.__struct_fields__ if name in message.DESCRIPTOR.fields_by_name and name != without]
+    read = attrgetter(*names)
+    return lambda source: dict(zip(names, read(source), strict=True))
+
+
+_assignment_fields = _shared(Assignment, pb.Assigned)
+_returned_fields = _shared(Assignment, pb.Assigned, without="notice")  # the daemon does not need its own notice
+_watermark_fields = _shared(JobWatermark, pb.JobWatermark)
+_failure_fields = _shared(Failure, pb.Failure)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Identity:
+    """The identity and options of this launcher: the constant part of every message."""
+
+    run_id: str
+    node_uid: str
+    node_name: str
+    spec: pb.Spec
+    submission: str = ""
+    exclusive: bool = False  # do not join a job of another submission while it is live
+
+
+def identity(options: Options, node_uid: str) -> Identity:
+    """Return the identity of a launcher with these options."""
+    conf = options.rdzv_conf
+    spec = pb.Spec(
+        min_nodes=options.min_nodes,
+        max_nodes=options.max_nodes,
+        max_restarts=options.max_restarts,
+        slots=options.nproc_per_node,
+        role=options.role,
+        node_rank=options.node_rank,
+        topology=conf.topology,
+        node_multiple=options.shape.node_multiple,
+        segment_size=options.shape.segment_size,
+        stop_grace_ms=round(options.shutdown_timeout_s * 1000),
+        on_daemon_loss=_DAEMON_LOSSES[options.on_daemon_loss],
+        grow=_GROWS[conf.grow],
+        timeouts=pb.Timeouts(**conf.timeouts()),
+        entry_digest=entry_digest(options),
+        host=os.uname().nodename,
+        version=rdzv.__version__,
+        options=_needs_daemon(options),
+        command=pb.Command(**asdict(options.command)),
+    )
+    return Identity(
+        run_id=options.run_id,
+        node_uid=node_uid,
+        node_name=options.node_name,
+        submission=options.submission,
+        exclusive=conf.submission is not None or not options.run_id_given,
+        spec=spec,
+    )
+
+
+def with_own_run_id(identity: Identity) -> Identity:
+    """Return the identity of a launcher whose first run id belongs to another command."""
+    spec = pb.Spec()
+    spec.CopyFrom(identity.spec)
+    spec.command.own_run_id = ""
+    return replace(identity, run_id=identity.spec.command.own_run_id, spec=spec)
+
+
+def _needs_daemon(options: Options) -> list[str]:
+    """Return the options that an older daemon may not know, and that do less without it."""
+    found = {
+        "--drain-grace": bool(options.drain_signals),
+        "--hang-timeout": options.hang_limits.exist,
+        "--health-command": bool(options.health.command),
+        "--node-multiple": options.shape.node_multiple > 1,
+        "--segment-size": options.shape.segment_size > 0,
+        "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
+        "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
+    }
+    return [name for name, used in found.items() if used]
+
+
+def node_state(
+    identity: Identity, report: NodeReport, *, address: str, age_ms: Callable[[Failure], int]
+) -> pb.NodeReport:
+    """Return a NodeReport message without `stream_no`, `seq` and the fields that only the first message of a stream
+    has.
+
+    Other nodes reach this host at `address`. `age_ms` returns how old a failure was when it was first sent.
+    """
+    state = pb.NodeReport(
+        run_id=identity.run_id,
+        node_uid=identity.node_uid,
+        node_name=identity.node_name,
+        submission=identity.submission,
+        submission_exclusive=identity.exclusive,
+        resumed=report.resumed,
+        lease_ms=round(report.lease_s * 1000),
+        outcome_seen=report.outcome_seen,
+        peers=pb.PeerReplies(reached=report.reached),
+        watermark=pb.JobWatermark(**_watermark_fields(report.watermark)),
+    )
+    if report.observed_term:
+        state.observed.CopyFrom(pb.Observed(term=report.observed_term, revision=report.observed_revision))
+    if report.worker_group is not None:
+        state.worker_group.CopyFrom(_worker_group_pb(report.worker_group, age_ms))
+    offer = report.offer
+    if offer is not None and offer.port is not None:
+        state.offer.CopyFrom(
+            pb.Offer(
+                offer_id=offer.offer_id,
+                after_round_uid=offer.after,
+                address=offer.address or address,
+                port=offer.port,
+            )
+        )
+    if report.health is not None:
+        state.health.CopyFrom(_health_pb(report.health))
+    if report.leaving is not None:
+        state.leaving.CopyFrom(pb.Leaving(reason=report.leaving))
+    if report.drain is not None:
+        reason, grace_s = report.drain
+        state.drain.CopyFrom(pb.Drain(reason=reason, grace_ms=round(grace_s * 1000)))
+    if report.worker_group is not None and (promise := report.worker_group.promise) is not None:
+        state.stop_promise.CopyFrom(pb.StopPromise(call=promise.call, refusal=promise.refusal))
+    if report.work is not None:
+        state.work.CopyFrom(_work_pb(report.work))
+    return state
+
+
+def _work_pb(work: Work) -> pb.Work:
+    reached, back, sizes = work.reached, work.went_back, work.world_sizes
+    return pb.Work(
+        answers=work.answers,
+        busy=work.busy,
+        saves=work.saves,
+        holds_state=work.holds_state,
+        world_sizes=None
+        if sizes is None
+        else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1], refused=sizes[2]),
+        reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
+        went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
+    )
+
+
+def _job_work(work: pb.JobWork) -> JobWork:
+    reached = (work.reached.round, work.reached.step) if work.HasField("reached") else None
+    return JobWork(asks=work.asks, state_is_held=work.state_is_held, reached=reached, went_back=work.went_back)
+
+
+def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = None) -> DesiredState | None:
+    """Return the desired state, or None if this launcher does not understand the message.
+
+    `now` is when the message arrived; failures get a time on this machine's clock from it. `sent_at` is when the
+    acknowledged message was sent, if the worker lease is counted from there.
+    """
+    status = _status(message, now)
+    if status is None:
+        return None
+    return DesiredState(
+        term=message.term,
+        revision=message.revision,
+        daemon_id=message.daemon_id,
+        job_uid=message.job_uid,
+        active_round_uid=message.active_round_uid,
+        watermark=JobWatermark(**_watermark_fields(message.watermark)),
+        status=status,
+        lease_s=message.lease_ms / 1000,
+        sent_at=sent_at,
+        cause=_cause(message.break_cause, now) if message.HasField("break_cause") else None,
+        explain=message.explain,
+        write_trouble=message.write_trouble,
+        run_id=message.run_id,
+        hosted_by=message.hosted_by,
+        successors=tuple(message.successors),
+        hang_check=message.hang_check,
+        work=_job_work(message.work),
+        checkers=tuple(message.peer_check.node_uids),
+        peers=tuple(
+            Offer(offer_id=it.offer_id, after="", address=it.address, port=it.port) for it in message.peer_check.offers
+        ),
+        drain=(message.drain.reason, message.drain.grace_ms / 1000) if message.HasField("drain") else None,
+        agreed_stop=AgreedStop(call=message.agreed_stop.call, reason=message.agreed_stop.reason)
+        if message.HasField("agreed_stop")
+        else None,
+    )
+
+
+def _status(message: pb.DesiredState, now: float) -> Status | None:
+    match message.WhichOneof("status"):
+        case "assigned":
+            return Assignment(**_assignment_fields(message.assigned))
+        case "waiting":
+            reason = _WAITS.get(message.waiting.reason, WaitReason.UNKNOWN)
+            return Waiting(reason=reason, left_s=message.waiting.left_ms / 1000)
+        case "ended":
+            ended = message.ended
+            return Ended(
+                outcome=_OUTCOMES.get(ended.outcome, Outcome.FAILED),
+                exit_code=ended.exit_code,
+                cause=_cause(ended.root_cause, now) if ended.HasField("root_cause") else None,
+                may_exit=ended.may_exit,
+            )
+        case "removed":
+            removed = message.removed
+            return Removed(by=removed.by, reason=removed.reason, exit_code=removed.exit_code)
+        case _:
+            return None
+
+
+def _cause(cause: pb.BreakCause, now: float) -> Cause:
+    return Cause(
+        kind=pb.CauseKind.Name(cause.kind) if cause.kind in pb.CauseKind.values() else str(cause.kind),
+        node_uid=cause.node_uid,
+        node_name=cause.node_name,
+        text=cause.text,
+        final=cause.final,
+        failure=_failure(cause.failure, now) if cause.HasField("failure") else None,
+    )
+
+
+def _failure(failure: pb.Failure, now: float) -> Failure:
+    return Failure(
+        **_failure_fields(failure),
+        ended_at=now - failure.age_ms / 1000,
+        victim=failure.likely_secondary,
+        ended_unix_s=failure.ended_unix_ms / 1000,
+    )
+
+
+def _failure_pb(failure: Failure, age_ms: int) -> pb.Failure:
+    return pb.Failure(
+        **_failure_fields(failure),
+        age_ms=age_ms,
+        likely_secondary=failure.victim,
+        ended_unix_ms=round(failure.ended_unix_s * 1000),
+    )
+
+
+def startup_pb(startup: Startup) -> pb.Startup:
+    """Return the message, with the slowest packages that fit into the protocol's limit."""
+    message = pb.Startup(round=startup.round, learning=startup.learning)
+    for name, seconds in startup.phases.items():
+        setattr(message, f"{name}_ms", round(seconds * 1000))
+    for package, reason, seconds in startup.not_preloaded:
+        package, reason = (text[:200].encode(errors="replace").decode() for text in (package, reason))
+        message.not_preloaded.add(package=package, reason=reason, cost_ms=math.ceil(seconds * 1000))
+        if message.ByteSize() > STARTUP_BYTES:
+            del message.not_preloaded[-1]
+            break
+    return message
+
+
+def progress_pb(progress: Progress) -> pb.Progress:
+    return pb.Progress(
+        workers=progress.workers,
+        step=progress.step,
+        idle_ms=round(progress.idle_s * 1000),
+        step_us=round(progress.step_s * 1e6),
+        slowest_local_rank=progress.slowest,
+        slowest_step_us=round(progress.slowest_s * 1e6),
+        phase=progress.phase,
+        facts=progress.facts,
+    )
+
+
+def _worker_group_pb(worker_group: WorkerGroup, age_ms: Callable[[Failure], int]) -> pb.WorkerGroupStatus:
+    return pb.WorkerGroupStatus(
+        assignment=pb.Assigned(**_returned_fields(worker_group.assignment)),
+        phase=_PHASES[worker_group.phase],
+        alive=worker_group.alive,
+        master_unreachable=worker_group.master_unreachable,
+        store_lost=worker_group.store_lost,
+        failures=[_failure_pb(failure, age_ms(failure)) for failure in worker_group.failures],
+        hang=None if worker_group.hang is None else _hang_pb(worker_group.hang),
+    )
+
+
+def _health_pb(health: Health) -> pb.Health:
+    return pb.Health(
+        findings=[pb.Finding(check=it.check, text=it.text) for it in health.findings],
+        warning=health.warning,
+        checking=health.is_checking,
+        limit_ms=min(round(health.limit_s * 1000), 2**32 - 1),
+        event=health.event,
+        fault=health.is_fault,
+        domain=health.domain,
+        degraded=health.is_degraded,
+    )
+
+
+def _hang_pb(hang: Hang) -> pb.Hang:
+    return pb.Hang(
+        suspected=hang.suspected,
+        check=hang.check,
+        no_progress=hang.no_progress,
+        workers=[
+            pb.WorkerEvidence(
+                rank=it.rank,
+                local_rank=it.local_rank,
+                pid=it.pid,
+                idle_ms=round(it.idle_s * 1000),
+                limit_ms=round(it.limit_s * 1000),
+                process_state=it.process_state,
+                moves_data=it.moves_data,
+                stack=it.stack,
+                collectives=[
+                    pb.Collective(group=call.group, number=call.number, name=call.name, pending=call.pending)
+                    for call in it.collectives
+                ],
+                answers=it.answers,
+                no_stack=it.no_stack,
+                is_awaited=it.is_awaited,
+                steps=it.steps,
+            )
+            for it in hang.workers
+        ],
+    )

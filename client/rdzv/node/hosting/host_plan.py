@@ -1,0 +1,129 @@
+"""What the options say about the host of the daemon."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from rdzv.net.arbiters import Etcd, Folder
+from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
+from rdzv.net.interfaces import host_address
+from rdzv.net.run_blocking import SLOW_AGAIN_S, run_blocking, run_slow
+from rdzv.node.agent import messages
+from rdzv.node.cli.options import Options
+from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, TORCH_STORE
+from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID, without_notes
+from rdzv.node.hosting.host_rule import HostRule, is_host
+from rdzv.node.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
+from rdzv.node.hosting.loopback import opens
+from rdzv.node.hosting.meeting import meet
+from rdzv.node.hosting.moving import Meeting
+from rdzv.node.hosting.own_daemon import NotServing
+from rendezvousd.common import aio
+from rendezvousd.common.folder_tree import hangs
+
+_USUAL_S = 30.0  # the default of last_call_max
+ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
+LOOK_UP_S = 5.0
+ASK_S = 0.2  # between two attempts; later the pause grows to five times this
+
+
+async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[Options, Meeting | None]:
+    """Return the options with their arbiter, and how this node takes part there. None: they name no arbiter. Raises
+    CannotHost and NotServing."""
+    if (etcd := options.maybe_etcd) is not None and await _names_etcd(options, etcd, warn):
+        notes = (
+            it for it in without_notes(options.notes, TORCH_STORE[1:]) if not it.endswith("daemon is used instead")
+        )
+        options = replace(options, arbiter=etcd, endpoints=(), notes=tuple(notes))
+    if (arbiter := options.arbiter) is None:
+        if options.local_addr is None and (plan := host_plan(options)) is not None and plan.rule.is_open:
+            with contextlib.suppress(TimeoutError):  # the route to a daemon at localhost does not show the address
+                options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
+        return options, None
+    options = replace(
+        options, run_id=options.run_id or NO_RUN_ID, run_id_given=options.run_id_given or not options.run_id
+    )
+    call = partial(
+        meet,
+        arbiter,
+        options.rdzv_conf,
+        run_id=options.run_id,
+        node_name=options.node_name,
+        max_nodes=options.max_nodes,
+        local_addr=options.local_addr,
+        may_host=options.host_daemon != "never",
+    )
+    slow = hangs(arbiter.path) if isinstance(arbiter, Folder) else f"looking up {arbiter} takes long"
+    try:
+        async with aio.timeout(options.rdzv_conf.join_s or DEFAULT_JOIN_S):
+            meeting = await run_slow(call, slow=lambda: warn(slow))
+    except TimeoutError:
+        raise NotServing(slow) from None
+    return replace(options, notes=(*options.notes, *meeting.warnings)), meeting
+
+
+async def _names_etcd(options: Options, etcd: Etcd, warn: Callable[[str], None]) -> bool:
+    """Return whether the endpoint names an etcd, once a server answers there or this node has to host a daemon. Raises
+    NotServing after the join timeout."""
+    from rdzv.node.hosting.etcd_or_daemon import is_etcd  # few launchers need its imports
+
+    time, plan = asyncio.get_running_loop().time, host_plan(options)
+    late_at = warn_at = time() + ETCD_START_S
+    give_up_at = time() + (options.rdzv_conf.join_s or DEFAULT_JOIN_S)
+    silence = f"neither an etcd nor a daemon answers at {', '.join(map(str, etcd.members))}"
+    while (found := await run_blocking(partial(is_etcd, etcd, options.endpoints), within_s=None)) is None:
+        is_late = time() >= min(late_at, give_up_at)
+        if is_late and plan and not etcd.access and await run_blocking(partial(is_host, plan.rule), within_s=None):
+            return False
+        if time() >= give_up_at:
+            raise NotServing(silence)
+        if time() >= warn_at:
+            warn(messages.no_daemon(silence, give_up_at - time(), ""))
+            warn_at = time() + SLOW_AGAIN_S
+        await asyncio.sleep(5 * ASK_S if is_late else ASK_S)
+    return found
+
+
+def host_plan(options: Options) -> HostPlan | None:
+    """Return when this node hosts the daemon. None: never."""
+    if not options.endpoints or options.host_daemon == "never":
+        return None
+    if options.is_default_endpoint and options.node_rank and options.host_daemon == "auto":
+        return None  # the command of node 0 identifies the job
+    rule = HostRule(
+        when=options.host_daemon,
+        endpoints=options.endpoints,
+        node_rank=options.node_rank,
+        is_master_addr=options.is_master_addr,
+        one_node=options.max_nodes == 1,
+        is_open=options.max_nodes > 1 and opens(options.endpoints, options.local_addr, os.environ),
+        # the other nodes may have only --master-addr, whose default port is another one
+        second_port=DEFAULT_PORT if options.is_default_endpoint and options.endpoints[0] == MASTER else 0,
+    )
+    return HostPlan(
+        rule=rule,
+        run_id=options.run_id,
+        node_name=options.node_name,
+        command=options.command,
+        expects_survivors=options.rdzv_conf.last_call_max_s is None or options.rdzv_conf.last_call_max_s >= _USUAL_S,
+        shares_port=options.is_master_addr or options.node_rank is not None,  # torchrun's static rendezvous
+    )
+
+
+def host_hint(options: Options) -> str:
+    """Return how to get a daemon at the endpoint, for the line of a node that finds none; empty: it has its own."""
+    if options.arbiter is not None and lacks_certificate():
+        return f"with TLS, only a node that has {SERVER_CERT} hosts it"
+    if not options.endpoints:
+        return ""
+    host = options.endpoints[0].host
+    if options.host_daemon == "never" or len(options.endpoints) > 1:
+        return f"start rendezvousd on {host}"
+    hint = f"{host} hosts it when rdzvrun or rendezvousd runs there"
+    hint = "node 0 hosts it when rdzvrun runs there" if options.is_master_addr else hint
+    return hint if is_loopback(host) else f"{hint}; if it has localhost or no endpoint, give it --local-addr={host}"

@@ -1,0 +1,143 @@
+"""Host the daemon of a job on this node, if this node has to."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from rdzv.net import credentials
+from rdzv.net.endpoints import is_loopback
+from rdzv.node.agent import messages
+from rdzv.node.cli.command import Command
+from rdzv.node.hosting.host_rule import ALL_ADDRESSES, CannotHost, HostRule, find_host, may_have_moved
+from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, Start
+
+SERVER_CERT = "RENDEZVOUSD_TLS_CERT"  # the daemon's --tls-cert
+SERVER_KEY = "RENDEZVOUSD_TLS_KEY"
+REFUSED_S = 1.0  # connections must be refused for this time, so that a daemon that is just being started wins
+START_S = 5.0  # until it is clear whether this node hosts the daemon; a start takes 1 to 2 s
+STALE_NAME_S = 40  # Kubernetes' name servers keep an answer for 30 s, and then a node has to connect
+AGAIN_S = 0.5  # between two looks at a daemon that answers at the endpoint
+
+
+def lacks_certificate(environ: Mapping[str, str] = os.environ) -> bool:
+    """Return whether this node needs TLS, and a daemon that it hosts would have none."""
+    return credentials.uses_tls(environ) and not environ.get(SERVER_CERT)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostPlan:
+    """When this node hosts the daemon, and for which job."""
+
+    rule: HostRule
+    run_id: str  # empty: the daemon names the job after its endpoint, which a restarted host does too
+    node_name: str
+    expects_survivors: bool = True  # False: the user has lowered the longest wait before a first round
+    command: Command | None = None  # None: unknown
+    shares_port: bool = False  # scripts may expect the bootstrap store at the endpoint
+
+
+class DaemonHost:
+    """Starts a daemon on this node if none answers at the endpoint. The node joins it like any other daemon."""
+
+    def __init__(
+        self,
+        plan: HostPlan,
+        start: Start,
+        *,
+        log: Callable[[str], None],
+        news: Callable[[str], None],
+        serves: Callable[[], None],
+    ) -> None:
+        """`log` is called with each line of the daemon's log, `news` with lines for users, and `serves` when the daemon
+        serves."""
+        self._plan = plan
+        self._start, self._log, self._news, self._serves = start, log, news, serves
+        self._own: OwnDaemon | None = None
+        self._running: asyncio.Task[Any] | None = None
+        self._quiet_until = 0.0
+        self._hurried = asyncio.Event()
+
+    async def run(self) -> None:
+        """Host the daemon if this node has to, until cancelled. Raises CannotHost."""
+        if lacks_certificate():
+            return  # its own daemon would have no TLS
+        self._running = asyncio.current_task()
+        self._quiet_until = asyncio.get_running_loop().time() + START_S
+        rule, failed = self._plan.rule, False
+        while (listen := await find_host(rule, 0.0)) is not None:
+            if listen:
+                own = OwnDaemon(self._start, listen, self._options(), self._log)
+                try:
+                    await own.prepare()
+                    if listen != await find_host(rule, REFUSED_S):
+                        continue
+                    await own.start()
+                    self._own = own
+                except NotServing as error:  # or another launcher on this host was faster
+                    if failed:
+                        raise CannotHost(f"cannot host the rendezvous at {rule.endpoints[0]}: {error}") from None
+                    failed = True
+                    continue
+                finally:
+                    if self._own is not own:
+                        own.let_go()
+                # At all addresses: the endpoint may belong to a Service or a NAT in front of this host.
+                is_ours = all(endpoint.host != ALL_ADDRESSES for endpoint in listen)
+                self._news(messages.hosting(str(rule.endpoints[0]), is_ours=is_ours))
+                if not credentials.is_given() and not all(is_loopback(endpoint.host) for endpoint in listen):
+                    self._news(messages.unprotected_host())
+                self._serves()
+                await own.keep()
+            self._quiet_until = 0.0
+            # A daemon answers, and `served_by` ends this task. But the daemon of an earlier launcher of this node is
+            # about to end, and this one has to replace it.
+            await asyncio.sleep(AGAIN_S)
+        self._quiet_until = 0.0
+
+    def _options(self) -> list[str]:
+        plan = self._plan
+        found = ["--insecure"] if not credentials.is_given() else []
+        found += [f"--only-job={plan.run_id or plan.rule.endpoints[0]}", f"--hosted-by={plan.node_name}"]
+        if plan.expects_survivors and may_have_moved(plan.rule.endpoints[0].host, os.environ):
+            found.append(f"--first-round-delay={STALE_NAME_S}")
+        if plan.command is not None:
+            command = replace(plan.command, user="") if credentials.is_given() else plan.command  # the token decides
+            found.append(f"--host-command={json.dumps(asdict(command))}")
+        return [*found, "--share-port"] if plan.shares_port else found
+
+    @property
+    def may_start(self) -> bool:
+        """Return whether a daemon may be about to start here."""
+        return asyncio.get_running_loop().time() < self._quiet_until
+
+    @property
+    def hosts(self) -> bool:
+        """Return whether the daemon runs on this node."""
+        return self._own is not None
+
+    def served_by(self, node_name: str) -> None:
+        """Note who hosts the daemon that serves this node; empty: it is a standing daemon. If that is not this node,
+        this node never hosts one, and its own daemon ends."""
+        if node_name == self._plan.node_name:
+            return
+        if self._running is not None:
+            self._running.cancel()
+        if self._own is not None:
+            self._own.let_go()
+            self._own = None
+
+    async def end(self) -> None:
+        """End the daemon, after the other nodes have received their last messages, or at once after `hurry`."""
+        if self._running is not None:
+            self._running.cancel()
+        if self._own is not None:
+            await self._own.end(self._hurried)
+
+    def hurry(self) -> None:
+        """Do not wait for other nodes."""
+        self._hurried.set()

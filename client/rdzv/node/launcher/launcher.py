@@ -1,0 +1,475 @@
+"""One node: execute the agent's orders and report their results as facts. The launcher makes no decisions itself.
+
+    signals, clock, supervisor, stores, session ──facts──→ agent ──orders──→ supervisor, stores, session, console
+
+Orders that take time become tasks. Orders for workers are executed one after the other, and so are orders for stores.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import uuid
+from collections.abc import Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from rdzv.bare import proc_tree
+from rdzv.net.address import store_address
+from rdzv.net.arbiters import format_place
+from rdzv.net.channels import RESOLVER
+from rdzv.net.clock import boottime
+from rdzv.net.endpoints import Endpoint
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.agent import facts, messages, orders
+from rdzv.node.agent import step as agents
+from rdzv.node.cli.chaos import run_chaos
+from rdzv.node.cli.options import Options
+from rdzv.node.connection.driver import CallbackFailed, WorkerOrder
+from rdzv.node.hosting.moving import Meeting
+from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, alone
+from rdzv.node.launcher import draining, file_timer
+from rdzv.node.launcher.agent_config import agent_config
+from rdzv.node.launcher.cpu_wait import CpuWait
+from rdzv.node.launcher.health.checks import HealthChecks
+from rdzv.node.launcher.health_check import serve_health_check
+from rdzv.node.launcher.hosting_node import HostingNode
+from rdzv.node.launcher.own_address import given_address, take_master_port
+from rdzv.node.launcher.startup import StartupWatch
+from rdzv.node.launcher.train_job import report_progress
+from rdzv.node.launcher.watch.hang_guard import HangGuard
+from rdzv.node.launcher.watch.pages import BASE
+from rdzv.node.launcher.watch.work_watch import WorkWatch
+from rdzv.node.launcher.worker_env import zygote_plan
+from rdzv.node.output.console import Console
+from rdzv.node.processes import facts as process_facts
+from rdzv.node.processes import interpreter
+from rdzv.node.processes import supervisor as processes
+from rdzv.node.processes.ports import FreePorts, StoreError
+from rdzv.node.processes.scratch import remove_stale
+from rdzv.node.processes.spawner_process import SpawnError
+from rdzv.node.processes.stores import StoreServer, StoresUnavailable
+from rdzv.page.layout import Sigterm
+from rendezvousd.common import aio
+
+if TYPE_CHECKING:
+    from rdzv.node.launcher.workers import Workers
+
+TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
+LOOPBACK = "127.0.0.1"
+SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+
+
+class _Finished(Exception):
+    """Cancels all tasks of the node."""
+
+
+class Launcher(HostingNode):
+    """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
+
+    _work_watch: WorkWatch
+    _never_replaced = False  # see the agent's Config
+
+    def __init__(
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        console: Console,
+        began_at: float,
+        meeting: Meeting | None = None,
+    ) -> None:
+        super().__init__(options, meeting)
+        self._environ = dict(environ)  # for the workers; later changes to this process's environment do not count
+        self._console = console
+        self._timers = file_timer.timers(self._environ, self._warn)
+        self._began_at = began_at
+        self._node_uid = uuid.uuid4().hex
+        self._stores: StoreServer | FreePorts = (
+            StoreServer(fork=options.start_method == "zygote")
+            if interpreter.has_torch(options, environ)
+            else FreePorts()
+        )
+        self._processing = asyncio.Lock()
+        self._startup = StartupWatch(self._apply_soon, self._warn)
+        self._cpu_wait = CpuWait()
+        self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
+        self._is_urgent = False  # the grace of the present stop is over
+        self._log_dir_printed = ""
+        self._workers: Workers | None = None
+        self._hang_guard: HangGuard | None = None
+
+    async def run(self) -> orders.Exit:
+        """Return the end of this node."""
+        self._handle_signals()
+        # The spawner starts first, before this process has threads whose locks a child could inherit. The zygote starts
+        # with it, because its imports take the longest.
+        self._supervisor = await processes.Supervisor.start(
+            self._process_fact,
+            zygote=zygote_plan(self._options, self._environ),
+            isolate=self._options.isolate == "pid",
+            has_worker_lease=self._options.on_daemon_loss == "stop",
+        )
+        self._health = HealthChecks(self._options, self._environ, self._supervisor, self._tasks, self._apply)
+        try:
+            async with self._tasks:
+                await self._prepare()
+                await self._ended()
+                await self._end_survivors()
+                self._console.end_wait()
+                if self._host is not None:
+                    await self._host.end()
+                raise _Finished  # it is how a task group's tasks are all cancelled
+        except aio.BaseExceptionGroup as group:
+            errors = [error for error in aio.leaves(group) if not isinstance(error, _Finished)]
+            if not all(isinstance(error, NotServing | SpawnError | CallbackFailed) for error in errors):
+                raise
+            if errors:
+                raise errors[0] from None
+            end = self._exit.result()
+        finally:
+            self._stop_timer()
+            await self._stores.close()
+            await self._supervisor.close()
+            if self._workers is not None:
+                self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
+                await self._workers.close()
+            self._daemon_log.close()
+        self._console.finish(end)
+        return end
+
+    async def _prepare(self) -> None:
+        """Start everything that takes time before importing grpc, because the import blocks the loop."""
+        options = self._options
+        if not options.isolate and not proc_tree.is_visible():
+            self._warn(messages.FOREIGN_PROC)
+        if (port := options.health_check_port) is not None:
+            failed = partial(messages.no_health_check, port)
+            self._tasks.create_task(serve_health_check(port, lambda why: self._warn(failed(why))))
+        self._tasks.create_task(file_timer.watch(self._timers))
+        for note in interpreter.notes(options, self._environ):
+            self._warn(note)
+        await self._stores.start(self._supervisor)
+        own = None
+        if options.standalone:
+            listen, lease = (Endpoint(LOOPBACK, 0),), alone(leases=options.on_daemon_loss == "stop")
+            daemon = OwnDaemon(self._start_daemon, listen, lease, self._daemon_log.put)
+            own = self._tasks.create_task(daemon.start())
+            await asyncio.sleep(0)
+        elif self._host is not None:
+            self._tasks.create_task(self._host_daemon(self._host))
+            await asyncio.sleep(0)
+        os.environ.setdefault(*RESOLVER)
+        os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
+        from rdzv.node.connection.convert import identity
+        from rdzv.node.connection.session import Session
+        from rdzv.node.launcher.survivors import Survivors
+        from rdzv.node.launcher.workers import Workers
+
+        self._workers = Workers(
+            options, self._environ, self._console.writer, self._warn, Survivors(self._survivor_fact)
+        )
+        if own is not None:
+            self._endpoints = (await own,)
+            self._tasks.create_task(daemon.keep())
+        serves = isinstance(self._stores, StoreServer)
+        config = agent_config(
+            options,
+            self._node_uid,
+            self._endpoints,
+            self._health,
+            serves_stores=serves,
+            never_replaced=self._never_replaced,
+        )
+        local_addr = await take_master_port(options, self._stores, self._warn)
+        local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
+        local_addr = local_addr if self._meeting is None else self._meeting.address
+        connect = partial(
+            Session,
+            self._endpoints,
+            identity(options, self._node_uid),
+            began_at=self._began_at,
+            progress=self._workers.pages.progress,
+            startup=partial(self._startup.report, self._workers.pages),
+            local_addr=local_addr,
+            watch=self._watch,
+            retry_max_s=options.rdzv_conf.retry_max_s,
+        )
+        self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
+        self._hang_guard = HangGuard(
+            options, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply, self._warn
+        )
+        self._work_watch = WorkWatch(options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply)
+        await self._has_workers()
+        self._start()
+        self._start_watching(self._workers, self._hang_guard)
+        early, self._early = self._early or [], None
+        for fact in early:
+            self._apply(fact)
+
+    def _start_watching(self, workers: Workers, hang_guard: HangGuard) -> None:
+        """Start the tasks that run beside the agent."""
+        options = self._options
+        self._tasks.create_task(self._clear_up())
+        self._tasks.create_task(self._cpu_wait.watch())
+        self._tasks.create_task(self._watch_for_drain())
+        if options.max_nodes > 1 and options.endpoints:
+            self._tasks.create_task(self._warn_of_loopback())
+        self._tasks.create_task(hang_guard.watch())
+        self._tasks.create_task(self._work_watch.run())
+        pages, group = workers.pages, lambda: self._agent.worker_group
+        self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
+        if options.chaos is not None:
+            self._tasks.create_task(run_chaos(options.chaos, self._supervisor, self._warn))
+
+    async def _has_workers(self) -> None:
+        """Return when this node may join the job. Here workers are started for each round."""
+
+    async def _end_survivors(self) -> None:
+        """End workers that wait for a round that will not come."""
+        if self._workers is not None and (order := self._exit.result().last_stop) is not None:
+            self._workers.survivors.dismiss()
+            await self._stop_processes(order, order.grace_s)
+
+    async def _clear_up(self) -> None:
+        """Remove directories that killed launchers left behind."""
+        with contextlib.suppress(TimeoutError):
+            await run_blocking(lambda: (remove_stale(), remove_stale(BASE)), within_s=TIDY_S)
+
+    # -------------------------------------------------------------------------------------------- facts
+
+    def _after_step(self) -> None:
+        self._startup.follow(self._agent, self._supervisor)
+        self._work_watch.follow()
+        if self._agent.config.has_worker_lease:
+            self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
+        desired_state = self._agent.desired_state
+        if self._host is not None and desired_state is not None:
+            self._host.served_by(desired_state.hosted_by)
+
+    def _wakes_at(self) -> float | None:
+        return self._console.wakes_at()
+
+    def _time_passed(self) -> None:
+        self._console.tick(self._loop.time())
+        super()._time_passed()
+
+    def _handle_signals(self) -> None:
+        # the end of a child would go unnoticed if this were ignored or blocked
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        self._ignored = frozenset(n for n in SIGNALS if signal.getsignal(n) is signal.SIG_IGN)
+        named = {signal.Signals[name] for name in self._options.signals_to_handle}
+        drains = {signal.Signals[name] for name in self._options.drain_signals}
+        for number in {*SIGNALS, *named, *drains}:
+            if number in drains or number != signal.SIGHUP or number not in self._ignored:  # as under nohup
+                self._loop.add_signal_handler(number, self._signalled, number)
+
+    def _signalled(self, number: signal.Signals) -> None:
+        path = self._options.drain_file
+        if self._exit.done():
+            if self._host is not None and number in SIGNALS:
+                self._host.hurry()  # the node has left, and only the daemon still runs
+        elif path is not None and number == signal.SIGTERM and self._early is None:
+            self._tasks.create_task(self._look_before_sigterm(path))
+        else:
+            self._apply_signal(number)
+
+    async def _look_before_sigterm(self, path: str) -> None:
+        """Apply the facts in their order: the file may have appeared since the last look."""
+        if reason := await draining.file_reason(path):
+            self._drain(reason)
+        self._apply_signal(signal.SIGTERM)
+
+    def _apply_signal(self, number: signal.Signals) -> None:
+        was_member = self._early is None and self._agent.is_current and self._agent.leaving is None
+        self._apply_soon(facts.Signalled(signal=int(number)))
+        hosts = self._host is not None and self._host.hosts and self._options.max_nodes > 1
+        if hosts and was_member and self._agent.leaving is not None:
+            self._inform(messages.host_leaves(str(self._endpoints[0])))
+
+    def _drain(self, reason: str) -> None:
+        self._apply_soon(facts.DrainRequested(reason=reason, grace_s=self._options.drain_grace_s))
+
+    def _survivor_fact(self, fact: facts.Fact) -> None:
+        self._apply_soon(fact)
+
+    async def _watch_for_drain(self) -> None:
+        if reason := await draining.asked_for(self._options.drain_file, self._options.drain_notices, self._warn):
+            self._drain(reason)
+
+    def _process_fact(self, fact: process_facts.ProcessFact) -> None:
+        if self._exit.done():
+            return  # the launcher is shutting down
+        match fact:
+            case process_facts.WorkerExited():
+                reading = self._tasks.create_task(self._worker_ended(fact))
+                self._reading.add(reading)
+                reading.add_done_callback(self._reading.discard)
+            case process_facts.HelperEnded():
+                self._health.helper_ended(fact)
+                if fact.name == StoreServer.NAME and isinstance(self._stores, StoreServer):
+                    self._store_server_ended(self._stores)
+            case process_facts.LeftBehind():
+                self._inform(messages.left_behind(fact.names, fact.kill_s))
+            case process_facts.SpawnerEnded():
+                text = f"{fact.text}; all processes of this node ended with it"
+                self._warn(messages.lease_ended() if fact.by_lease else text)
+            case _:
+                self._startup.add(fact)
+
+    def _store_server_ended(self, stores: StoreServer) -> None:
+        stores.notice_end()
+        if self._early is None:  # otherwise no store is open yet, and the first one starts a new server
+            text = stores.problem or "its process died"
+            self._apply(facts.StoreLost(offer_id="", text=text, unusable=stores.unusable))
+
+    async def _worker_ended(self, fact: process_facts.WorkerExited) -> None:
+        assert self._workers is not None
+        worker_group = self._agent.worker_group
+        if worker_group is None or worker_group.round_uid != fact.round_uid:
+            return  # it waited for the present round, and was replaced
+        self._work_watch.read_start()
+        ended = await self._workers.ended(fact)
+        if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
+            self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
+        self._apply(ended)
+
+    # -------------------------------------------------------------------------------------------- orders
+
+    def _execute_on_workers(self, order: WorkerOrder) -> None:
+        assert self._workers is not None
+        match order:
+            case orders.KillNow():
+                self._is_urgent = True
+                self._supervisor.skip_grace()
+            case orders.SignalWorkers():
+                self._tasks.create_task(self._pass_on(order))
+            case orders.SpareWorkers():
+                self._workers.pages.answer_sigterm(Sigterm.GO_ON)
+            case orders.Spawn():
+                self._tasks.create_task(self._spawn(order))
+            case orders.CollectEvidence():
+                if self._hang_guard is not None:
+                    self._tasks.create_task(self._hang_guard.reply(order))
+            case orders.Stop():
+                self._is_urgent = False
+                self._tasks.create_task(self._stop(order))
+            case orders.ReadHardware() | orders.RunHealthCommand() | orders.EndChecks():
+                self._health.execute(order)
+            case orders.PrepareStop() | orders.StopAt() | orders.OpenGate():
+                self._tasks.create_task(self._agree_on_stop(order))
+            case _:
+                self._execute_on_survivors(self._workers, order)
+
+    def _execute_on_survivors(self, workers: Workers, order: orders.SurvivorOrder) -> None:
+        workers.survivors.execute(order)
+        if isinstance(order, orders.LeaveRound):
+            workers.withdraw()
+            self._supervisor.withdraw()
+
+    async def _pass_on(self, order: orders.SignalWorkers) -> None:
+        await asyncio.sleep(order.after_s)
+        self._supervisor.signal(order.signal)
+        self._inform(f"{messages.got(order.signal)}: passed on to {self._supervisor.alive()} workers")
+
+    async def _agree_on_stop(self, order: draining.StopOrder) -> None:
+        group = self._agent.worker_group
+        if self._workers is None or group is None or group.round_uid != order.round_uid:
+            return
+        if (reply := await draining.execute(order, self._workers.pages, group.assignment)) is not None:
+            self._apply(reply)
+
+    def _log(self, line: orders.LogLine) -> None:
+        if line.topic is orders.Topic.WAIT and self._host is not None and self._host.may_start:
+            return  # this node does not wait for a daemon that it is about to start
+        self._console.log(self._cpu_wait.explained(line, self._node_uid), self._loop.time())
+
+    async def _serve_store(self, offer_id: str, address: str) -> int:
+        ports = self._options.rdzv_conf.master_port_range
+        try:
+            return await self._stores.open(offer_id, ports, address)
+        except StoresUnavailable:
+            await self._supervisor.stop_helper(StoreServer.NAME)  # it closed its socket, but may still be running
+            try:
+                await self._stores.start(self._supervisor)
+            except SpawnError as error:
+                raise StoreError(str(error)) from error
+            return await self._stores.open(offer_id, ports, address)
+
+    async def _close_store(self, offer_id: str) -> None:
+        await self._stores.drop(offer_id)
+
+    async def _spawn(self, order: orders.Spawn) -> None:
+        seat = order.assignment
+        assert self._workers is not None
+        async with self._processing:
+            try:
+                desired_state = self._agent.desired_state
+                commands = await self._workers.commands(
+                    order,
+                    run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
+                    endpoint=format_place(self._options.arbiter or self._endpoints),
+                    job_uid=self._agent.watermark.job_uid,
+                    address=self._session.address,
+                )
+                self._print_log_dir(self._workers.log_dir)
+                if commands is None or not agents.may_start(self._agent, boottime()):
+                    return  # the reason has its own fact
+                self._stores.begin_round(seat.master_offer_id)
+                self._work_watch.prepare_round()
+                self._workers.continue_round(seat.round_uid)
+                await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
+                self._workers.torch_events.started(seat)
+            except process_facts.SpawnFailed as failed:
+                fact = facts.SpawnFailed(round_uid=seat.round_uid, local_rank=failed.local_rank, text=failed.text)
+                self._apply(fact)
+            except (OSError, ValueError) as error:
+                text = f"cannot prepare the workers: {messages.problem(error)}"
+                self._apply(facts.SpawnFailed(round_uid=seat.round_uid, local_rank=0, text=text))
+            else:
+                self._apply(facts.WorkersStarted(round_uid=seat.round_uid))
+            finally:
+                self._workers.started()
+
+    def _print_log_dir(self, path: str) -> None:
+        if path and path != self._log_dir_printed:
+            self._log_dir_printed = path
+            self._inform(f"log files: {path}")
+
+    async def _stop(self, order: orders.Stop) -> None:
+        assert self._workers is not None
+        self._workers.withdraw()
+        self._supervisor.withdraw()
+        async with self._processing:
+            if order.after_s:
+                await asyncio.sleep(order.after_s)
+            if self._hang_guard is not None and not self._is_urgent:
+                await self._hang_guard.after_timeout(self._agent.desired_state, order.survivors)
+            if order.given_up:  # only now, because the guard must see where these workers are
+                self._workers.survivors.give_up(order.given_up)
+                for local_rank in sorted(order.given_up):
+                    self._supervisor.signal(signal.SIGKILL, local_rank)
+            if left := await self._stop_processes(order, 0.0 if self._is_urgent else order.grace_s):
+                self._health.await_reaping(left, order.survivors)
+            if self._reading:
+                await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
+            gone, worker_group = self._work_watch.end_round(order.round_uid), self._agent.worker_group
+            for local_rank, stream in (await self._workers.gone(order.survivors)).items():
+                self._console.fold(
+                    (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream
+                )
+            self._apply(gone)
+
+    async def _stop_processes(self, order: orders.Stop, grace_s: float) -> int:
+        """Return how many processes have not ended although they were killed."""
+        assert self._workers is not None
+        # Workers inherit signals that were ignored when this process started, like SIGINT in background jobs of a
+        # script.
+        number = signal.SIGTERM if order.signal in self._ignored else order.signal
+        if number == signal.SIGTERM:
+            self._workers.pages.answer_sigterm(Sigterm.END, order.survivors)
+        return await self._supervisor.stop(
+            signal=number, grace_s=grace_s, next_round=order.next_round, keep=order.survivors
+        )

@@ -1,0 +1,278 @@
+"""Find out what a worker does: its process state, its Python stack, and the collectives that it has called.
+
+Each part has its own time limit, because a worker that hangs may not answer. All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import os
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from rdzv.bare.proc_tree import descendants
+from rdzv.node.agent.model import Collective, WorkerEvidence
+from rdzv.page.evidence import STACK_SIGNAL
+from rdzv.page.layout import SOCKET, STACK
+
+WATCH_S = 0.3  # how long a worker's input and output are watched
+# Less is what a progress bar or a log writes meanwhile.
+MOVED_BYTES = 64 << 10
+RECORDER_S = 0.5  # for torch's server to answer
+PYSPY_S = 0.8
+HANDLER_S = 0.3  # for the signal handler to write the stack
+POLL_S = 0.01
+FRAMES_MAX = 12
+NAME_CHARS, PATH_CHARS = 60, 140
+GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
+# torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
+# 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's again.
+RECORDERS = (
+    "dump_nccl_trace_json",
+    "fr_trace_json",
+    *(f"fr_trace_json?backend={name}" for name in ("nccl", "nccl2", "nccl-lazy")),
+)
+P2P = "send or receive"
+ON_GPU = " nccl"  # after the name of a process group
+_NO_FRAMES: tuple[str, ...] = ()
+NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
+
+_FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
+
+
+def collect(
+    about: WorkerEvidence, page: str, *, may_signal: bool, save: Callable[[str], None] = lambda text: None
+) -> WorkerEvidence:
+    """Return what this worker does. `about` has its ranks and the pid of the process that reports progress; `page` is
+    the path of its page. `may_signal`: a signal may interrupt its system calls, because it will probably be stopped.
+    `save` gets the stacks of all its threads."""
+    pid = about.pid
+    processes = [pid, *descendants(pid)]
+    before = _moved_bytes(processes)
+    watched_until = time.monotonic() + WATCH_S
+    states = [process_state(pid)]
+    calls = collectives(page + SOCKET) if states[0] not in NO_ANSWER else None
+    text, stack, no_stack = "", _NO_FRAMES, ""
+    try:
+        text, stack = py_spy(pid)
+    except NoStack as why:
+        no_stack = str(why)
+    time.sleep(max(0.0, watched_until - time.monotonic()))
+    moves = _moved_bytes(processes) - before >= MOVED_BYTES
+    states.append(process_state(pid))
+    if not stack and may_signal and not moves and states[-1] not in NO_ANSWER:
+        text, stack = stack_by_signal(pid, page + STACK)
+    if text:
+        save(text)
+    return WorkerEvidence(
+        rank=about.rank,
+        local_rank=about.local_rank,
+        pid=pid,
+        idle_s=about.idle_s,
+        limit_s=about.limit_s,
+        # a short uninterruptible sleep is normal
+        process_state=states[-1] if len(set(states)) == 1 else "",
+        moves_data=moves,
+        stack=stack,
+        collectives=() if calls is None else calls,
+        answers=calls is not None,
+        no_stack="" if stack else no_stack,
+    )
+
+
+def process_state(pid: int) -> str:
+    """Return the state of a process as in /proc; empty: unknown."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            stat = file.read()
+    except OSError:
+        return ""
+    return stat[stat.rindex(b")") + 2 :][:1].decode()
+
+
+def _moved_bytes(pids: Iterable[int]) -> int:
+    """Return how much these processes have read and written since they began."""
+    total = 0
+    for pid in pids:
+        with contextlib.suppress(OSError, ValueError), open(f"/proc/{pid}/io") as file:
+            total += sum(int(line.split()[1]) for line in file if line.startswith(("rchar", "wchar")))
+    return total
+
+
+def outer_pids(root: int) -> dict[int, int]:
+    """Return the pids that this process sees of the processes below `root`, by their pids in their own namespace."""
+    found = {}
+    for pid in descendants(root):
+        try:
+            with open(f"/proc/{pid}/status") as file:
+                inner = next(line for line in file if line.startswith("NSpid")).split()[-1]
+        except (OSError, StopIteration):
+            continue
+        found[int(inner)] = pid
+    return found
+
+
+# ------------------------------------------------------------------------------------------------ stacks
+
+
+def find_py_spy() -> str | None:
+    """Return the path of py-spy, which may be installed beside this program without being on the PATH."""
+    beside = os.path.join(os.path.dirname(sys.executable), "py-spy")
+    return shutil.which("py-spy") or (beside if os.access(beside, os.X_OK) else None)
+
+
+class NoStack(Exception):
+    """py-spy cannot read the stack of a process. The text says why."""
+
+
+def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
+    """Return the stacks of all threads as text, and the frames of the main thread. The process is not stopped
+    meanwhile. Raises NoStack."""
+    program = find_py_spy()
+    if program is None:
+        raise NoStack("py-spy is not installed on this node")
+    command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
+    variables = {**os.environ, "RUST_LIB_BACKTRACE": "0"}  # a backtrace would follow the line with the error
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=PYSPY_S, check=False, env=variables)
+        if done.returncode:
+            raise NoStack(f"py-spy: {_last_line(done.stderr)}")
+        threads = json.loads(done.stdout)
+    except subprocess.TimeoutExpired:
+        raise NoStack(f"py-spy takes longer than {PYSPY_S:g} s") from None
+    except (OSError, ValueError) as error:
+        raise NoStack(f"py-spy: {error}") from None
+    # the main thread has the pid of the process, also if Python's threading has given it no name
+    threads.sort(key=lambda it: it.get("thread_name") != "MainThread" and it.get("os_thread_id") != pid)
+    text = "\n\n".join(
+        "\n".join([it.get("thread_name") or ("thread" if number else "MainThread"), *_frames(it)])
+        for number, it in enumerate(threads)
+    )
+    if not threads:
+        raise NoStack("the process runs no Python")
+    return text, tuple(_frames(threads[0])[:FRAMES_MAX])
+
+
+def _last_line(data: bytes) -> str:
+    """Return the last line of an error. Rust prints the cause last, and an empty line may follow."""
+    lines = data.decode(errors="replace").split("\n")
+    return next((line.strip() for line in reversed(lines) if line.strip()), "it failed")
+
+
+def _frames(thread: dict[str, Any]) -> list[str]:
+    return _without_ours(_frame(it["name"], it["filename"], it["line"]) for it in thread["frames"])
+
+
+def _without_ours(frames: Iterable[str]) -> list[str]:
+    """Leave out the frames of the zygote, which runs the script."""
+    return [it for it in frames if "/rdzv/bare/" not in it and "/rdzv/processes/bare/" not in it]  # 0.3
+
+
+def _frame(name: str, file: str, line: object) -> str:
+    """Return a frame as text. Of a long path the end is kept."""
+    return f"{name[:NAME_CHARS]} ({file if len(file) <= PATH_CHARS else '...' + file[-PATH_CHARS:]}:{line})"
+
+
+def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
+    """Return the stack of the main thread, as text and as frames, written by the handler of rdzv.page.evidence. It also
+    works while a C function holds the GIL. Empty: there is no handler, or it did not run."""
+    if not _handles(pid, STACK_SIGNAL):
+        return "", ()  # the signal would end the process
+    try:
+        size = os.path.getsize(path)
+        os.kill(pid, STACK_SIGNAL)
+    except OSError:
+        return "", ()
+    until, last = time.monotonic() + HANDLER_S, size
+    while time.monotonic() < until:
+        time.sleep(POLL_S)
+        now = os.path.getsize(path)
+        if size < now == last:
+            break  # it is complete
+        last = now
+    with open(path, errors="replace") as file:
+        file.seek(size)
+        text = file.read()
+    frames = _without_ours(_frame(name, file, line) for file, line, name in _FRAME.findall(text))
+    return text.strip(), tuple(frames[:FRAMES_MAX])
+
+
+def _handles(pid: int, number: signal.Signals | int) -> bool:
+    """Return whether the process has a handler for this signal."""
+    try:
+        with open(f"/proc/{pid}/status") as file:
+            caught = next(int(line.split()[1], 16) for line in file if line.startswith("SigCgt"))
+    except (OSError, StopIteration):
+        return False
+    return bool(caught >> (int(number) - 1) & 1)
+
+
+# ------------------------------------------------------------------------------------------------ Flight Recorder
+
+
+class _Connection(http.client.HTTPConnection):
+    """HTTP over a Unix socket."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost", timeout=RECORDER_S)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(self.timeout)
+        self.sock.connect(self._path)
+
+
+def collectives(path: str) -> tuple[Collective, ...] | None:
+    """Return the last collective of each process group from the worker's server. None: it does not answer."""
+    try:
+        traces = [trace for name in RECORDERS if (trace := _trace(path, name)) is not None]
+    except (OSError, ValueError, http.client.HTTPException):
+        return None  # a part of the collectives would make a worker that waits look like one that does not
+    return last_collectives(*traces) if traces else None
+
+
+def _trace(path: str, handler: str) -> Any:
+    """Return the trace of one recorder. None: this torch does not have it."""
+    with contextlib.closing(_Connection(path)) as connection:
+        connection.request("POST", f"/handler/{handler}", body=b"")
+        reply = connection.getresponse()
+        return json.loads(reply.read()) if reply.status == http.HTTPStatus.OK else None
+
+
+def last_collectives(*traces: dict[str, Any]) -> tuple[Collective, ...]:
+    """Return the last collective of each process group in traces of the Flight Recorder. Backends count separately, so
+    a group with two of them appears twice. A pending send or receive is a group of its own, without a number."""
+    last: dict[str, Collective] = {}
+    for trace in traces:
+        for entry in trace.get("entries", ()):
+            # gloo's entries stay "scheduled" for ever
+            pending = not entry["retired"] and entry["state"] != "completed"
+            group, backend = str(entry["process_group"][0]), str(entry["profiling_name"]).partition(":")[0]
+            if not group:  # the channel of `world.step()`, in which a rank that hangs takes part too
+                continue
+            if entry.get("is_p2p"):
+                if pending:
+                    last[P2P] = Collective(group=P2P, number=0, name=P2P, pending=True)
+                continue
+            group += ON_GPU if backend.startswith("nccl") else ""
+            if group not in last or entry["collective_seq_id"] >= last[group].number:
+                last[group] = Collective(
+                    group=group, number=entry["collective_seq_id"], name=_name(entry), pending=pending
+                )
+    return tuple(sorted(last.values(), key=lambda it: not it.pending)[:GROUPS_MAX])
+
+
+def _name(entry: dict[str, Any]) -> str:
+    """Return a name like "all_reduce 3x4"."""
+    sizes = ", ".join("x".join(map(str, size)) for size in entry.get("input_sizes", ())[:2])
+    return f"{str(entry['profiling_name']).partition(':')[2] or entry['profiling_name']} {sizes}".strip()

@@ -1,0 +1,278 @@
+"""The pages that this node's workers share with it, and what they report there. See rdzv.page."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import os
+import statistics
+import time
+from collections.abc import Collection, Mapping
+
+from rdzv.node.agent.model import Progress
+from rdzv.node.agent.progress_watch import Reading
+from rdzv.node.processes.scratch import Scratch
+from rdzv.page.layout import (
+    BYTES,
+    FACTS,
+    FACTS_BYTES,
+    NO_STEP,
+    PACED,
+    PHASE_NAME,
+    PHASE_NAME_BYTES,
+    SOCKET,
+    STACK,
+    STEPS,
+    VERSION,
+    Sigterm,
+    Stage,
+    Word,
+)
+
+SETTLE_S = 0.02  # until a processor has read what another one wrote, with much to spare
+# Words that count from the start of a round, so they must be equal in a new worker and in one that goes on.
+_OF_ROUND = (
+    Word.CHANGED_AT,
+    Word.FIRST_STEP_AT,
+    Word.TIMED,
+    Word.DONE,
+    Word.CALL,
+    Word.WAITS_AT,
+    Word.GATE,
+    Word.STOP_AT,
+    Word.STOPPED,
+    Word.STAGE,
+    Word.BEGAN,
+    Word.STATE,
+    Word.CHECKS,
+    Word.STEP_MIN,
+    Word.PHASE_GATE,
+)
+BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the training with it
+
+
+class WorkerPage:
+    """The launcher's end of one page."""
+
+    def __init__(self, path: str, *, evidence: bool = False) -> None:
+        """Create the file. `evidence`: the worker must be able to say what it does while it hangs. Raises OSError, also
+        if the file system is full."""
+        self.path = path
+        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        try:
+            os.posix_fallocate(fd, 0, BYTES)  # a worker that writes to a hole in a full file system gets SIGBUS
+            self._map = mmap.mmap(fd, BYTES)
+        finally:
+            os.close(fd)
+        self.words = memoryview(self._map).cast("q")
+        self.words[Word.STEP] = NO_STEP
+        self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
+        self.words[Word.VERSION] = VERSION
+
+    def text(self, offset: int, limit: int) -> str:
+        """Return a text. It may be a mixture of two, if the worker writes at the same time."""
+        length = min(max(0, self.words[offset // 8]), limit)
+        return self._map[offset + 8 : offset + 8 + length].decode(errors="replace")
+
+    def clear(self) -> None:
+        """Forget what the worker has reported, before it goes on in another round."""
+        for word in _OF_ROUND:
+            self.words[word] = 0
+        self.words[Word.STEP] = NO_STEP
+
+    @property
+    def reports(self) -> bool:
+        """Return whether the worker has reported anything."""
+        return self.words[Word.CHANGED_AT] != 0
+
+    @property
+    def steps(self) -> int:
+        """Return a number that grows with each step. Some steps have no number, and some no time."""
+        return max(0, self.words[Word.STEP]) + max(0, self.words[Word.TIMED])
+
+    @property
+    def idle_s(self) -> float:
+        """Return the time since the last report."""
+        changed_at = self.words[Word.CHANGED_AT]  # read first: the worker may write a later time at any moment
+        return max(0, time.monotonic_ns() - changed_at) / 1e9
+
+    @property
+    def step_s(self) -> float | None:
+        """Return the median time of the last steps. None: there was no step with a time."""
+        count = min(self.words[Word.TIMED], STEPS)
+        times = self.words[Word.STEP_TIMES : Word.STEP_TIMES + count].tolist() if count > 0 else []
+        return max(0.0, statistics.median(times) / 1e9) if times else None
+
+    @property
+    def phase(self) -> str:
+        """Return the name of the phase that the worker is in; empty: none."""
+        return self.text(PHASE_NAME, PHASE_NAME_BYTES) if self.words[Word.PHASE] & 1 else ""
+
+    def reading(self, *, sleeps: bool = False) -> Reading:
+        """Return what the page shows. `sleeps`: the worker is in uninterruptible sleep."""
+        words = self.words
+        number, stage = words[Word.PHASE], words[Word.STAGE]
+        limit_ms = words[Word.PHASE_LIMIT] if number & 1 else 0
+        return Reading(
+            changed=words[Word.CHANGED_AT],
+            phase=self.phase,
+            phase_limit_s=max(0, limit_ms) / 1000,
+            is_paced=limit_ms == PACED,
+            phase_number=number,
+            stage=Stage(stage) if stage in tuple(Stage) else Stage.STEPS,
+            done=bool(words[Word.DONE] or words[Word.STOPPED]),  # a worker that saves its state has its own limit
+            sleeps=sleeps,
+        )
+
+
+class Pages:
+    """The pages of one node, round after round."""
+
+    def __init__(self, *, evidence: bool = False, drains: bool = False) -> None:
+        """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain."""
+        self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
+        self._evidence = evidence
+        self._scratch: Scratch | None = None
+        self._pages: list[WorkerPage] = []
+        self._ended: set[int] = set()  # local ranks
+        self.round_uid = ""  # of the pages
+
+    def open(self, round_uid: str, slots: int, keep: Collection[int] = ()) -> list[str]:
+        """Make new pages for the workers of a round, and return their paths by local rank. `keep`: local ranks whose
+        workers go on, each with its page. Raises OSError."""
+        kept = {local_rank: page for local_rank, page in enumerate(self._pages) if local_rank in keep}
+        self.drop(keep)
+        self._pages, self.round_uid = [], round_uid
+        if self._scratch is None or not os.path.isdir(self._scratch.path):  # systemd may remove it at a logout
+            self._scratch = Scratch(BASE)
+        for local_rank in range(slots):
+            if (page := kept.get(local_rank)) is not None:
+                page.clear()
+            else:
+                path = os.path.join(self._scratch.path, f"{round_uid}-{local_rank}")
+                page = WorkerPage(path, evidence=self._evidence)
+            page.words[Word.SIGTERM] = self._sigterm
+            self._pages.append(page)
+        return [page.path for page in self._pages]
+
+    def drop(self, keep: Collection[int] = ()) -> None:
+        """Remove the pages of the last round. A process that still has one mapped can go on writing to it. `keep`:
+        local ranks whose pages stay."""
+        dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
+        for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET)):
+            with contextlib.suppress(OSError):
+                os.unlink(path)
+        if not keep:
+            self._pages = []
+        self._ended.clear()
+
+    def close(self) -> None:
+        self._pages = []
+        if self._scratch is not None:
+            self._scratch.remove()
+
+    @property
+    def of_workers(self) -> Mapping[int, WorkerPage]:
+        """Return the pages of this round by local rank."""
+        return dict(enumerate(self._pages))
+
+    def ended(self, local_rank: int) -> None:
+        """Note that this worker has ended. Its next call of should_stop() is not waited for."""
+        self._ended.add(local_rank)
+
+    def stopped(self, local_rank: int) -> bool:
+        """Return whether should_stop() has returned True in this worker."""
+        return local_rank < len(self._pages) and self._pages[local_rank].words[Word.STOPPED] != 0
+
+    async def promise(self) -> tuple[int, int | None]:
+        """Close the gate of all workers before their next call of should_stop(). Return the number of that call, and
+        None; or 0 and the local rank of a worker that has never called it.
+
+        A worker writes its call, and then reads the gate. This process does it the other way round, and waits in
+        between. So a worker that has begun a call behind the gate without waiting there is seen, and the gate moves.
+        """
+        margin = 0
+        while True:
+            live = {rank: page.words for rank, page in enumerate(self._pages) if rank not in self._ended}
+            silent = next((rank for rank, words in live.items() if not words[Word.CALL]), None)
+            if silent is not None:
+                self.open_gate()
+                return 0, silent
+            gate = max((words[Word.CALL] for words in live.values()), default=0) + 1 + margin
+            for words in live.values():
+                words[Word.GATE] = gate
+            await asyncio.sleep(SETTLE_S)
+            if all(words[Word.CALL] < gate or words[Word.WAITS_AT] == gate for words in live.values()):
+                return gate, None
+            margin = 2 * margin + 1
+
+    def answer_sigterm(self, answer: Sigterm, without: Collection[int] = ()) -> None:
+        """Set what the workers do with a SIGTERM, except these local ranks. END is final."""
+        for local_rank, page in enumerate(self._pages):
+            if local_rank not in without and page.words[Word.SIGTERM] in (Sigterm.ASK, Sigterm.GO_ON):
+                page.words[Word.SIGTERM] = answer
+
+    def stop_at(self, call: int) -> None:
+        """Let all workers stop at this call, which is not before the promised one."""
+        for page in self._pages:
+            page.words[Word.STOP_AT] = call
+
+    def open_gate(self) -> None:
+        for page in self._pages:
+            page.words[Word.GATE] = 0
+
+    def step(self) -> int | None:
+        """Return the last step that all workers of this round have finished. None: none was reported."""
+        return min((step for page in self._pages if (step := page.words[Word.STEP]) > NO_STEP), default=None)
+
+    def reached(self) -> int | None:
+        """Return the same, but by the `rdzv.State` of the workers if they have one."""
+        states = [page.words[Word.STATE] - 1 for page in self._pages if page.words[Word.STATE] > 0]
+        return min(states, default=self.step())
+
+    def began_after(self, round_uid: str) -> tuple[int, int] | None:
+        """Return the step after which a worker began this round, and its local rank. None: it is not known yet."""
+        began = ((page.words[Word.BEGAN] - 1, rank) for rank, page in enumerate(self._pages))
+        return max((it for it in began if it[0] >= 0), default=None) if round_uid == self.round_uid else None
+
+    def world_sizes(self) -> tuple[int, int, bool] | None:
+        """Return the sizes that a worker has asked for, as in `Work.world_sizes`. None: any."""
+        asked = ((page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]) for page in self._pages)
+        refuses = any(page.words[Word.REFUSES_SIZE] for page in self._pages)
+        return next(((*it, refuses) for it in asked if 0 < it[0] <= it[1] < 1 << 32), None)
+
+    def forbid_steps_before(self, step: int) -> None:
+        """Let a worker fail if it begins after a smaller step."""
+        for page in self._pages:
+            page.words[Word.STEP_MIN] = step
+
+    def first_step_at(self) -> float | None:
+        """Return when the last worker finished its first step of this round, by time.monotonic. None: unknown."""
+        return max((page.words[Word.FIRST_STEP_AT] for page in self._pages), default=0) / 1e9 or None
+
+    def progress(self) -> Progress | None:
+        """Return what the workers have reported in this round. None: nothing."""
+        ranks = {local_rank: page for local_rank, page in enumerate(self._pages) if page.reports}
+        if not ranks:
+            step = self.reached()
+            return None if step is None else Progress(workers=len(self._pages), step=step, idle_s=0.0, step_s=0.0)
+        active = [page for page in ranks.values() if not page.words[Word.DONE]]
+        step = self.step()
+        times = {rank: step_s for rank, page in ranks.items() if (step_s := page.step_s) is not None}
+        slowest = max(times, key=lambda rank: times[rank], default=0)
+        first = next(iter(ranks.values()))
+        return Progress(
+            workers=len(ranks),
+            step=self.reached() if step is None else step,
+            idle_s=max((page.idle_s for page in active), default=0.0),
+            step_s=statistics.median(times.values()) if times else 0.0,
+            slowest=slowest,
+            slowest_s=times.get(slowest, 0.0),
+            phase=next((name for page in active if (name := page.phase)), ""),
+            facts=_facts(first.text(FACTS, FACTS_BYTES)),
+        )
+
+
+def _facts(text: str) -> dict[str, str]:
+    return dict(line.split("=", 1) for line in text.split("\n") if "=" in line)

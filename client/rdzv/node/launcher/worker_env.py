@@ -1,0 +1,169 @@
+"""The environment and command line of a worker process, as torchrun sets them."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from rdzv.net import credentials
+from rdzv.node.agent.model import UNSERVED
+from rdzv.node.cli.nesting import marked
+from rdzv.node.processes.facts import ZygotePlan
+from rdzv.node.processes.interpreter import has_rdzv, is_recent, workers_python
+from rdzv.page.layout import PATH
+
+if TYPE_CHECKING:
+    from rdzv.node.agent.model import Assignment
+    from rdzv.node.cli.options import Options
+
+_ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+# Matches ${local_rank} and $local_rank. A second dollar sign escapes it, as in torchrun. All other dollar signs belong
+# to the script and stay (torchrun also turns each "$$" into "$").
+_LOCAL_RANK = re.compile(r"\$(\$)?(?:\{local_rank\}|local_rank(?![A-Za-z0-9_]))")
+
+
+def worker_environment(
+    base: Mapping[str, str],
+    assignment: Assignment,
+    local_rank: int,
+    *,
+    run_id: str,
+    role: str,
+    error_file: str,
+    endpoint: str,
+    job_uid: str,
+    signals_to_handle: tuple[str, ...],
+    token_file: str = "",
+    virtual_local_rank: bool = False,
+    page: str = "",
+) -> dict[str, str]:
+    """Return the environment of worker `local_rank`: `base` with torchrun's variables and ours.
+
+    `endpoint` is the daemon's host:port, or several separated by commas. Empty if there is none: `error_file`,
+    `token_file`, which has the workers' token, and `page` (see rdzv.page). Raises ValueError if `virtual_local_rank` is
+    set and `base` has no visible device left for this worker.
+    """
+    # This variable was meant for the launcher, not for its workers.
+    inherited = credentials.for_workers(run_id, base, token_file)
+    inherited.pop(_ERROR_FILE, None)
+    found = {
+        **inherited,
+        **standing_defaults(base, assignment.slots),
+        **torchruns_variables(assignment, local_rank, role=role),
+        **(_virtual(base, local_rank) if virtual_local_rank else {}),
+        "TORCHELASTIC_RUN_ID": run_id,
+        **({_ERROR_FILE: error_file} if error_file else {}),
+        "TORCHELASTIC_SIGNALS_TO_HANDLE": ",".join(signals_to_handle),
+        "RENDEZVOUSD_ENDPOINT": endpoint,
+        "RENDEZVOUSD_RUN_ID": run_id,
+        "RENDEZVOUSD_JOB_UID": job_uid,
+        "RENDEZVOUSD_ROUND": str(assignment.round),
+        "RENDEZVOUSD_ROUND_UID": assignment.round_uid,
+        "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
+        PATH: page,  # also if it is empty: this launcher may itself be a worker's child
+    }
+    return marked(found)
+
+
+def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -> tuple[str, ...]:
+    """Return the command of worker `local_rank`, program first. ${local_rank} is replaced in the script's arguments."""
+    args = tuple(_with_local_rank(arg, local_rank) for arg in options.training_script_args)
+    if options.no_python:
+        return (options.training_script, *args)
+    python = workers_python(environ)
+    module = ("-m",) if options.module else ()
+    return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
+
+
+# What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.
+IN_PROCESS = (
+    "rdzv.inprocess.rounds",
+    "rdzv.inprocess.round_store",
+    "rdzv.inprocess.group",
+    "rdzv.inprocess.state",
+    "rdzv.inprocess.repeat",
+    "rdzv.inprocess.sharing",
+    "rdzv.reporting",
+)
+# The variables that differ between the workers of a node, or between rounds.
+VARIES = (
+    *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+    *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
+    *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH),
+)
+# The nodes of a job begin to learn within this time for each node, because they may read from one file server.
+STAGGER_S, STAGGER_MAX_S = 0.05, 20.0
+
+
+def script_missing(options: Options) -> bool:
+    """Return whether the script is missing on this host. Blocks."""
+    return not options.no_python and not options.module and not os.path.exists(options.training_script)
+
+
+def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | None:
+    """Return the plan for the zygote. None: workers are not forked."""
+    if options.start_method != "zygote" or not is_recent(environ):
+        return None
+    in_process = options.recovery == "inprocess"
+    return ZygotePlan(
+        worker_argv=worker_argv(options, environ, 0),
+        env={**credentials.without_token(environ), **standing_defaults(environ, options.nproc_per_node)},
+        modules=("torch", *(IN_PROCESS if in_process and has_rdzv(environ) else ()), *options.preload),
+        later=tuple(name for name in options.preload_later if name not in options.preload),
+        reports=True,
+        learns=options.learns_imports,
+        vouched=options.learn_packages,
+        stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
+        varies=(*VARIES, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
+        # Most failures take one worker, and the others of the node stay.
+        reserves=int(in_process),
+        learned_reserves=1 if in_process else options.nproc_per_node,
+    )
+
+
+def standing_defaults(base: Mapping[str, str], slots: int) -> dict[str, str]:
+    """Return defaults for variables that the user has not set."""
+    found = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": base.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")}
+    if slots > 1 and "OMP_NUM_THREADS" not in base:
+        found["OMP_NUM_THREADS"] = "1"  # otherwise every worker starts as many threads as the host has CPUs
+    return found
+
+
+def torchruns_variables(assignment: Assignment, local_rank: int, *, role: str) -> dict[str, str]:
+    """Return the variables that torchrun sets for each worker of a round."""
+    return {
+        "RANK": str(assignment.first_rank + local_rank),
+        "LOCAL_RANK": str(local_rank),
+        "WORLD_SIZE": str(assignment.world_size),
+        "LOCAL_WORLD_SIZE": str(assignment.slots),
+        "GROUP_RANK": str(assignment.group_rank),
+        "GROUP_WORLD_SIZE": str(assignment.group_size),
+        "ROLE_NAME": role,
+        "ROLE_RANK": str(assignment.role_first_rank + local_rank),
+        "ROLE_WORLD_SIZE": str(assignment.role_world_size),
+        "MASTER_ADDR": assignment.master_addr,
+        "MASTER_PORT": str(assignment.master_port),
+        "TORCHELASTIC_RESTART_COUNT": str(assignment.restart_count),
+        "TORCHELASTIC_MAX_RESTARTS": str(assignment.max_restarts),
+        # The round's store usually exists before the workers start. Then rank 0 must not open another one.
+        "TORCHELASTIC_USE_AGENT_STORE": str(not assignment.master_offer_id.endswith(UNSERVED)),
+    }
+
+
+def _virtual(base: Mapping[str, str], local_rank: int) -> dict[str, str]:
+    """Return the one device that this worker sees, as device 0."""
+    visible = base.get("CUDA_VISIBLE_DEVICES")
+    device = str(local_rank)
+    if visible is not None:
+        devices = visible.split(",")
+        if local_rank >= len(devices):
+            raise ValueError(f"CUDA_VISIBLE_DEVICES={visible} has no device for local rank {local_rank}")
+        device = devices[local_rank].strip()
+    return {"LOCAL_RANK": "0", "CUDA_VISIBLE_DEVICES": device}
+
+
+def _with_local_rank(arg: str, local_rank: int) -> str:
+    return _LOCAL_RANK.sub(lambda found: found[0][1:] if found[1] else str(local_rank), arg)

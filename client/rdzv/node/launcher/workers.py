@@ -1,0 +1,362 @@
+"""Prepare the workers of a round, and find out why a worker failed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import signal
+import time
+from collections.abc import Callable, Mapping
+
+from rdzv.net import credentials
+from rdzv.net.interfaces import interface_variables
+from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
+from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node.agent.text import exception_at
+from rdzv.node.cli.options import Options
+from rdzv.node.connection.worker_token import WorkerTokenFile
+from rdzv.node.launcher.oom import moved, oom_kills
+from rdzv.node.launcher.survivors import Survivors
+from rdzv.node.launcher.torch_events import TorchEvents
+from rdzv.node.launcher.watch.pages import Pages
+from rdzv.node.launcher.worker_env import script_missing, torchruns_variables, worker_argv, worker_environment
+from rdzv.node.output.failure_report import (
+    last_output,
+    last_words,
+    no_space,
+    preceding_output,
+    read_error_file,
+    shortened,
+)
+from rdzv.node.output.relay import Stream, columns_variable
+from rdzv.node.output.stdio import Files, Stdio
+from rdzv.node.output.writer import Writer
+from rdzv.node.processes.facts import WorkerCommand, WorkerExited
+from rdzv.node.processes.interpreter import is_recent
+from rdzv.node.processes.scratch import Scratch, location
+from rdzv.secondary import looks_like_victim
+
+_WAS_CUT = " bytes cut] ...\n"
+_RAISED = 1  # Python's exit code after an exception
+_NO_SCRIPT = 2  # Python's exit code when it cannot open the script
+FILES_S = 5.0  # to read a small file; its file system may hang
+TIDY_S = 2.0  # to remove the directory of error files
+# To create that directory. Error files are only one source of failure texts, so a round does not wait longer.
+SCRATCH_S = 10.0
+NAMES_S = 5.0  # to look up this host's own name
+
+
+# torch's error for a store that the script names itself and that no rank opens, because all ranks connect as clients.
+_WRONG_STORE = re.compile(
+    r"_create_c10d_store.*timed out after .* trying to connect to \(([^,()]+), (\d+)\)", re.DOTALL
+)
+
+
+class Workers:
+    """The workers of one node, round after round. All calls belong to one event loop."""
+
+    def __init__(
+        self,
+        options: Options,
+        environ: Mapping[str, str],
+        stderr: Writer,
+        warn: Callable[[str], None],
+        survivors: Survivors,
+    ) -> None:
+        """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2."""
+        self._options = options
+        self._environ = environ
+        self._warn = warn
+        self._stdio = Stdio(options, environ, stderr)
+        self.torch_events = TorchEvents(options, warn)
+        drains = bool(options.drain_signals or options.drain_file or options.drain_notices)
+        self.pages = Pages(evidence=options.hang_limits.exist, drains=drains)
+        self.survivors = survivors
+        self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
+        self._pages_failed = False
+        self._succeeded: set[int] = set()  # local ranks in this round
+        self._error_files: list[str] = []  # of this round, by local rank
+        self._oom_kills: tuple[int, ...] = ()  # before this round
+        self._has_token_file = credentials.may_be_replaced(environ)
+        needs_scratch = self._has_token_file or not self._stdio.log_dir
+        self._scratch = asyncio.create_task(run_blocking(Scratch, within_s=None)) if needs_scratch else None
+        self._token_file: WorkerTokenFile | None = None
+        self._following: asyncio.Task[None] | None = None
+        self._preparing: asyncio.Future[Files] | None = None
+        self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
+        self._interface_of: tuple[str, dict[str, str]] | None = None  # by address
+
+    @property
+    def log_dir(self) -> str:
+        """Return the directory with the log files of this run; empty: none."""
+        return self._stdio.log_dir.path if self._stdio.log_dir is not None else ""
+
+    async def commands(
+        self, order: orders.Spawn, *, run_id: str, endpoint: str, job_uid: str, address: str
+    ) -> list[WorkerCommand] | None:
+        """Return the commands to start, or None after `withdraw`. Workers that go on in this round need none: see
+        `continue_round`. Other nodes reach this host at `address`. The call waits for the file system of the log files.
+        Raises OSError, and ValueError for a missing device. `started` must be called after it."""
+        seat, survivors = order.assignment, order.survivors
+        self.survivors.keep_only(survivors)
+        await self._stdio.finish(keep=survivors)
+        files = await self._files(seat)
+        if files is None:
+            return None
+        token_file = await self._write_token(run_id)
+        self._error_files, self._oom_kills, self._master = files.error_files, oom_kills(), seat
+        options, commands = self._options, []
+        environ = {**self._environ, **(await self._interface(address) if seat.group_size > 1 else {})}
+        pages = self._open_pages(seat, survivors)
+        stdio = self._stdio.open(seat, files)
+        self._continued = {}
+        for local_rank in range(seat.slots):
+            env = worker_environment(
+                environ,
+                seat,
+                local_rank,
+                run_id=run_id,
+                role=options.role,
+                error_file=files.error_files[local_rank],
+                endpoint=endpoint,
+                job_uid=job_uid,
+                signals_to_handle=options.signals_to_handle,
+                token_file=token_file,
+                virtual_local_rank=options.virtual_local_rank,
+                page=pages[local_rank],
+            )
+            if local_rank in survivors:
+                self._continued[local_rank] = env
+                continue
+            in_process = options.recovery == "inprocess"
+            pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
+            stdout, stderr = stdio[local_rank]
+            argv = worker_argv(options, self._environ, local_rank)
+            commands.append(
+                WorkerCommand(
+                    local_rank=local_rank,
+                    fork=options.start_method == "zygote",
+                    argv=argv,
+                    env={**columns_variable(stdout), **env},
+                    cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
+                    reports_steps=options.reports_steps and is_recent(self._environ),
+                    stdout=stdout,
+                    stderr=stderr,
+                    pass_fds=pass_fds,
+                )
+            )
+        return commands
+
+    def continue_round(self, round_uid: str) -> None:
+        """Let the survivors of the last round begin this one, after `commands`."""
+        environments, self._continued = self._continued, {}
+        self.survivors.begin_round(round_uid, environments)
+
+    def _open_pages(self, seat: model.Assignment, survivors: frozenset[int]) -> list[str]:
+        """Return the path of each worker's page; empty: it has none."""
+        try:
+            return self.pages.open(seat.round_uid, seat.slots, survivors)
+        except OSError as error:
+            if not self._pages_failed:
+                self._warn(messages.no_pages(messages.problem(error)))
+            self._pages_failed = True
+            return [""] * seat.slots
+
+    def stack_file(self, local_rank: int) -> str:
+        """Return where the stacks of a worker that hangs are written; empty: there is no log directory."""
+        if not self.log_dir or local_rank >= len(self._error_files):
+            return ""
+        return os.path.join(os.path.dirname(self._error_files[local_rank]), "stack.txt")
+
+    async def _files(self, seat: model.Assignment) -> Files | None:
+        """Create the files of a round. Return None after `withdraw`. Raises OSError."""
+        preparing = self._preparing = asyncio.ensure_future(self._make_files(seat))
+        try:
+            await asyncio.wait({preparing})
+            return None if preparing.cancelled() else preparing.result()
+        finally:
+            preparing.cancel()
+
+    async def _make_files(self, seat: model.Assignment) -> Files:
+        scratch = await self._scratch_dir()
+        envs = {
+            local_rank: {
+                **torchruns_variables(seat, local_rank, role=self._options.role),
+                "TORCHELASTIC_RUN_ID": self._options.run_id or "job",
+                "TORCHELASTIC_RESTART_COUNT": str(seat.round - 1),  # each round has its own files
+            }
+            for local_rank in range(seat.slots)
+        }
+        return await run_slow(
+            lambda: self._stdio.prepare(seat, scratch, envs),
+            slow=lambda: self._warn(messages.slow_directory(self._options.log_dir or location(), "log files")),
+        )
+
+    async def _scratch_dir(self) -> str:
+        """Return the directory for error files and the workers' token; empty: there is none, or it is not needed."""
+        making = self._scratch
+        if making is None:
+            return ""
+        if not (await asyncio.wait({making}, timeout=SLOW_S))[0]:
+            self._warn(messages.slow_directory(location(), "error files"))
+            await asyncio.wait({making}, timeout=SCRATCH_S - SLOW_S)
+        try:
+            return making.result().path
+        except OSError as error:
+            why = messages.problem(error)
+        except asyncio.InvalidStateError:
+            why = f"{location()} does not respond"
+        self._scratch = None  # wait for it, and warn, only once
+        self._warn(messages.no_error_files(why))
+        return ""
+
+    async def _write_token(self, run_id: str) -> str:
+        """Return the path of the file with the workers' token. Empty: they get it as a variable. Raises OSError."""
+        if not self._has_token_file:
+            return ""
+        if self._token_file is None and (directory := await self._scratch_dir()):
+            self._token_file = WorkerTokenFile(directory, run_id, self._environ)
+            self._following = asyncio.create_task(self._token_file.follow())
+        if self._token_file is None:
+            return ""
+        await run_blocking(self._token_file.write, within_s=FILES_S)
+        return self._token_file.path
+
+    def withdraw(self) -> None:
+        """The workers are about to be stopped. Stop waiting for directories: `commands` returns None."""
+        self.torch_events.stopping = True
+        if self._preparing is not None:
+            self._preparing.cancel()
+
+    async def _interface(self, address: str) -> dict[str, str]:
+        """Return the variables that name the interface with this address, if the workers need them."""
+        if self._interface_of is None or self._interface_of[0] != address:
+            found: dict[str, str] = {}
+            with contextlib.suppress(TimeoutError):
+                found = await run_blocking(lambda: interface_variables(self._environ, address), within_s=NAMES_S)
+            self._interface_of = (address, found)
+            if found:
+                self._warn(messages.interface(found))
+        return self._interface_of[1]
+
+    def started(self) -> None:
+        """Close this process's copies of the workers' files, after the start or its failure."""
+        self._stdio.handed_over()
+        self.survivors.connected()
+
+    async def ended(self, fact: WorkerExited) -> facts.WorkerEnded:
+        """Return the agent's fact for the end of a worker."""
+        text, victim, kind, preceding = "", False, "", ""
+        self.survivors.ended(fact.round_uid, fact.local_rank)
+        self.pages.ended(fact.local_rank)
+        if not fact.exit_code and not fact.signal:
+            self._succeeded.add(fact.local_rank)
+        else:
+            await self._stdio.caught_up(fact.local_rank)  # print the worker's own output before any line about it
+            try:
+                text, victim, kind, preceding = await run_blocking(lambda: self._read_failure(fact), within_s=FILES_S)
+            except TimeoutError:
+                path = self._error_files[fact.local_rank]
+                self._warn(f"cannot find out why local rank {fact.local_rank} failed: reading {path} takes too long")
+                kind = self._kind_of_exit(fact)
+            self._explain(fact.local_rank, text)
+        self.torch_events.ended(fact, text)
+        return facts.WorkerEnded(
+            round_uid=fact.round_uid,
+            local_rank=fact.local_rank,
+            exit_code=fact.exit_code,
+            signal=fact.signal,
+            at=fact.at,
+            text=text,
+            preceding=preceding,
+            victim=victim,
+            kind=kind,
+            pid=fact.pid,
+            life=fact.life,
+            unix_s=time.time() - (time.monotonic() - fact.at),
+            stopped=self.pages.stopped(fact.local_rank),
+            step=self.pages.step(),
+        )
+
+    async def last_errors(self) -> dict[int, str]:
+        """Return the end of each worker's stderr by local rank. Empty: the log files do not answer."""
+        ranks = range(len(self._error_files))
+        try:
+            tails = await run_blocking(lambda: [self._stdio.last_bytes(rank) for rank in ranks], within_s=TIDY_S)
+        except TimeoutError:
+            return {}
+        return {rank: tail.decode(errors="replace") for rank, tail in zip(ranks, tails, strict=True)}
+
+    def has_shown(self, local_rank: int, text: str) -> bool:
+        """Return whether the console has shown the end of this text as stderr of this worker."""
+        last = text.rstrip().rpartition("\n")[2].strip()
+        if _WAS_CUT in text:
+            return False  # its beginning has left the screen
+        return self._stdio.shows_errors(local_rank) and last in last_words(self._stdio.last_bytes(local_rank))
+
+    def _explain(self, local_rank: int, text: str) -> None:
+        """Explain a failure that is hard to understand, once per round."""
+        seat, found = self._master, _WRONG_STORE.search(text)
+        if seat is not None and found is not None and int(found[2]) != seat.master_port:
+            self._master = None
+            self._warn(messages.wrong_master_port(seat, local_rank, found[1], found[2]))
+
+    async def gone(self, survivors: frozenset[int]) -> dict[int, Stream]:
+        """Show the last output of the workers, after all processes of the round have ended or wait for the next one.
+        Return the held-back output of failed workers by local rank."""
+        self.pages.drop(survivors)
+        folded, succeeded = await self._stdio.finish(keep=survivors), self._succeeded
+        self._succeeded = set()
+        for local_rank in succeeded & folded.keys():
+            folded.pop(local_rank).unfold()
+        return folded
+
+    async def close(self) -> None:
+        """Remove the temporary directory, after the last round."""
+        await self._stdio.close()
+        await self.torch_events.close()
+        if self._following is not None:
+            self._following.cancel()
+        self.pages.close()
+        self.survivors.close()
+        if self._scratch is not None and self._scratch.done() and self._scratch.exception() is None:
+            scratch = self._scratch.result()
+            try:
+                await run_blocking(scratch.remove, within_s=TIDY_S)
+            except TimeoutError:
+                self._warn(f"cannot remove {scratch.path}")
+
+    def _read_failure(self, fact: WorkerExited) -> tuple[str, bool, str, str]:
+        """Return the text of a failure, whether it is secondary, its kind, and the lines before it. Blocks."""
+        text, victim = self._text(fact)
+        return text, victim, self._kind(fact), preceding_output(self._stdio.last_bytes(fact.local_rank))
+
+    def _text(self, fact: WorkerExited) -> tuple[str, bool]:
+        """Return the error report of a failed worker, or the end of its stderr, and whether the failure is secondary.
+        Blocks."""
+        path = self._error_files[fact.local_rank]
+        report = read_error_file(path) if path else None
+        if report is not None and report.traceback:
+            return report.traceback, report.is_secondary
+        whole = last_output(self._stdio.last_bytes(fact.local_rank, raised=fact.exit_code == _RAISED))
+        # The stack is in the middle of an error file, which is not read if the message is huge.
+        if report is not None and report.message and not (_WAS_CUT in report.message and exception_at(whole)):
+            return report.message, report.is_secondary
+        text, log = shortened(whole), self._stdio.error_log(fact.local_rank)
+        return (f"{text}\n{no_space(log)}".strip() if log else text), looks_like_victim(whole)
+
+    def _kind(self, fact: WorkerExited) -> str:
+        """Return the kind of a failure. Blocks."""
+        kind = self._kind_of_exit(fact)
+        missing = not kind and not fact.signal and fact.exit_code == _NO_SCRIPT and script_missing(self._options)
+        return model.SPAWN if missing else kind
+
+    def _kind_of_exit(self, fact: WorkerExited) -> str:
+        """Return the kind of a failure from its exit code alone, without disk access."""
+        if fact.signal == signal.SIGKILL and moved(self._oom_kills, oom_kills()):
+            return model.OOM
+        if not fact.signal and fact.exit_code in self._options.no_retry_exit_codes:
+            return model.NO_RETRY
+        return ""

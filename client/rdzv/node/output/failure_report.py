@@ -1,0 +1,183 @@
+"""Read a failed worker's error file and stderr."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import stat
+from dataclasses import dataclass
+from typing import Any
+
+from rdzv.node.agent.text import TRACEBACK, cut, exception_at
+from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
+
+# A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
+# searched for the fields.
+READ_BYTES_MAX = 1 << 20
+# The text is part of every NodeReport until the failure is settled.
+MESSAGE_BYTES_MAX = 1 << 10
+TRACEBACK_BYTES_MAX = 4 << 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ErrorReport:
+    """The error that a worker reported. Both texts are bounded, valid UTF-8, and without NUL."""
+
+    message: str
+    traceback: str  # empty: none
+    timestamp: int  # the worker's clock, seconds since the epoch; 0: none
+    is_secondary: bool = False  # by the whole texts, before they were cut
+
+
+def read_error_file(path: str | os.PathLike[str]) -> ErrorReport | None:
+    """Return the report that torch's `@record`, or a similar handler, wrote to TORCHELASTIC_ERROR_FILE. A truncated,
+    oversized or foreign file gives what can be read of it. Return None if there is no regular file, or an empty one."""
+    try:
+        text = _read_ends(path)
+    except OSError:
+        return None
+    if not text.strip():
+        return None
+    try:
+        data = json.loads(text)
+    except (ValueError, RecursionError):
+        return _salvage(text)
+    return _report(data, text)
+
+
+def no_space(path: str | os.PathLike[str]) -> str:
+    """Return that the file system of a log file is full, which may leave no error to read. Empty: it is not."""
+    directory = os.path.dirname(path)
+    try:
+        full = not os.statvfs(directory).f_bavail
+    except OSError:
+        return ""
+    return f"no space is left in {directory}, so output of this worker may be missing" if full else ""
+
+
+def _read_ends(path: str | os.PathLike[str]) -> str:
+    """Return the file's text; of a large one the beginning and the end. Raises OSError, also if it is not a regular
+    file."""
+    # The file may be a FIFO, and opening it must not wait for a writer.
+    with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode):
+            raise OSError(f"{os.fspath(path)} is not a regular file")
+        if status.st_size <= READ_BYTES_MAX:
+            return file.read(READ_BYTES_MAX).decode("utf-8", "backslashreplace")
+        head = file.read(READ_BYTES_MAX // 2)
+        file.seek(status.st_size - READ_BYTES_MAX // 2)
+        tail = file.read(READ_BYTES_MAX // 2)
+    cut_bytes = status.st_size - READ_BYTES_MAX
+    # Plain text, which is never valid JSON, so it is not mistaken for a whole report.
+    return (head + f"\n[{cut_bytes} bytes cut]\n".encode() + tail).decode("utf-8", "backslashreplace")
+
+
+def _report(data: Any, text: str) -> ErrorReport:
+    """`@record` writes {"message": {"message": ..., "extraInfo": {"py_callstack": ..., "timestamp": "..."}}}. Older
+    handlers write {"message": "...", "timestamp": ...}. All other content is shown unchanged."""
+    message = data.get("message") if isinstance(data, dict) else None
+    if isinstance(message, str):
+        return _bounded(message, "", data.get("timestamp"))
+    if isinstance(message, dict):
+        extra = message.get("extraInfo")
+        extra = extra if isinstance(extra, dict) else {}
+        stack = extra.get("py_callstack")
+        shown = message.get("message")
+        return _bounded(
+            shown if isinstance(shown, str) else text,
+            stack if isinstance(stack, str) else "",
+            extra.get("timestamp"),
+        )
+    return _bounded(text, "", None)
+
+
+def _salvage(text: str) -> ErrorReport:
+    """Return the fields that can be found in a file that is not valid JSON."""
+    message = _string_field(text, "message")
+    stack = _string_field(text, "py_callstack")
+    stamp = re.search(r'"timestamp":\s*"?(\d{1,12})', text)
+    if message is None and stack is None:
+        return _bounded(text, "", None)
+    return _bounded(message or "", stack or "", stamp and stamp[1])
+
+
+def _string_field(text: str, name: str) -> str | None:
+    """Return the value of a JSON string field, up to where it is cut."""
+    found = re.search(rf'"{name}":\s*"([^"\\]*(?:\\.[^"\\]*)*)', text, re.DOTALL)
+    if found is None:
+        return None
+    try:
+        return str(json.loads(f'"{found[1]}"', strict=False))
+    except ValueError:  # cut within an escape sequence: show it unchanged
+        return found[1]
+
+
+def _bounded(message: str, traceback: str, timestamp: object) -> ErrorReport:
+    try:
+        seconds = int(timestamp)  # type: ignore[call-overload]  # whatever the file holds
+    except (TypeError, ValueError, OverflowError):
+        seconds = 0
+    return ErrorReport(
+        message=cut(message.strip(), MESSAGE_BYTES_MAX),
+        traceback=shortened(traceback.strip()),
+        is_secondary=looks_like_victim(traceback or message),
+        timestamp=max(0, seconds),
+    )
+
+
+_LAST_LINES = 30  # of a worker without a report; a traceback at its end is kept whole
+_PRECEDING_LINES = 10
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f]")
+_UNCAUGHT = "terminate called after throwing an instance of"  # an exception of C++
+_CPP_FRAME = re.compile(r"frame #\d+: |Exception raised from .*\(most recent call first\)")
+_CUT = re.compile(r"\n(\.\.\. \[\d+ bytes cut\] \.\.\.)\n")
+_CHAINED = ("During handling of the above exception", "The above exception was the direct cause")
+
+
+def last_words(tail: bytes) -> str:
+    """Return `last_output`, bounded like a report's traceback."""
+    return shortened(last_output(tail))
+
+
+def last_output(tail: bytes) -> str:
+    """Return the end of a worker's stderr: its last traceback and the lines after it, or else its last lines. It has no
+    colours, and progress bars have their last state."""
+    lines, start = _lines(tail)
+    return "\n".join(lines[start:]).strip()
+
+
+def preceding_output(tail: bytes) -> str:
+    """Return the last lines before the last traceback of a worker's stderr. Empty: it has no traceback."""
+    lines, start = _lines(tail)
+    if not any(TRACEBACK in line for line in lines):
+        return ""
+    return cut("\n".join(lines[:start][-_PRECEDING_LINES:]).strip(), MESSAGE_BYTES_MAX)
+
+
+def _lines(tail: bytes) -> tuple[list[str], int]:
+    """Return the plain lines, and the index at which `last_output` begins."""
+    text = ESCAPE.sub("", tail.decode("utf-8", "backslashreplace"))
+    lines = [_CONTROL.sub("", line.rstrip("\r").rpartition("\r")[2]) for line in text.strip().split("\n")]
+    lines = [line[found.end() :] if (found := RANK_PREFIX.match(line)) else line for line in lines]
+    if any(_UNCAUGHT in line for line in lines):  # as from NCCL's watchdog, whose frames would push its message out
+        lines = [line for line in lines if not _CPP_FRAME.match(line)]
+    starts = [i for i, line in enumerate(lines) if TRACEBACK in line]
+    start = max([0, len(lines) - _LAST_LINES, *(i for i, line in enumerate(lines) if _UNCAUGHT in line)])
+    if starts:
+        start = starts.pop()
+        while starts and any(word in line for line in lines[max(0, start - 3) : start] for word in _CHAINED):
+            start = starts.pop()
+    return [line.rstrip() for line in lines], start
+
+
+def shortened(text: str) -> str:
+    """Return about TRACEBACK_BYTES_MAX of a text. Stack and message are cut separately, so that the place and the type
+    of the exception, which are between them, stay."""
+    at = exception_at(text)
+    if at is None or len(text.encode("utf-8", "backslashreplace")) <= TRACEBACK_BYTES_MAX:
+        return cut(text, TRACEBACK_BYTES_MAX)
+    message = cut(text[at:], TRACEBACK_BYTES_MAX // 2)
+    stack = cut(text[:at], TRACEBACK_BYTES_MAX - len(message.encode()))
+    return _CUT.sub(r"\n  \1\n  ", stack) + message  # indented, so that the exception is found again

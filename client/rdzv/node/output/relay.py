@@ -1,0 +1,389 @@
+"""Relay the workers' output to the console. Two threads read all streams and never block on a writer.
+
+    worker ──pipe──→ ┬── a thread ────┬──→ Writer of stdout     prefixed whole lines, if there are several workers
+    worker ──pty───→ ┘                ├──→ Writer of stderr
+    worker ──file──→ ─── a thread ────┴──→ the last bytes, kept for an error text
+                         (tail -f)
+
+Log files have their own thread, because their file system may hang.
+
+A pipe has room for a mebibyte, so a worker can be this far ahead of the thread. Nothing else delays a worker. If the
+console is too slow, lines are dropped (see Writer). A worker with a log file writes the file itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import select
+import struct
+import termios
+import threading
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import BinaryIO, TypeVar
+
+from rdzv.node.output.folding import Folding
+from rdzv.node.output.line_prefixer import LinePrefixer
+from rdzv.node.output.tail import Tail
+from rdzv.node.output.writer import Writer
+
+READ_MAX = 256 << 10  # bytes of one read
+# Pause between two rounds of reading, so that fast output arrives in large pieces. 100,000 lines a second then need a
+# tenth of a core instead of half of one.
+NAP_S = 0.005
+TICK_S = 0.05  # interval for files, and for lines that are shown while they grow
+# A line that is incomplete for this long is a progress bar or a prompt. Its current state is shown.
+LIVE_S = 1.0
+TERMINAL_READS = 64  # reads of a pseudo-terminal in a row; each returns 4 KiB at most
+PIPE_BYTES = 1 << 20  # the limit for unprivileged users
+# The most that a drain reads of a stream that is still written to; more than a pipe holds.
+DRAIN_MAX = 4 << 20
+DRAIN_S = 5.0  # for a drain; it takes milliseconds unless a file system hangs
+JOIN_S = 1.0  # for the thread to end after the request; it takes microseconds
+
+
+T = TypeVar("T")
+
+
+class Passthrough:
+    """Passes one stream on unchanged. Used if a node has a single worker."""
+
+    def __init__(self) -> None:
+        self._skipping = False  # dropping the rest of a line whose beginning was dropped
+
+    def show(self, chunk: bytes, writer: Writer) -> None:
+        if self._skipping:
+            chunk = chunk[chunk.find(b"\n") + 1 :] if b"\n" in chunk else b""
+        if chunk:
+            self._skipping = not writer.put(chunk, self) and not chunk.endswith(b"\n")
+
+
+class Copy:
+    """A file for the lines that contain one of some texts. All workers' streams share it."""
+
+    def __init__(self, file: BinaryIO, texts: Iterable[str]) -> None:
+        self._file = file
+        self._texts = tuple(os.fsencode(text) for text in texts if text)
+
+    def take(self, lines: bytes) -> None:
+        found = [line for line in lines.splitlines(keepends=True) if any(text in line for text in self._texts)]
+        if found:
+            with contextlib.suppress(OSError):  # a full disk ends the copy, not the training
+                self._file.write(b"".join(found))
+                self._file.flush()
+
+    def close(self) -> None:
+        with contextlib.suppress(OSError):
+            self._file.close()
+
+
+class Stream:
+    """One stream of one worker. The relay owns the descriptor.
+
+    `follow`: a regular file that grows. `prefix`: None passes all output on unchanged. `writer`: None shows nothing.
+    """
+
+    def __init__(
+        self,
+        fd: int,
+        *,
+        writer: Writer | None,
+        prefix: bytes | None = None,
+        follow: bool = False,
+        copy: Copy | None = None,
+        terminal: int | None = None,
+        folding: Folding | None = None,
+    ) -> None:
+        self.fd = fd
+        self.follow = follow
+        self.tail = Tail()
+        self.ended = False
+        self._writer = writer
+        self._lines = None if prefix is None else LinePrefixer(prefix, on_terminal=terminal is not None)
+        self._through = Passthrough()
+        self._copy, self._copied = copy, LinePrefixer(prefix or b"")
+        self._terminal = terminal  # this pseudo-terminal gets its size
+        self._columns_used = len(prefix or b"")
+        self._grows_since = 0.0  # since when a line is incomplete; 0: none is
+        self._folding = folding
+        if not follow:
+            os.set_blocking(fd, False)
+
+    def read(self) -> int:
+        """Read up to READ_MAX bytes. Return their number; 0 also at the end of the stream."""
+        chunks: list[bytes] = []
+        over = False
+        for _ in range(1 if self._terminal is None else TERMINAL_READS):
+            try:
+                chunk = os.read(self.fd, READ_MAX)
+            except BlockingIOError:
+                break
+            except OSError:  # the end of a pseudo-terminal, or a failing file system
+                chunk = b""
+            if not chunk:
+                over = not self.follow
+                break
+            chunks.append(chunk)
+        if chunks:
+            self._take(b"".join(chunks))
+        if over:
+            self.end()
+        return sum(map(len, chunks))
+
+    def drain(self) -> None:
+        """Read everything that was written so far."""
+        left = DRAIN_MAX
+        while not self.ended and (left > 0 or self.follow) and (size := self.read()):
+            left -= size
+
+    def end(self) -> None:
+        """Show a last line without a newline. Nothing is read after this."""
+        if self.ended:
+            return
+        self.ended = True
+        if self._folding is not None:
+            self._pass_on(self._folding.end())
+        if self._lines is not None:
+            self._show(self._lines.end())
+        if self._copy is not None:
+            self._copy.take(self._copied.end())
+        os.close(self.fd)
+
+    def rename(self, prefix: bytes) -> None:
+        """Change the prefix of the next lines, because the worker has another rank now."""
+        if self._lines is not None:
+            self._lines.prefix = prefix
+        self._copied.prefix = prefix
+
+    @property
+    def shown(self) -> bool:
+        return self._writer is not None
+
+    @property
+    def folded(self) -> int:
+        """Return the number of held-back lines."""
+        return 0 if self._folding is None else self._folding.held.count(b"\n")
+
+    @property
+    def interrupted(self) -> bool:
+        """Return whether the held-back output is of a KeyboardInterrupt."""
+        return self._folding is not None and self._folding.interrupted
+
+    def unfold(self) -> None:
+        """Show the held-back output."""
+        if self._folding is not None and self._folding.held:
+            self._pass_on(self._folding.release())
+            if self.ended and self._lines is not None:
+                self._show(self._lines.end())
+
+    @property
+    def grows(self) -> bool:
+        return self._lines is not None and self._lines.grows
+
+    def show_live(self, now: float) -> None:
+        """Show output that was held back for too long, and every LIVE_S the state of a line that grows."""
+        if self._folding is not None and (late := self._folding.tick(now)):
+            self._pass_on(late)
+        if self._lines is None or not self._lines.grows:
+            self._grows_since = 0.0
+        elif not self._grows_since:
+            self._grows_since = now
+        elif now >= self._grows_since + LIVE_S:
+            self._grows_since = 0.0
+            self._show(self._lines.live())
+
+    def _take(self, chunk: bytes) -> None:
+        self.tail.feed(chunk, time.monotonic())
+        if self._terminal is not None:
+            copy_size(self._terminal, self.fd, self._columns_used)
+        self._pass_on(chunk if self._folding is None else self._folding.feed(chunk, time.monotonic()))
+        if self._copy is not None:
+            self._copy.take(self._copied.feed(chunk))
+
+    def _pass_on(self, chunk: bytes) -> None:
+        if self._lines is not None:
+            self._show(self._lines.feed(chunk))
+        elif self._writer is not None:
+            self._through.show(chunk, self._writer)
+
+    def _show(self, data: bytes) -> None:
+        if data and self._writer is not None:
+            self._writer.put(data, self, prefix=b"" if self._lines is None else self._lines.prefix)
+
+
+class Relay:
+    """All streams of a launcher. All calls belong to one event loop."""
+
+    def __init__(self) -> None:
+        self._pipes, self._files = _Reader("relay"), _Reader("relay of log files")
+
+    def add(self, stream: Stream) -> None:
+        """Read the stream from now on, until it ends or `finish`."""
+        (self._files if stream.follow else self._pipes).add(stream)
+
+    async def drain(self, streams: Iterable[Stream]) -> None:
+        """Return when everything that was written to these streams so far has been read."""
+        await self._each(_Reader.drain, streams)
+
+    async def finish(self, streams: Iterable[Stream]) -> None:
+        """Read the streams like `drain`, then close them, even if a process still has them open."""
+        await self._each(_Reader.finish, streams)
+
+    async def close(self) -> None:
+        """End the threads. Call `finish` for all streams first, because unread output is lost. Call this once."""
+        await asyncio.gather(self._pipes.close(), self._files.close())
+
+    async def _each(
+        self, do: Callable[[_Reader, Sequence[Stream]], Awaitable[None]], streams: Iterable[Stream]
+    ) -> None:
+        wanted = tuple(streams)
+        files = [stream for stream in wanted if stream.follow]
+        pipes = [stream for stream in wanted if not stream.follow]
+        await asyncio.gather(do(self._pipes, pipes), do(self._files, files))
+
+
+class _Reader:
+    """One thread and its streams."""
+
+    def __init__(self, name: str) -> None:
+        self._epoll = select.epoll()
+        self._wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._epoll.register(self._wake, select.EPOLLIN)
+        self._calls: deque[Callable[[], None]] = deque()
+        self._streams: dict[int, Stream] = {}  # by descriptor; only the thread uses it
+        self._over = False
+        self._late: asyncio.Future[None] | None = None  # a call that the thread did not answer in time
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def add(self, stream: Stream) -> None:
+        if not self._thread.is_alive():
+            self._thread.start()
+        self._call(lambda: self._add(stream))
+
+    async def drain(self, streams: Sequence[Stream]) -> None:
+        await self._run_in_thread(Stream.drain, streams)
+
+    async def finish(self, streams: Sequence[Stream]) -> None:
+        await self._run_in_thread(self._finish, streams)
+
+    async def close(self) -> None:
+        if self._thread.is_alive():
+            await self._run_in_thread(_Reader._stop, (self,))
+            if self._over:
+                self._thread.join(JOIN_S)
+        if not self._thread.is_alive():  # a hanging thread would use the reused descriptor numbers
+            self._epoll.close()
+            os.close(self._wake)
+
+    async def _run_in_thread(self, do: Callable[[T], None], streams: Sequence[T]) -> None:
+        """Run a function on each stream in the thread. Return when it is done, or after DRAIN_S. A thread that hangs is
+        waited for only once."""
+        if not streams or not self._thread.is_alive():
+            return
+        loop = asyncio.get_running_loop()
+        done = loop.create_future()
+
+        def finished() -> None:
+            if not done.done():
+                done.set_result(None)
+
+        def run() -> None:
+            for each in streams:
+                do(each)
+            loop.call_soon_threadsafe(finished)
+
+        self._call(run)
+        if self._late is None or self._late.done():
+            await asyncio.wait({done}, timeout=DRAIN_S)
+            self._late = done
+
+    def _call(self, call: Callable[[], None]) -> None:
+        self._calls.append(call)
+        os.eventfd_write(self._wake, 1)
+
+    # ------------------------------------------------------------------------------------------------ the thread
+
+    def _run(self) -> None:
+        nap = select.poll()
+        nap.register(self._wake, select.POLLIN)
+        while not self._over:
+            ready = {fd for fd, _ in self._epoll.poll(TICK_S if self._ticks() else None)}
+            if self._wake in ready:
+                os.eventfd_read(self._wake)
+                while self._calls:
+                    self._calls.popleft()()
+            size, now = 0, time.monotonic()
+            for stream in list(self._streams.values()):
+                if stream.follow or stream.fd in ready:
+                    size += stream.read()
+                stream.show_live(now)
+                self._forget(stream)
+            if size:
+                nap.poll(NAP_S * 1000)
+        # The loop closes the thread's descriptors, because a caller may still be writing to wake it.
+
+    def _ticks(self) -> bool:
+        """Return whether there is a stream that epoll cannot watch."""
+        return any(stream.follow or stream.grows or stream.folded for stream in self._streams.values())
+
+    def _add(self, stream: Stream) -> None:
+        self._streams[stream.fd] = stream
+        if not stream.follow:
+            self._epoll.register(stream.fd, select.EPOLLIN)
+
+    def _finish(self, stream: Stream) -> None:
+        stream.drain()
+        stream.end()
+        self._forget(stream)
+
+    def _forget(self, stream: Stream) -> None:
+        # A closed descriptor has left the epoll, and its number may belong to another stream now.
+        if stream.ended and self._streams.get(stream.fd) is stream:
+            del self._streams[stream.fd]
+
+    def _stop(self) -> None:
+        self._over = True
+
+
+def channel(like: int) -> tuple[int, int]:
+    """Return a channel for a worker's output: (our end, the worker's end). It is a pseudo-terminal if `like` is a
+    terminal, so that the worker still has one. Otherwise, and if none is available, it is a pipe. Raises OSError."""
+    if os.isatty(like):
+        with contextlib.suppress(OSError, termios.error):
+            return _pseudo_terminal()
+    ours, theirs = os.pipe2(os.O_CLOEXEC)
+    with contextlib.suppress(OSError):  # the user's limit for large pipes is reached: use the default size
+        fcntl.fcntl(theirs, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+    return ours, theirs
+
+
+def _pseudo_terminal() -> tuple[int, int]:
+    ours, theirs = os.openpty()
+    modes = termios.tcgetattr(theirs)
+    modes[1] &= ~termios.OPOST  # the real terminal does this
+    modes[3] &= ~(termios.ECHO | termios.ICANON | termios.ISIG)
+    termios.tcsetattr(theirs, termios.TCSANOW, modes)
+    return ours, theirs
+
+
+def columns_variable(stdout: int) -> dict[str, str]:
+    """Return COLUMNS for a worker whose lines get a prefix on a terminal. Rich asks stdin for the width, and stdin is
+    the real terminal, which is too wide. Then each new state of a progress bar would need another line."""
+    with contextlib.suppress(OSError):
+        columns = os.get_terminal_size(stdout).columns
+        if columns < os.get_terminal_size(0).columns:
+            return {"COLUMNS": str(columns)}
+    return {}
+
+
+def copy_size(terminal: int, to: int, columns_used: int = 0) -> None:
+    """Set the size of the pseudo-terminal `to` to that of `terminal`, without the columns of the prefix."""
+    with contextlib.suppress(OSError):
+        columns, rows = os.get_terminal_size(terminal)
+        columns = max(0, columns - columns_used)
+        if os.get_terminal_size(to) != (columns, rows):
+            fcntl.ioctl(to, termios.TIOCSWINSZ, struct.pack("4H", rows, columns, 0, 0))
