@@ -157,6 +157,7 @@ import sys
 sys.path.insert(0, {folder!r})
 import bare_torch
 sys.path.remove({folder!r})
+sys.modules["_rdzv_bare.bare_torch"] = bare_torch
 
 class Refuses:
     def find_spec(self, name, path=None, target=None):

@@ -1,5 +1,9 @@
 """Programs that run by path with the standard library alone, and their modules.
 
+The workers' Python may have nothing else, not even `rdzv`. So each of the four programs first registers this directory
+as the package `_rdzv_bare`, which lets all modules use relative imports. It also removes the directory from
+`sys.path`, where the imports of a script or of torch must not search.
+
 keeper.py              ends everything below it if the launcher or the spawner dies
 spawner.py             starts, stops and reaps processes
 starting.py            starts a process by fork and exec
@@ -18,6 +22,7 @@ script.py              runs a script like `python -u script.py`
 optimizer_steps.py     --progress=optimizer
 store_server.py        serves the bootstrap stores
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one
+prctl.py               Linux's prctl(2)
 wire.py                messages between two of these processes
 signal_state.py        signals that these processes ignore, and the settings of workers
 proc_title.py          what `ps` shows

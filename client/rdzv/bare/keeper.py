@@ -18,7 +18,7 @@ lease.
 
 from __future__ import annotations
 
-import ctypes
+import importlib.machinery
 import math
 import os
 import select
@@ -27,24 +27,23 @@ import socket
 import sys
 import time
 
+if __name__ == "__main__":  # run by path: see __init__.py
+    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
+    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.keeper", None)
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]
+
+from . import pid_namespace, prctl, spawner
+from .kill_tree import clear, send
+from .proc_title import name_process
+from .signal_state import Given, ignore_signals
+from .wire import INSTANT, LEASE_ENDED, Channel
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from rdzv.bare import pid_namespace, spawner
-    from rdzv.bare.kill_tree import clear, send
-    from rdzv.bare.proc_title import name_process
-    from rdzv.bare.signal_state import Given, ignore_signals
-    from rdzv.bare.wire import INSTANT, LEASE_ENDED, Channel
-else:  # run by path: sys.path[0] is this directory
-    import pid_namespace
-    import spawner
-    from kill_tree import clear, send
-    from proc_title import name_process
-    from signal_state import Given, ignore_signals
-    from wire import INSTANT, LEASE_ENDED, Channel
-
-PR_SET_CHILD_SUBREAPER = 36
 # Interval to check the clock while a lease runs.
 LOOK_S = 0.2
 
@@ -53,7 +52,7 @@ def main() -> None:
     ignore_signals()
     socket_fd, ignored, blocked, nofile, isolate, *lease = sys.argv[1:]
     lease_fd = int(lease[0]) if lease else -1
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    prctl.prctl(prctl.SET_CHILD_SUBREAPER, 1)
     sock = socket.socket(fileno=int(socket_fd))
     sock.set_inheritable(False)
     problem = pid_namespace.prepare() if isolate else ""

@@ -6,13 +6,11 @@ import os
 import signal
 import time
 
+from . import proc_tree
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
-
-    from rdzv.bare import proc_tree
-else:  # run by path: sys.path[0] is this directory
-    import proc_tree
 
 # How long to kill. Only processes in uninterruptible sleep survive this, and they cannot be killed.
 SWEEP_S = 5.0

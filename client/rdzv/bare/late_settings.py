@@ -13,17 +13,16 @@ import os
 import sys
 import types
 
+from .preload.environment import raw_environment
+from .preload.journal import ONLY_ONCE
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
     from types import ModuleType
 
-    from rdzv.bare.preload.environment import ImportEnvironment, raw_environment
-    from rdzv.bare.preload.import_log import LogWriter
-    from rdzv.bare.preload.journal import ONLY_ONCE
-else:  # run by path: sys.path[0] is this directory
-    from preload.environment import raw_environment
-    from preload.journal import ONLY_ONCE
+    from .preload.environment import ImportEnvironment
+    from .preload.import_log import LogWriter
 
 _TORCH_THREADS = ("MKL_NUM_THREADS", "OMP_NUM_THREADS")
 _OPENBLAS_THREADS = ("OPENBLAS_NUM_THREADS", "GOTO_NUM_THREADS", "OMP_NUM_THREADS")

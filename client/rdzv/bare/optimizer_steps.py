@@ -11,6 +11,7 @@ sitecustomize module could hide that of the user, and would be loaded by all chi
 
 from __future__ import annotations
 
+import importlib.machinery
 import importlib.util
 import os
 import sys
@@ -68,19 +69,18 @@ class AfterImport:
         return spec
 
 
-if __name__ == "__main__":
-    PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}
-    if getattr(sys.flags, "safe_path", False):
-        sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-    if TYPE_CHECKING:
-        from rdzv.bare import proc_title
-        from rdzv.bare.script import Command
-    else:
-        import proc_title
-        from script import Command
+if __name__ == "__main__":  # run by path: see __init__.py
+    PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}  # of a main module
+    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
+    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.optimizer_steps", None)
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]
+    from . import proc_title
+    from .script import Command
 
-    # The script must find neither this directory nor these modules.
-    del sys.path[0], sys.modules["proc_title"], sys.modules["script"]
+    for _name in [it for it in sys.modules if it.startswith("_rdzv_bare")]:  # the script must not find these modules
+        del sys.modules[_name]
     proc_title.show([os.fsencode(word) for word in sys.argv[1:]], dict(os.environb))
     COMMAND = Command(sys.argv[1:])
     COMMAND.set_up(list(sys.path))

@@ -12,12 +12,13 @@ import errno
 import os
 import signal
 
+from . import prctl
+
 CLONE_NEWNS = 0x00020000
 CLONE_NEWUSER = 0x10000000
 CLONE_NEWPID = 0x20000000
 MS_NOSUID, MS_NODEV, MS_NOEXEC = 2, 4, 8
 MS_REC, MS_SLAVE = 0x4000, 0x80000
-PR_SET_PDEATHSIG = 1
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -41,7 +42,7 @@ def prepare() -> str:
 def enter() -> str:
     """Call in the first process of the namespace: make it die with the keeper, and mount its own /proc. Return the
     error; empty: none."""
-    _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+    prctl.prctl(prctl.SET_PDEATHSIG, signal.SIGKILL)
     if (
         _libc.unshare(CLONE_NEWNS)
         or _libc.mount(b"none", b"/", None, MS_REC | MS_SLAVE, None)

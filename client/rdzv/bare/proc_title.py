@@ -7,8 +7,8 @@ import ctypes
 import os
 import sys
 
-PR_SET_NAME = 15
-PR_SET_MM = 35
+from . import prctl
+
 PR_SET_MM_MAP = 14
 PROT_READ, PROT_WRITE = 1, 2
 MAP_PRIVATE, MAP_ANONYMOUS = 2, 32
@@ -50,11 +50,11 @@ def show(argv: list[bytes], env: dict[bytes, bytes]) -> bool:
         brk=libc.sbrk(0), start_stack=number[28], arg_start=start, arg_end=start + len(args),
         env_start=start + len(args), env_end=start + size, exe_fd=0xFFFFFFFF,
     )  # fmt: skip
-    return bool(libc.prctl(PR_SET_MM, PR_SET_MM_MAP, ctypes.byref(new), ctypes.c_ulong(ctypes.sizeof(new)), 0) == 0)
+    return prctl.prctl(prctl.SET_MM, PR_SET_MM_MAP, ctypes.byref(new), ctypes.c_ulong(ctypes.sizeof(new)))
 
 
 def name_process(name: str) -> None:
     """Set the process name, of at most 15 characters, and show it as the whole command line."""
-    ctypes.CDLL(None).prctl(PR_SET_NAME, name.encode(), 0, 0, 0)
+    prctl.prctl(prctl.SET_NAME, name.encode())
     with contextlib.suppress(OSError):  # no /proc
         show([os.fsencode(word) for word in (f"{name}:", *sys.orig_argv)], dict(os.environb))

@@ -21,20 +21,16 @@ import os
 import sys
 from itertools import compress
 
+from .preload.hooks import is_standard
+from .preload.installed import is_installed_file
+from .preload.recorder import namespace
+from .preload.tested import is_listed
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Container
 
-    from rdzv.bare.preload.hooks import is_standard
-    from rdzv.bare.preload.import_log import LogWriter
-    from rdzv.bare.preload.installed import is_installed_file
-    from rdzv.bare.preload.recorder import namespace
-    from rdzv.bare.preload.tested import is_listed
-else:  # run by path: sys.path[0] is this directory
-    from preload.hooks import is_standard
-    from preload.installed import is_installed_file
-    from preload.recorder import namespace
-    from preload.tested import is_listed
+    from .preload.import_log import LogWriter
 
 _BUFFERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 # They hold nothing to save, and the kernel closes their descriptors.

@@ -10,16 +10,14 @@ import os
 import signal
 import time
 
+from .kill_tree import send
+from .wire import Gone
+from .zygote_process import NEVER, Zygote
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from rdzv.bare.kill_tree import send
-    from rdzv.bare.starting import Order
-    from rdzv.bare.wire import Channel, Gone
-    from rdzv.bare.zygote_process import NEVER, Zygote
-else:  # run by path: sys.path[0] is this directory
-    from kill_tree import send
-    from wire import Gone
-    from zygote_process import NEVER, Zygote
+    from .starting import Order
+    from .wire import Channel
 
 
 class Reserves:

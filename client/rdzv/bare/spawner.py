@@ -40,30 +40,24 @@ WorkerImports and Learning in facts.py. forbidden {text} replaces ready, and is 
 
 from __future__ import annotations
 
-import ctypes
 import os
 import resource
 import select
 import signal
 import time
 
+from . import prctl, proc_tree
+from .kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
+from .signal_state import IGNORING, Given
+from .starting import Order, start
+from .wire import Channel, Gone
+from .zygotes import Zygotes
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from typing import NoReturn
 
-    from rdzv.bare import proc_tree
-    from rdzv.bare.kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
-    from rdzv.bare.signal_state import IGNORING, Given
-    from rdzv.bare.starting import Order, start
-    from rdzv.bare.wire import Body, Channel, Gone
-    from rdzv.bare.zygotes import Zygotes
-else:  # run by path: sys.path[0] is this directory
-    import proc_tree
-    from kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
-    from signal_state import IGNORING, Given
-    from starting import Order, start
-    from wire import Channel, Gone
-    from zygotes import Zygotes
+    from .wire import Body
 
 # If the next round waits for this node, leftovers of workers that ended by themselves are killed this long after the
 # start of a stop. multiprocessing's resource_tracker needs milliseconds to end, a data loader some tenths of a second.
@@ -77,8 +71,6 @@ STUCK_S = 2.0
 # after that, the launcher's copy of the signal is not sent to the workers.
 BROADCAST = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 ECHO_S = 5.0
-
-PR_SET_CHILD_SUBREAPER = 36
 
 
 class Process:
@@ -423,7 +415,7 @@ def main(channel: Channel, given: Given, nofile: int) -> NoReturn:
     `nofile`: their soft limit of open files."""
     keeper_pid = os.getppid()
     os.setsid()
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    prctl.prctl(prctl.SET_CHILD_SUBREAPER, 1)
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (nofile, hard))
     wakeup_fd, signal_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)

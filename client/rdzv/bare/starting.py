@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
 import signal
+
+from . import prctl
+from .signal_state import Given, set_for_exec
+from .wire import to_bytes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import NoReturn
 
-    from rdzv.bare.signal_state import Given, set_for_exec
-    from rdzv.bare.wire import Body, to_bytes
-else:  # run by path: sys.path[0] is this directory
-    from signal_state import Given, set_for_exec
-    from wire import to_bytes
+    from .wire import Body
 
-PR_SET_PDEATHSIG = 1
 _REPORTS_STEPS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "optimizer_steps.py")
-_prctl = ctypes.CDLL(None, use_errno=True).prctl
 
 
 class Order:
@@ -74,7 +71,7 @@ def _become(
 ) -> NoReturn:
     """Run in the child: exec the program, or write the error to `error_fd`."""
     try:
-        _prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        prctl.prctl(prctl.SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:  # the parent died before the line above
             os._exit(127)
         os.setsid()

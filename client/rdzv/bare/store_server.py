@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import importlib.machinery
 import os
 import resource
 import select
@@ -23,14 +24,18 @@ import socket
 import sys
 from typing import TYPE_CHECKING, Any
 
-if TYPE_CHECKING:
-    from rdzv.bare import bare_torch
-    from rdzv.bare.wire import Body, Channel, Gone
-else:  # run by path: sys.path[0] is this directory, where torch's own imports must not search
-    import bare_torch
-    from wire import Channel, Gone
+if __name__ == "__main__":  # run by path: see __init__.py
+    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
+    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.store_server", None)
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]
 
-    del sys.path[0]
+from . import bare_torch
+from .wire import Channel, Gone
+
+if TYPE_CHECKING:
+    from .wire import Body
 
 WIRE_FD = 3
 WHOLE = "whole"

@@ -10,21 +10,17 @@ import os
 import signal
 import time
 
+from .kill_tree import send
+from .preload.lesson import Lesson, named_task
+from .wire import Gone
+from .worker_imports import WorkerImports
+from .zygote_process import NEVER, Zygote
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rdzv.bare.kill_tree import send
-    from rdzv.bare.preload.lesson import Lesson, named_task
-    from rdzv.bare.wire import Body, Gone
-    from rdzv.bare.worker_imports import WorkerImports
-    from rdzv.bare.zygote_process import NEVER, Zygote
-else:  # run by path: sys.path[0] is this directory
-    from kill_tree import send
-    from preload.lesson import Lesson, named_task
-    from wire import Gone
-    from worker_imports import WorkerImports
-    from zygote_process import NEVER, Zygote
+    from .wire import Body
 
 FAILURES_MAX = 20  # warm zygotes in a row that end before they are ready; then learning ends
 

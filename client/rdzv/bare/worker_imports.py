@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import time
 
+from .preload.import_log import LogReader
+from .zygote_process import NEVER
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rdzv.bare.preload.import_log import LogReader
-    from rdzv.bare.preload.lesson import Lesson
-    from rdzv.bare.wire import Body
-    from rdzv.bare.zygote_process import NEVER
-else:  # run by path: sys.path[0] is this directory
-    from preload.import_log import LogReader
-    from zygote_process import NEVER
+    from .preload.lesson import Lesson
+    from .wire import Body
 
 # The logs are read this many times in the time that makes a node calm, and once in this time afterwards.
 READS = 4

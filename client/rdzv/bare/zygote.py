@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import importlib.machinery
 import io
 import os
 import select
@@ -30,49 +31,38 @@ import signal
 import socket
 import sys
 
+if __name__ == "__main__":  # run by path: see __init__.py
+    PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}  # of a main module
+    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
+    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.zygote", None)
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]
+
+from . import huge_pages, prctl, proc_title
+from .late_settings import Late, Notes, too_late
+from .optimizer_steps import OPTIMIZER, report_steps
+from .preload import known, lesson, process_state, source, surroundings
+from .preload.environment import raw_environment
+from .preload.import_log import LogWriter
+from .preload.importer import Importer, Unfit
+from .quick_exit import Exit
+from .script import Command
+from .script_variables import variables_set_by
+from .signal_state import Given, set_for_worker
+from .wire import CHANGED, Channel, Gone, to_bytes
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
     from typing import Any
 
-    from rdzv.bare import huge_pages, proc_title
-    from rdzv.bare.late_settings import Late, Notes, too_late
-    from rdzv.bare.optimizer_steps import OPTIMIZER, report_steps
-    from rdzv.bare.preload import known, lesson, process_state, source, surroundings
-    from rdzv.bare.preload.environment import raw_environment
-    from rdzv.bare.preload.import_log import LogWriter
-    from rdzv.bare.preload.importer import Importer, Unfit
-    from rdzv.bare.quick_exit import Exit
-    from rdzv.bare.script import Command
-    from rdzv.bare.script_variables import variables_set_by
-    from rdzv.bare.signal_state import Given, set_for_worker
-    from rdzv.bare.wire import CHANGED, Body, Channel, Gone, to_bytes
-else:  # run by path. The script must find neither this directory nor these modules.
-    if getattr(sys.flags, "safe_path", False):
-        sys.path.insert(0, os.path.dirname(os.path.abspath(__file__)))
-    import huge_pages
-    import proc_title
-    from late_settings import Late, Notes, too_late
-    from optimizer_steps import OPTIMIZER, report_steps
-    from preload import known, lesson, process_state, source, surroundings
-    from preload.environment import raw_environment
-    from preload.import_log import LogWriter
-    from preload.importer import Importer, Unfit
-    from quick_exit import Exit
-    from script import Command
-    from script_variables import variables_set_by
-    from signal_state import Given, set_for_worker
-    from wire import CHANGED, Channel, Gone, to_bytes
+    from .wire import Body
 
-    for _name, _module in list(sys.modules.items()):
-        if _name != __name__ and str(vars(_module).get("__file__")).startswith(sys.path[0] + os.sep):
-            del sys.modules[_name]
-    del sys.path[0]
+for _name in [it for it in sys.modules if it.startswith("_rdzv_bare")]:  # the script must not find these modules
+    del sys.modules[_name]
 
-# The initial content of a main module, for this version of Python.
-PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}
 WIRE_FD = 3
-PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -284,7 +274,7 @@ class Forked:
         os.close(self._parent_fd)
         while os.getppid() == self._parent:  # the descriptor closes a moment before the process is gone
             os.sched_yield()
-        _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+        prctl.prctl(prctl.SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != spawner:
             os._exit(127)
 

@@ -11,18 +11,20 @@ import os
 import signal
 import time
 
+from .kill_tree import send
+from .reserves import Reserves
+from .signal_state import Given
+from .starting import Order, read_now
+from .warming import Warming
+from .wire import CHANGED, Channel, Gone
+from .zygote_process import NEVER, Zygote
+
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from rdzv.bare.kill_tree import send
-    from rdzv.bare.reserves import Reserves
-    from rdzv.bare.signal_state import Given
-    from rdzv.bare.starting import Order, read_now
-    from rdzv.bare.warming import Warming
-    from rdzv.bare.wire import CHANGED, Body, Channel, Gone
-    from rdzv.bare.zygote_process import NEVER, Zygote
+    from .wire import Body
 
     class Owner(Protocol):
         """The spawner."""
@@ -39,13 +41,6 @@ if TYPE_CHECKING:
         def fail(self, order: Order, text: str) -> None:
             """Report that a process was not started."""
 
-else:  # run by path: sys.path[0] is this directory
-    from kill_tree import send
-    from reserves import Reserves
-    from starting import Order, read_now
-    from warming import Warming
-    from wire import CHANGED, Gone
-    from zygote_process import NEVER, Zygote
 
 RESTARTS_MAX = 2  # of the first zygote without a worker in between, because its files have changed
 
