@@ -9,7 +9,7 @@ import re
 
 import pytest
 
-from rdzv.bare.preload.tested import TESTED
+from rdzv.bare.warm.preload.tested import TESTED
 from tests.e2e.learning_node import play
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]

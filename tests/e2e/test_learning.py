@@ -10,7 +10,7 @@ import zipfile
 import psutil
 import pytest
 
-from rdzv.bare.preload.tested import UNTESTED
+from rdzv.bare.warm.preload.tested import UNTESTED
 from rdzv.node.processes.facts import WorkerExited
 from tests.e2e.learning_node import install, play
 from tests.e2e.processes_harness import marked, script, until

@@ -5,7 +5,7 @@ import sys
 
 PROGRAM = """
 import ctypes, mmap, os
-from rdzv.bare import huge_pages
+from rdzv.bare.warm import huge_pages
 
 memory = mmap.mmap(-1, 2 * huge_pages.HUGE, flags=mmap.MAP_PRIVATE)
 memory.madvise(mmap.MADV_NOHUGEPAGE)

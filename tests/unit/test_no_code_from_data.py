@@ -25,7 +25,7 @@ ALLOWED = {
     # A forked worker runs the user's training script, as `python script.py` does.
     ("client/rdzv/bare/script.py", "exec"),
     # It also repeats a statement of an installed module that the script imports.
-    ("client/rdzv/bare/preload/known.py", "exec"),
+    ("client/rdzv/bare/warm/preload/known.py", "exec"),
 }
 
 

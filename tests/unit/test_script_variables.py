@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.bare.script import Command
-from rdzv.bare.script_variables import variables_set_by
+from rdzv.bare.warm.script_variables import variables_set_by
 
 
 @pytest.mark.parametrize(

@@ -7,17 +7,8 @@ as the package `_rdzv_bare`, which lets all modules use relative imports. It als
 keeper.py              ends everything below it if the launcher or the spawner dies
 spawner.py             starts, stops and reaps processes
 starting.py            starts a process by fork and exec
-zygotes.py             the spawner's side of the zygotes
-zygote_process.py      one of them
-warming.py             the zygote that is importing more
-worker_imports.py      reads what the workers import
-reserves.py            processes that the zygote forks in advance
 zygote.py              has imported torch, and forks workers
-preload/               imports modules in the zygote, and hands them to the script
-huge_pages.py          makes forks of the zygote cheaper
-quick_exit.py          ends a forked worker quickly
-late_settings.py       applies settings that the script makes after the preload
-script_variables.py    finds variables that a script sets, from its source
+warm/                  all else that makes a restart quick
 script.py              runs a script like `python -u script.py`
 optimizer_steps.py     --progress=optimizer
 store_server.py        serves the bootstrap stores

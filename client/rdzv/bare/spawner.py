@@ -50,8 +50,8 @@ from . import prctl, proc_tree
 from .kill_tree import SWEEP_S, TICK_S, clear, dead_child, send
 from .signal_state import IGNORING, Given
 from .starting import Order, start
+from .warm.zygotes import Zygotes
 from .wire import Channel, Gone
-from .zygotes import Zygotes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:

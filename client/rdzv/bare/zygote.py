@@ -39,17 +39,18 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import huge_pages, prctl, proc_title
-from .late_settings import Late, Notes, too_late
+from . import prctl, proc_title
 from .optimizer_steps import OPTIMIZER, report_steps
-from .preload import known, lesson, process_state, source, surroundings
-from .preload.environment import raw_environment
-from .preload.import_log import LogWriter
-from .preload.importer import Importer, Unfit
-from .quick_exit import Exit
 from .script import Command
-from .script_variables import variables_set_by
 from .signal_state import Given, set_for_worker
+from .warm import huge_pages
+from .warm.late_settings import Late, Notes, too_late
+from .warm.preload import known, lesson, process_state, source, surroundings
+from .warm.preload.environment import raw_environment
+from .warm.preload.import_log import LogWriter
+from .warm.preload.importer import Importer, Unfit
+from .warm.quick_exit import Exit
+from .warm.script_variables import variables_set_by
 from .wire import CHANGED, Channel, Gone, to_bytes
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from rdzv.bare.script import Command
-from rdzv.bare.script_variables import sources, variables_set_by
+from rdzv.bare.warm.script_variables import sources, variables_set_by
 from rdzv.node.cli.options import Options
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"

@@ -13,7 +13,7 @@ from typing import Any
 from msgspec import structs
 
 import rdzv
-from rdzv.bare.preload.memory_file import memory_file
+from rdzv.bare.warm.preload.memory_file import memory_file
 from rdzv.node.agent import orders
 from rdzv.node.agent.model import Waiting, WaitReason
 from rdzv.node.agent.text import headline

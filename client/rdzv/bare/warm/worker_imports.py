@@ -11,8 +11,8 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from ..wire import Body
     from .preload.lesson import Lesson
-    from .wire import Body
 
 # The logs are read this many times in the time that makes a node calm, and once in this time afterwards.
 READS = 4

@@ -11,12 +11,12 @@ import os
 import signal
 import time
 
-from .kill_tree import send
+from ..kill_tree import send
+from ..signal_state import Given
+from ..starting import Order, read_now
+from ..wire import CHANGED, Channel, Gone
 from .reserves import Reserves
-from .signal_state import Given
-from .starting import Order, read_now
 from .warming import Warming
-from .wire import CHANGED, Channel, Gone
 from .zygote_process import NEVER, Zygote
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from .wire import Body
+    from ..wire import Body
 
     class Owner(Protocol):
         """The spawner."""

@@ -8,16 +8,16 @@ import select
 import socket
 import time
 
-from .signal_state import Given, of_zygote
-from .starting import Order, read_now, start
-from .wire import Channel, Gone
+from ..signal_state import Given, of_zygote
+from ..starting import Order, read_now, start
+from ..wire import Channel, Gone
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from ..wire import Body
     from .preload.lesson import Task
-    from .wire import Body
 
 NEVER = float("inf")
 

@@ -10,14 +10,14 @@ import os
 import signal
 import time
 
-from .kill_tree import send
-from .wire import Gone
+from ..kill_tree import send
+from ..wire import Gone
 from .zygote_process import NEVER, Zygote
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from .starting import Order
-    from .wire import Channel
+    from ..starting import Order
+    from ..wire import Channel
 
 
 class Reserves:

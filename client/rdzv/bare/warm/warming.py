@@ -10,9 +10,9 @@ import os
 import signal
 import time
 
-from .kill_tree import send
+from ..kill_tree import send
+from ..wire import Gone
 from .preload.lesson import Lesson, named_task
-from .wire import Gone
 from .worker_imports import WorkerImports
 from .zygote_process import NEVER, Zygote
 
@@ -20,7 +20,7 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .wire import Body
+    from ..wire import Body
 
 FAILURES_MAX = 20  # warm zygotes in a row that end before they are ready; then learning ends
 

@@ -15,7 +15,7 @@ TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from .script import Command
+    from ..script import Command
 
 FILES_MAX = 200  # modules beside the script; each takes a tenth of a millisecond
 
