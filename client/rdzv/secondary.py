@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from rdzv.node.agent.text import TRACEBACK, cut
+from rendezvousd.common.text import TRACEBACK, cut
 
 ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\-_])")
 RANK_PREFIX = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback

@@ -1,15 +1,46 @@
-"""The lines of a token file. Daemons and clients read them in the same way."""
+"""The lines of a token file. Daemons and clients read them in the same way.
+
+A file has one token on each line, `name:roles:jobs:secret`. Roles are node, operator and reader, separated by commas.
+`jobs` is a pattern for run ids, as in a shell. In place of a secret, a line may name client certificates: by a pattern
+for their URI, such as spiffe://example.org/trainers/*, or by their common name, cn=NAME.
+
+The daemon of a single job also accepts a file with the secret alone, which has all roles for this job.
+"""
 
 from __future__ import annotations
 
+import hashlib
+import hmac
 import re
+from dataclasses import dataclass
 
 VERSION = 1  # also of a file without a header
 HEADER = f"# rendezvousd tokens, version {VERSION}"  # a comment, so that release 0.2 reads the file
+ROLES = ("node", "operator", "reader")
+SECRET_MIN = 16  # characters
 URI, COMMON_NAME = "://", "cn="  # what a line has that names certificates
 
 _HEADER = re.compile(r"^# rendezvousd tokens, version (\d+)\s*$", re.MULTILINE)
 _BEFORE_SECRET = re.compile(r"[^:]+:(?:node|operator|reader|,)+:[^:]+:")  # a name or a pattern may contain a #
+
+
+@dataclass(frozen=True, slots=True)
+class Token:
+    name: str  # for the log
+    roles: frozenset[str]
+    jobs: str
+    secret: str = ""
+    certificate: str = ""  # pattern for a URI, or cn=NAME; then there is no secret
+
+    @property
+    def key_id(self) -> str:
+        """Names the secret in derived tokens, without revealing it."""
+        return hashlib.sha256(b"id" + self.secret.encode()).hexdigest()[:16]
+
+
+def worker_proof(secret: str, run_id: str) -> str:
+    """Return the last part of a worker's token. The launcher derives it, and the daemon checks it."""
+    return hmac.new(secret.encode(), b"worker " + run_id.encode(), hashlib.sha256).hexdigest()
 
 
 def has_header(text: str) -> bool:
@@ -33,3 +64,27 @@ def fields_of(line: str) -> list[str]:
 def names_certificates(secret: str) -> bool:
     """Return whether the last field of a line names certificates in place of a secret."""
     return URI in secret or secret.startswith(COMMON_NAME)
+
+
+def parse(text: str, *, one_job: bool = False) -> tuple[Token, ...]:
+    """Return the tokens of a file. Empty lines and comments (#) are ignored. `one_job`: the daemon serves a single job,
+    and a line may be a secret alone. Raises ValueError, without a secret in its text."""
+    has_header(text)
+    found = []
+    for number, line in enumerate(text.splitlines(), 1):
+        if not (fields := fields_of(line)):
+            continue
+        if one_job and len(fields) == 1:
+            fields = ["owner", ",".join(ROLES), "*", *fields]
+        if len(fields) != 4 or not all(fields) or (":" in fields[-1] and not names_certificates(fields[-1])):
+            raise ValueError(f"line {number}: expected name:roles:jobs:secret")
+        name, roles, jobs, secret = fields
+        if unknown := set(roles.split(",")) - set(ROLES):
+            raise ValueError(f"line {number}: role {min(unknown)}: expected {', '.join(ROLES)}, separated by commas")
+        if names_certificates(secret):
+            found.append(Token(name, frozenset(roles.split(",")), jobs, certificate=secret))
+            continue
+        if len(secret) < SECRET_MIN:
+            raise ValueError(f"line {number}: the secret is too short: expected at least {SECRET_MIN} characters")
+        found.append(Token(name, frozenset(roles.split(",")), jobs, secret))
+    return tuple(found)

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.core.model import Job, Node
-
-# names and addresses that are shown before "and N more"
-NAMES_MAX = 3
 
 
 def differences(nodes: Iterable[Node]) -> str:
@@ -88,6 +86,4 @@ def _groups(nodes: Iterable[Node], value: Callable[[Node], str]) -> dict[str, li
 
 
 def _names(nodes: Sequence[Node]) -> str:
-    names = list(dict.fromkeys(node.name for node in nodes))
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more
+    return listed(list(dict.fromkeys(node.name for node in nodes)))

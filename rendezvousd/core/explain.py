@@ -6,13 +6,11 @@ import enum
 from collections.abc import Iterable
 from heapq import nsmallest
 
+from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.core import shape
 from rendezvousd.core.differences import duration
 from rendezvousd.core.model import Job, Node, OfferState, Outcome, Recovery, Round
 from rendezvousd.core.rules import ending, growth, health, recover, resize, sealing, work, worker_lease
-
-# names that are shown before "and N more"
-NAMES_MAX = 3
 
 
 class WaitsFor(enum.Enum):
@@ -61,8 +59,7 @@ def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
     round_ = job.running
     if round_ is None:
         return explain(job, now)
-    hosts = [seat.name for seat in round_.seats[:NAMES_MAX]]
-    more = f" and {len(round_.seats) - NAMES_MAX} more" if len(round_.seats) > NAMES_MAX else ""
+    hosts = listed([seat.name for seat in round_.seats[:NAMES_MAX]], total=len(round_.seats))
     lasted = ("" if job.timed else "more than ") + duration(now - job.began_at)
     if len(round_.seats) >= job.spec.max_nodes:
         why = "and is full"
@@ -78,7 +75,7 @@ def explain_spare(job: Job, now: float, *, moves: bool = False) -> str:
         )
     other = "port" if round_.host_seat and not moves else "--rdzv-id"  # a hosted daemon serves one job
     return (
-        f"job {job.run_id!r} has been running for {lasted} {why}; it runs on {', '.join(hosts)}{more}; "
+        f"job {job.run_id!r} has been running for {lasted} {why}; it runs on {hosts}; "
         f"this node waits as a spare; a new job needs another {other}"
     )
 
@@ -145,8 +142,7 @@ def _sitting_out(job: Job, now: float) -> str:
         for n in nsmallest(NAMES_MAX, nodes, key=lambda n: n.arrival)
         if n.cooling_until_at is not None
     ]
-    more = [f"{len(nodes) - NAMES_MAX} more sit out"] if len(nodes) > NAMES_MAX else []
-    return "".join(f"; {text}" for text in (*texts, *more)) + health.explain(job)
+    return "".join(f"; {text}" for text in first_few(texts, "sit out", total=len(nodes))) + health.explain(job)
 
 
 def _recovering(job: Job, recovery: Recovery, now: float) -> str:
@@ -216,8 +212,7 @@ def _unreachable(job: Job, now: float) -> str:
     names = sorted(f.name for f in job.unreachable_waits.values() if f.name)
     if not names:
         return f"workers of an earlier daemon may be alive for {_left(due_at, now)} more; see --on-daemon-loss"
-    shown = ", ".join(names[:NAMES_MAX]) + (f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else "")
-    return f"workers may be alive on {shown} for {_left(due_at, now)} more; see --on-daemon-loss"
+    return f"workers may be alive on {listed(names)} for {_left(due_at, now)} more; see --on-daemon-loss"
 
 
 def _left(due_at: float, now: float) -> str:
@@ -235,6 +230,4 @@ def _count(count: int, what: str) -> str:
 def _names(nodes: Iterable[Node]) -> str:
     """Return the names of the first nodes by arrival, so that the line changes only when these change."""
     named = list(nodes)
-    shown = ", ".join(n.name for n in nsmallest(NAMES_MAX, named, key=lambda n: n.arrival)) or "no node"
-    more = len(named) - NAMES_MAX
-    return f"{shown} and {more} more" if more > 0 else shown
+    return listed([n.name for n in nsmallest(NAMES_MAX, named, key=lambda n: n.arrival)], total=len(named)) or "no node"

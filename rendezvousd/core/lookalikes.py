@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import islice
 
+from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.core.model import Job
 
 # Jobs that are looked at, and how long the result is used (s). A look takes a millisecond or two.
 LOOKED_AT_MAX = 4096
 FRESH_S = 0.5
-# run ids that are shown before "and N more"
-NAMED_MAX = 3
 
 
 def waits_alone(job: Job) -> bool:
@@ -39,14 +38,13 @@ class Lookalikes:
         others = len(alike) - (job.run_id in alike)
         if others <= 0:
             return ""
-        named = list(islice((run_id for run_id in alike if run_id != job.run_id), NAMED_MAX))
+        named = list(islice((run_id for run_id in alike if run_id != job.run_id), NAMES_MAX))
         counts = sorted({alike[run_id] for run_id in named})
         nodes = " or ".join(map(str, counts)) + (" node" if counts == [1] else " nodes")
         jobs_wait = "1 other job with the same --nnodes waits"
         if others > 1:
             jobs_wait, nodes = f"{others} other jobs with the same --nnodes wait", f"{nodes} each"
-        more = f" and {others - NAMED_MAX} more" if others > NAMED_MAX else ""
-        return f"{jobs_wait} here with {nodes} ({', '.join(named)}{more}): do all nodes give the same --rdzv-id?"
+        return f"{jobs_wait} here with {nodes} ({listed(named, total=others)}): do all nodes give the same --rdzv-id?"
 
     def _look(self, jobs: Iterable[Job]) -> None:
         self._found = {}

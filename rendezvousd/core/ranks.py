@@ -9,10 +9,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Sequence
 from operator import attrgetter
 
+from rendezvousd.common.text import first_few, listed
 from rendezvousd.core.model import Node, NodeUid, Round, Seat
-
-# names, and unmet requests, that are shown before "and N more"
-NAMES_MAX = 3
 
 
 def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node]) -> list[Node]:
@@ -163,9 +161,7 @@ def unmet_wishes(nodes: Sequence[Node], newcomers: Collection[NodeUid]) -> str:
     for name, those in sorted(item for item in named.items() if len(item[1]) > 1):
         if any(node.uid in newcomers for node in those):
             texts.append(f"{len(those)} nodes are named {name}: --node-name gives each its own")
-    texts = [text for text in texts if text]
-    more = [f"{len(texts) - NAMES_MAX} more such"] if len(texts) > NAMES_MAX else []
-    return "; ".join([*texts[:NAMES_MAX], *more])
+    return "; ".join(first_few([text for text in texts if text], "such"))
 
 
 def _unmet(nodes: Sequence[Node], rank: int, asked: Sequence[Node]) -> str:
@@ -180,9 +176,7 @@ def _unmet(nodes: Sequence[Node], rank: int, asked: Sequence[Node]) -> str:
 
 
 def _names(nodes: Sequence[Node]) -> str:
-    named = [node.name for node in sorted(nodes, key=lambda node: node.arrival)]
-    more = f" and {len(named) - NAMES_MAX} more" if len(named) > NAMES_MAX else ""
-    return ", ".join(named[:NAMES_MAX]) + more
+    return listed([node.name for node in sorted(nodes, key=lambda node: node.arrival)])
 
 
 def seat_index(seats: Sequence[Seat]) -> dict[NodeUid, int]:

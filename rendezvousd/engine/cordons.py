@@ -8,6 +8,7 @@ from collections.abc import Mapping
 import msgspec
 
 from rendezvousd.backends.base import Stores
+from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import LimitExceeded, NotServed
 from rendezvousd.core.model import JobUid
 
@@ -19,7 +20,6 @@ HOSTS_MAX = 10_000
 # A refused launcher is remembered this long (s): its job waits for it until the join timeout, and can then be read.
 REFUSED_S = 900.0
 JOBS_MAX, HOSTS_PER_JOB_MAX = 1024, 64  # of refused launchers
-NAMES_MAX = 3
 
 
 class Cordons:
@@ -104,5 +104,4 @@ def _reason(data: bytes) -> str:
 def explain(hosts: Mapping[str, str]) -> str:
     """Return that the launchers on these hosts are refused, for people. Empty: there are none."""
     lines = [f"launchers on {host} are refused, because it is cordoned: {why}" for host, why in hosts.items()]
-    more = [f"{len(lines) - NAMES_MAX} more hosts are cordoned"] if len(lines) > NAMES_MAX else []
-    return "; ".join((*lines[:NAMES_MAX], *more))
+    return "; ".join(first_few(lines, "hosts are cordoned"))

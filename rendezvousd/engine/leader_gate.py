@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
+from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.engine.actor import Engine
 
@@ -89,6 +90,4 @@ class LeaderGate:
 
 def _reasons(unserved: Mapping[str, str]) -> list[str]:
     """Return why jobs are not served, for people."""
-    reasons = list(unserved.values())[:REASONS_MAX]
-    more = len(unserved) - len(reasons)
-    return [*reasons, f"{more} more are not served"] if more else reasons
+    return first_few(list(unserved.values()), "are not served", REASONS_MAX)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from rendezvousd.common.text import first_few
 from rendezvousd.core.model import Job, NodeReport, NodeUid
 from rendezvousd.core.rules.admit import in_the_way, why_it_waits
 from rendezvousd.engine.node_leases import Stream
@@ -62,8 +63,7 @@ class WaitingNodes:
         """Return which nodes wait for the end of this job and why, for people. At most a few."""
         waiters = list(self._waiters.get(job.run_id, {}).values())
         lines = [f"node {it.report.name} waits: {why_it_waits(job, it.report, now)}" for it in waiters[:SHOWN_MAX]]
-        more = len(waiters) - SHOWN_MAX
-        return [*lines, f"{more} more {'waits' if more == 1 else 'wait'}"] if more > 0 else lines
+        return first_few(lines, "waits" if len(waiters) == SHOWN_MAX + 1 else "wait", SHOWN_MAX, total=len(waiters))
 
     def run_ids(self) -> list[str]:
         return list(self._waiters)

@@ -16,13 +16,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import time
 from collections.abc import AsyncIterator
 
 from rendezvousd.backends.etcd import DEFAULT_PREFIX
 from rendezvousd.backends.etcd_client import EtcdClient, pauses_s
 from rendezvousd.backends.etcd_errors import EtcdCompacted, EtcdError, EtcdRefused, lease_ended
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
@@ -44,11 +44,6 @@ def takeover_s(ttl_s: float) -> float:
     """Return the longest time without a leader after one has died, in seconds. It includes the time to live twice: if a
     member of etcd fails at the same moment, etcd's new leader restarts every lease."""
     return 2 * ttl_s + CAMPAIGN_S
-
-
-def boottime() -> float:
-    """Return seconds of a clock that includes the time in which the machine is suspended."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Term:

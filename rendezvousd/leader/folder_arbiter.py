@@ -15,11 +15,12 @@ from rendezvousd.backends.folder_files import Files, Lane
 from rendezvousd.backends.folder_state import Tables
 from rendezvousd.backends.folder_sweep import sweep
 from rendezvousd.common import aio, folder_tree
+from rendezvousd.common.clock import boottime
 from rendezvousd.common.hints import Hint
 from rendezvousd.config.load import Config, ConfigError
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.leader.arbiter import Storage
-from rendezvousd.leader.election import CAMPAIGN_S, boottime, first_error
+from rendezvousd.leader.election import CAMPAIGN_S, first_error
 
 log = logging.getLogger(__name__)
 

@@ -1,17 +1,10 @@
-"""Tokens: who may do what with which jobs (Token).
-
-A file has one token on each line, `name:roles:jobs:secret`. Roles are node, operator and reader, separated by commas.
-`jobs` is a pattern for run ids, as in a shell. In place of a secret, a line may name client certificates: by a pattern
-for their URI, such as spiffe://example.org/trainers/*, or by their common name, cn=NAME.
-
-The daemon of a single job also accepts a file with the secret alone, which has all roles for this job.
+"""Tokens: who may do what with which jobs (Token). common/token_lines.py has the format of their file.
 
 Workers get a token that their launcher derives from its own one. It opens the store of their job, and nothing else.
 """
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import logging
 import os
@@ -21,29 +14,20 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from rendezvousd.common.text_files import read_text
-from rendezvousd.common.token_lines import COMMON_NAME, fields_of, has_header, names_certificates
+from rendezvousd.common.token_lines import (
+    COMMON_NAME,
+    ROLES,
+    Token,
+    has_header,
+    parse,
+    worker_proof,
+)
 
 log = logging.getLogger("rendezvousd.tokens")
 
-ROLES = ("node", "operator", "reader")
 WORKER = "worker"  # the role of derived tokens
 LOOK_S = 1.0  # how often the file is checked for changes
-SECRET_MIN = 16  # characters
 KNOWN_MAX = 4096  # tokens whose result is remembered
-
-
-@dataclass(frozen=True, slots=True)
-class Token:
-    name: str  # for the log
-    roles: frozenset[str]
-    jobs: str
-    secret: str = ""
-    certificate: str = ""  # pattern for a URI, or cn=NAME; then there is no secret
-
-    @property
-    def key_id(self) -> str:
-        """Names the secret in derived tokens, without revealing it."""
-        return hashlib.sha256(b"id" + self.secret.encode()).hexdigest()[:16]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,38 +47,9 @@ class Grant:
         return not self.proof or hmac.compare_digest(self.proof, worker_proof(self.token.secret, run_id))
 
 
-def worker_proof(secret: str, run_id: str) -> str:
-    """Return the last part of a worker's token. The client computes the same (rdzv/net/credentials.py)."""
-    return hmac.new(secret.encode(), b"worker " + run_id.encode(), hashlib.sha256).hexdigest()
-
-
 def owner(name: str, secret: str) -> Token:
     """Return a token for everything that the daemon has."""
     return Token(name, frozenset(ROLES), "*", secret)
-
-
-def parse(text: str, *, one_job: bool = False) -> tuple[Token, ...]:
-    """Return the tokens of a file. Empty lines and comments (#) are ignored. `one_job`: the daemon serves a single job,
-    and a line may be a secret alone. Raises ValueError, without a secret in its text."""
-    has_header(text)
-    found = []
-    for number, line in enumerate(text.splitlines(), 1):
-        if not (fields := fields_of(line)):
-            continue
-        if one_job and len(fields) == 1:
-            fields = ["owner", ",".join(ROLES), "*", *fields]
-        if len(fields) != 4 or not all(fields) or (":" in fields[-1] and not names_certificates(fields[-1])):
-            raise ValueError(f"line {number}: expected name:roles:jobs:secret")
-        name, roles, jobs, secret = fields
-        if unknown := set(roles.split(",")) - set(ROLES):
-            raise ValueError(f"line {number}: role {min(unknown)}: expected {', '.join(ROLES)}, separated by commas")
-        if names_certificates(secret):
-            found.append(Token(name, frozenset(roles.split(",")), jobs, certificate=secret))
-            continue
-        if len(secret) < SECRET_MIN:
-            raise ValueError(f"line {number}: the secret is too short: expected at least {SECRET_MIN} characters")
-        found.append(Token(name, frozenset(roles.split(",")), jobs, secret))
-    return tuple(found)
 
 
 class Tokens:

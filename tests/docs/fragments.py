@@ -16,7 +16,7 @@ import yaml
 import rdzv
 from rdzv.node.cli import arguments
 from rdzv.operator import command_line
-from rendezvousd.rpc import tokens
+from rendezvousd.common import token_lines
 from tests.paths import ROOT
 
 PARSERS = {"rdzvrun": arguments.read, "rdzvctl": command_line.parse}
@@ -48,7 +48,7 @@ def python(text):
 
 
 def token_file(text):
-    assert len(tokens.parse(text)) == len(text.splitlines())
+    assert len(token_lines.parse(text)) == len(text.splitlines())
 
 
 # By the language of the block. `sh`, `python` and `console` blocks are run instead.

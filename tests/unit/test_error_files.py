@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.text import cut
 from rdzv.node.output.failure_report import (
     MESSAGE_BYTES_MAX,
     READ_BYTES_MAX,
@@ -19,6 +18,7 @@ from rdzv.node.output.failure_report import (
 )
 from rdzv.node.processes.exits import describe_exit
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.text import cut
 
 # As torch's @record writes it.
 RECORDED = {

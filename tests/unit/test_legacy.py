@@ -13,9 +13,9 @@ from rdzv.node.cli import options
 from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
 from rendezvousd import legacy
 from rendezvousd.common import aio
+from rendezvousd.common.token_lines import parse
 from rendezvousd.config import load as config
 from rendezvousd.rpc import permissions
-from rendezvousd.rpc.tokens import parse
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.releases import HERE, etcd_keys
 

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from rdzv.node.agent.text import headline
 from rdzv.node.output.failure_report import TRACEBACK_BYTES_MAX, last_words, read_error_file
 from rdzv.node.output.tail import Tail
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.text import headline
 
 RECORD = '  File "/lib/torch/distributed/elastic/multiprocessing/errors/__init__.py", line 3, in wrapper\n    f()\n'
 PLACE = '  File "/home/nccl-tests/train.py", line 7, in load\n    read(gloo_group)\n'

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from rdzv.net import credentials
+from rendezvousd.common.token_lines import parse
 from rendezvousd.config import load as config
-from rendezvousd.rpc.tokens import Tokens, owner, parse
+from rendezvousd.rpc.tokens import Tokens, owner
 
 SECRET = "0123456789abcdef"
 

@@ -13,8 +13,9 @@ import sys
 
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.leader.election import Election, Term, boottime
+from rendezvousd.leader.election import Election, Term
 
 
 async def main(endpoint: str, address: str) -> None:

@@ -15,9 +15,10 @@ import pytest
 from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access, EtcdClient
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.etcd_pb import etcd_pb2 as pb
-from rendezvousd.leader.election import TTL_S, Election, Term, boottime
+from rendezvousd.leader.election import TTL_S, Election, Term
 from tests import needs
 from tests.etcd import EtcdCluster, connected, etcd, until
 from tests.paths import ROOT

@@ -31,10 +31,10 @@ from rendezvousd.backends import folder_sweep
 from rendezvousd.backends.baton import Baton
 from rendezvousd.backends.folder_files import Files
 from rendezvousd.common import aio, folder_tree
+from rendezvousd.common.clock import boottime
 from rendezvousd.common.folder_tree import FolderError
 from rendezvousd.common.hints import Hint, escaped, unescaped
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.leader.election import boottime
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.etcd import until
 from tests.sim.test_mutations import mutated

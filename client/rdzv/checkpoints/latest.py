@@ -13,10 +13,11 @@ from pathlib import Path
 from rdzv.checkpoints import deepspeed, layouts, names, unknown
 from rdzv.checkpoints.files import Incomplete
 from rdzv.checkpoints.layouts import Checkpoint, LostRandomState, Overwritten
+from rendezvousd.common.text import listed
 
 log = logging.getLogger(__name__)
 
-NAMED_MAX = 3  # unknown files in one warning
+UNKNOWN_MAX = 20  # each of these files is opened
 
 
 def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
@@ -153,10 +154,9 @@ def _without_random_state(newest: Checkpoint, lost: LostRandomState, older: Chec
 
 
 def _name_unknown(root: Path, known: set[Path], chosen: Checkpoint | None) -> None:
-    if paths := list(islice(unknown.newer(root, known, chosen), NAMED_MAX + 1)):
-        listed = ", ".join(map(str, paths[:NAMED_MAX])) + (" and more" if len(paths) > NAMED_MAX else "")
+    if paths := [str(it) for it in islice(unknown.newer(root, known, chosen), UNKNOWN_MAX)]:
         result = "finds no checkpoint" if chosen is None else f"returns {chosen.path}"
-        _warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed}")
+        _warn(f"latest_checkpoint {result}, and cannot evaluate what may be a newer one: {listed(paths)}")
 
 
 def _skip(path: Path, error: Exception) -> None:

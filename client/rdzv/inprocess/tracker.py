@@ -23,6 +23,7 @@ from rdzv.inprocess.group import settle
 from rdzv.inprocess.lint import Lint, model_digests
 from rdzv.inprocess.remade import Remade
 from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
+from rendezvousd.common.text import listed
 
 DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find those that are not
 ATTRIBUTES = "attributes"  # the same for plain attributes of modules
@@ -362,8 +363,9 @@ class Tracker:
             self.own.put(name, content)
         attributes = (described or {}).get("attributes")  # release 0.3 has none
         if attributes is not None and (names := self.attributes.apply(self._modules(), attributes)):
-            listed = ", ".join(f"state.{it}" for it in names[:NAMES_MAX]) + " and more" * (len(names) > NAMES_MAX)
-            self.give(advice.ATTRIBUTES, on_any_rank=not on_all_ranks, what=listed)
+            self.give(
+                advice.ATTRIBUTES, on_any_rank=not on_all_ranks, what=listed([f"state.{it}" for it in names], NAMES_MAX)
+            )
         self._parts = None
         self.large.release()
 

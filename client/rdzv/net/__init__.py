@@ -13,5 +13,4 @@ tls_problem.py    why a connection with TLS fails
 store_calls.py    calls of the daemon's Store service, with retries
 probe.py          checks whether a bootstrap store can be reached
 run_blocking.py   blocking calls with a time limit
-clock.py          the clock for worker leases
 """

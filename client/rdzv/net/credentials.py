@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import hmac
 import os
 import secrets
 from collections.abc import Mapping, MutableMapping
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv.net.own_certificate import CERT as CERT
 from rendezvousd.common.text_files import plain_pem, read_ascii
-from rendezvousd.common.token_lines import fields_of, has_header, names_certificates
+from rendezvousd.common.token_lines import fields_of, has_header, names_certificates, worker_proof
 
 if TYPE_CHECKING:
     import ssl
@@ -83,7 +82,7 @@ def worker_token(run_id: str, environ: Mapping[str, str] = os.environ) -> str:
     if not secret or secret.startswith(f"{WORKER}."):
         return secret
     key_id = hashlib.sha256(b"id" + secret.encode()).hexdigest()[:16]
-    proof = hmac.new(secret.encode(), b"worker " + run_id.encode(), hashlib.sha256).hexdigest()
+    proof = worker_proof(secret, run_id)
     return f"{WORKER}.{key_id}.{proof}"
 
 

@@ -11,6 +11,7 @@ import grpc
 from rdzv.net.arbiters import Etcd
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
+from rendezvousd.common.text import connection_error
 from rendezvousd.common.text_files import read_ascii, read_text
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
@@ -102,4 +103,4 @@ def _text(error: Any) -> str:
         return "another server answers there, or an etcd without the v3 API"
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer in time"
-    return text.rpartition(": ")[2] if text.startswith("failed to connect to all addresses") else text
+    return connection_error(text) or text

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import queue
-import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
 from rendezvousd.common.hints import Hint
+from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 Reply = TypeVar("Reply")
@@ -258,6 +258,4 @@ def plain(error: Any) -> str:
     text = str(error.details() or error.code().name.lower().replace("_", " "))
     if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in text:
         return "no answer in time"
-    # "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:29400: ...: Connection refused (111)"
-    last = re.sub(r" \(\d+\)$", "", text.rstrip(". ")).rpartition(": ")[2]
-    return last if "last error" in text else text
+    return connection_error(text) or text

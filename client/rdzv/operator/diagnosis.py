@@ -16,6 +16,7 @@ from rdzv.operator.durations import duration
 from rdzv.operator.records import Diagnosis, Event, Job, Node
 from rdzv.operator.safe_text import argument
 from rdzv.operator.topics import CAUSES, REMEDIES, Topic, remedy
+from rendezvousd.common.text import listed
 
 # A round that broke within this time did not train: its workers fail on every start (s).
 QUICK_S = 120.0
@@ -25,7 +26,6 @@ CONNECTED_S = 20.0
 STALLED_STEPS, STALLED_S = 10, 10.0
 FIRST_STEP_S = 120.0  # the same, while the time of a step is unknown
 TOGETHER_S = 120.0  # a launcher that was refused this long before a job began may belong to it
-NAMES_MAX = 3
 TRACEBACK_LINES = 4
 
 
@@ -195,7 +195,7 @@ def _stopping(facts: Facts) -> Diagnosis | None:
         return Diagnosis(topic=Topic.UNFIT, text=f"{job.id} waits: {job.explain}.")
     busy = [node for node in facts.nodes if node.state in ("stopping", "leaving")]
     longest = max((node.state_s for node in busy), default=0.0)
-    names, first = _names([node.name for node in busy]), busy[0].name if busy else "NODE"
+    names, first = listed([node.name for node in busy]), busy[0].name if busy else "NODE"
     text = f"All nodes of {job.id} wait for workers to stop on {names}, for {duration(longest)} now."
     return Diagnosis(topic=Topic.STOPPING, text=text, todo=remedy(Topic.STOPPING, node=first))
 
@@ -229,7 +229,7 @@ def _too_few(facts: Facts) -> Diagnosis | None:
         counts = f"{alike[0].node_count} of {job.min_nodes} nodes"
         others = f"Another job waits too, with {counts}: {alike[0].id}."
         if len(alike) > 1:
-            others = f"{len(alike)} other jobs wait too: {_names([it.id for it in alike])}."
+            others = f"{len(alike)} other jobs wait too: {listed([it.id for it in alike])}."
         todo = remedy(Topic.SIMILAR_IDS, job=job.id)
         return Diagnosis(topic=Topic.SIMILAR_IDS, text=f"{text} {others}", todo=todo)
     if lost := facts.absent("node-lost"):
@@ -431,11 +431,6 @@ def _ranks(node: Node) -> str:
         return "no ranks"
     last = node.first_rank + node.workers - 1
     return f"rank {last}" if node.workers == 1 else f"ranks {node.first_rank}-{last}"
-
-
-def _names(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more
 
 
 def sentence(text: str) -> str:

@@ -17,6 +17,7 @@ from rdzv.operator.node_table import node_table, training
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Topic
+from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NAMES_MAX = 10
@@ -231,9 +232,9 @@ def visible_jobs(client: Client) -> list[Job]:
 def jobs_with_nodes(client: Client) -> list[Job]:
     """Return all jobs with their nodes. A job that is not served has none."""
     found = []
-    for listed in list_jobs(client):
+    for summary in list_jobs(client):
         try:
-            found.append(listed if listed.state == "not-served" else _read_job(client, listed.id))
+            found.append(summary if summary.state == "not-served" else _read_job(client, summary.id))
         except Failure as failure:
             if failure.code is not ExitCode.NOT_FOUND:  # the daemon has dropped it since
                 raise
@@ -304,8 +305,7 @@ def _read_job(client: Client, run_id: str) -> Job:
 
 
 def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more
+    return listed(names, NAMES_MAX)
 
 
 def _span(job: Job) -> str:

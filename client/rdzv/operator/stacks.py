@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from rdzv.operator.client import Client
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
+from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 RANKS_MAX = 8  # that a headline names
@@ -40,7 +41,6 @@ def _unknown(it: pb.WorkerStack) -> str:
 def _headline(group: Sequence[pb.WorkerStack]) -> str:
     """Return which workers have the same stack, and what else is known of a single one."""
     if len(group) > 1:
-        ranks = ", ".join(str(it.evidence.rank) for it in group[:RANKS_MAX])
-        return f"ranks {ranks}{f' and {len(group) - RANKS_MAX} more' if len(group) > RANKS_MAX else ''}"
+        return f"ranks {listed([str(it.evidence.rank) for it in group], RANKS_MAX)}"
     it = group[0].evidence
     return f"rank {it.rank} on {group[0].node_name}, pid {it.pid}"

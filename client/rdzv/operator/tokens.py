@@ -19,8 +19,7 @@ from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer
 from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_file import SECRET_BYTES, default_path
-from rendezvousd.common.token_lines import HEADER, fields_of, has_header, names_certificates
-from rendezvousd.rpc.tokens import ROLES, Token, parse
+from rendezvousd.common.token_lines import HEADER, ROLES, Token, fields_of, has_header, names_certificates, parse
 
 CONFIRM_S = 3.0  # a daemon looks at its file once a second
 RETRY_S = 0.25

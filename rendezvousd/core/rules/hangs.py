@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core import excuses
 from rendezvousd.core.exit_text import HUNG, NO_PROGRESS, OPTIONS
 from rendezvousd.core.hang import STOPPED, Culprit, Hang, WorkerEvidence, find_culprit, is_complete
@@ -32,7 +33,6 @@ AGAIN_S = 5.0  # until the next check, if the reason was no hang
 AGAIN_MAX_S = 30.0  # the same, after a long wait for a worker in a phase
 # A worker that reads or writes files has this many times its limit. A checkpoint can take long.
 PATIENCE = 3
-NAMES_MAX = 3  # workers that a cause names
 
 
 def apply(job: Job, node: Node, worker_group: WorkerGroupStatus, now: float) -> Job:

@@ -12,12 +12,11 @@ from heapq import nsmallest
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.text import NAMES_MAX, first_few
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.exit_text import NO_RETRY
 from rendezvousd.core.health import CONSEQUENCES
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, Round
-
-NAMES_MAX = 3
 
 
 def distrust(job: Job, now: float) -> Job:
@@ -114,8 +113,8 @@ def explain(job: Job) -> str:
     if not job.counts.unfit:
         return ""
     nodes = nsmallest(NAMES_MAX, (it for it in job.nodes.values() if it.unfit), key=lambda it: it.arrival)
-    more = [f"{job.counts.unfit - NAMES_MAX} more are unfit"] if job.counts.unfit > NAMES_MAX else []
-    return "".join(f"; {text}" for text in (*(f"{it.name} is unfit: {it.unfit}" for it in nodes), *more))
+    texts = first_few([f"{it.name} is unfit: {it.unfit}" for it in nodes], "are unfit", total=job.counts.unfit)
+    return "".join(f"; {text}" for text in texts)
 
 
 def notice(job: Job) -> str:

@@ -13,10 +13,11 @@ from collections import Counter
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.text import first_few
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.exit_text import COLLECTIVE
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
-from rendezvousd.core.rules.root_cause import NAMES_MAX, sit_out
+from rendezvousd.core.rules.root_cause import sit_out
 
 CHECK_S = 5.0  # for offers and replies; a node gives up a connection after 2 s
 AGAIN_S = 5.0  # between two looks at a node that is left out
@@ -117,8 +118,7 @@ def _describe(job: Job, broken: list[tuple[NodeUid, NodeUid]]) -> str:
         texts[frozenset(link)] = (
             f"nodes {other} and {one} cannot reach each other" if both else f"node {one} cannot reach {other}"
         )
-    more = [f"{len(texts) - NAMES_MAX} more links are broken"] if len(texts) > NAMES_MAX else []
-    return "; ".join([*list(texts.values())[:NAMES_MAX], *more])
+    return "; ".join(first_few(list(texts.values()), "links are broken"))
 
 
 def _keep_apart(job: Job, now: float) -> Job:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core import exit_codes
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import PRELOAD, timeout_in
@@ -30,7 +31,6 @@ from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
 
 # Nodes that the cause of a round names because they sit out.
-NAMES_MAX = 3
 
 
 def add_cause(job: Job, cause: Cause, now: float) -> Job:

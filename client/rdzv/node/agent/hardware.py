@@ -12,13 +12,14 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 
+from rendezvousd.common.text import first_few
+
 # The built-in check that can make a node unfit, and the site's own, as the protocol spells them.
 GPU, COMMAND = "gpu", "command"
 
 # The share of a GPU's memory that may stay in use without a remark. Where GPUs are NUMA nodes, as on GH200 and GB200,
 # the kernel keeps pages there after a process has ended (nvmlDeviceGetMemoryInfo in nvml.h).
 MEMORY_SLACK = 0.1
-NAMES_MAX = 3  # GPUs or ports that one finding names
 
 # NVML's nvmlDeviceGpuRecoveryAction_t. Other values, like "drain peer traffic", are only warnings.
 _NEEDS = {1: "a reset", 2: "a reboot", 4: "a reset", 6: "a reset of its bus", 7: "a reboot"}
@@ -187,6 +188,4 @@ def domain(reading: Reading) -> str:
 
 def listed(texts: Iterable[str]) -> str:
     """Return the first few texts in one line."""
-    found = list(texts)
-    more = [f"{len(found) - NAMES_MAX} more like these"] if len(found) > NAMES_MAX else []
-    return "; ".join([*found[:NAMES_MAX], *more])
+    return "; ".join(first_few(list(texts), "like these"))

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from rdzv.node.agent.facts import WorkerEnded
 from rdzv.node.agent.model import PRELOAD, Cause, Failure
 from rdzv.node.agent.no_progress import later
-from rdzv.node.agent.text import headline
+from rendezvousd.common.text import headline
 
 AS_FAR = 0.75  # of the time of earlier workers, which have also waited for the imports of their peers
 FAR_S = 600.0  # a worker that has run this long has got far enough in any case

@@ -19,8 +19,8 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.agent.orders import Exit
-from rdzv.node.agent.text import headline
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rendezvousd.common.text import headline
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 

@@ -43,8 +43,8 @@ from rdzv.node.agent.rules import (
     Step,
 )
 from rdzv.node.agent.state import Agent
-from rdzv.node.agent.text import cut
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.text import cut
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
 AT_ONCE_S = 1.0  # workers that fail sooner are still importing modules

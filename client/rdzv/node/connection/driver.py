@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
 from rdzv.net.address import is_ours
-from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
@@ -26,6 +25,7 @@ from rdzv.node.agent import step as agents
 from rdzv.node.agent.model import NodeReport
 from rdzv.node.processes.ports import StoreError
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
 
 WorkerOrder: TypeAlias = (
     orders.Spawn

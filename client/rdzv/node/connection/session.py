@@ -24,7 +24,6 @@ from rdzv.net import channels, credentials
 from rdzv.net.address import local_address
 from rdzv.net.arbiters import ETCD_PORT
 from rdzv.net.channels import CONNECT_S
-from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
@@ -36,6 +35,8 @@ from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
+from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 METHOD = "/rendezvousd.v1.Rendezvous/Join"
@@ -480,8 +481,8 @@ def _end(error: Any, endpoint: Endpoint, *, served: bool) -> _Left | _Refused:
         return _Unreached(f"another server answers there, not rendezvousd{advice}")
     if any(sign in text for sign in _NO_ADDRESS):
         return _Unreached(f"cannot look up {endpoint.host}")
-    if text.startswith("failed to connect to all addresses"):
-        return _Unreached(text.rpartition(": ")[2])  # drop gRPC's list of attempts, keep the kernel's error
+    if (unreached := connection_error(text)) is not None:
+        return _Unreached(unreached)
     # The daemon's tokens and limits may be changed while a job runs. That must not end workers that train.
     is_final = error.code() in FINAL or error.code() in NOT_ALLOWED
     return _Refused(messages.refused(text)) if is_final and not served else _Left(text)

@@ -20,7 +20,6 @@ from rdzv.bare import proc_tree
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
-from rdzv.net.clock import boottime
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
@@ -53,6 +52,7 @@ from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import Sigterm
 from rendezvousd.common import aio
+from rendezvousd.common.clock import boottime
 
 if TYPE_CHECKING:
     from rdzv.node.launcher.workers import Workers

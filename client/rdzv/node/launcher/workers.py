@@ -14,7 +14,6 @@ from rdzv.net import credentials
 from rdzv.net.interfaces import interface_variables
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
 from rdzv.node.agent import facts, messages, model, orders
-from rdzv.node.agent.text import exception_at
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.oom import moved, oom_kills
@@ -37,6 +36,7 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.text import exception_at
 
 _WAS_CUT = " bytes cut] ...\n"
 _RAISED = 1  # Python's exit code after an exception

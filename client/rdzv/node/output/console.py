@@ -15,10 +15,10 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.model import WORKER_HUNG, Cause, Failure
 from rdzv.node.agent.orders import Exit, LogLine, Topic
-from rdzv.node.agent.text import headline
 from rdzv.node.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.node.output.writer import Writer
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.text import headline
 
 if TYPE_CHECKING:
     from rdzv.node.output.terminal import Terminal

@@ -9,8 +9,8 @@ import stat
 from dataclasses import dataclass
 from typing import Any
 
-from rdzv.node.agent.text import TRACEBACK, cut, exception_at
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
+from rendezvousd.common.text import TRACEBACK, cut, exception_at
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
 # searched for the fields.

@@ -7,12 +7,12 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping
 
-from rdzv.node.agent.text import cut
 from rdzv.node.output.failure_report import last_output
 from rdzv.node.processes.facts import HelperEnded
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
+from rendezvousd.common.text import cut
 
 HELPER = "health command"
 END_S = 1.0  # for the end of a killed command, which may hang in the driver

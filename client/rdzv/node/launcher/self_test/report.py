@@ -6,6 +6,8 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from rendezvousd.common.text import listed
+
 FILES = "RENDEZVOUSD_SELF_TEST"  # the variable with the paths of the files that the launcher shares with its workers
 FILE_NAMES = ("node", "rows", "killed")
 FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
@@ -15,7 +17,6 @@ HEALTH, PORTS, ALL_REDUCE, RESTART, IN_PROCESS = STEPS = ("health", "ports", "al
 OK, FAILED, SKIPPED = "ok", "FAILED", "skipped"
 VERSIONS = "versions"
 TESTED = "tested"  # the nodes of the test, if the job may have more
-NAMES_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +29,12 @@ class Row:
     text: str
 
 
-def listed(texts: Sequence[str], separator: str = "; ") -> str:
-    """Return the first few texts in one line."""
-    more = f" and {len(texts) - NAMES_MAX} more" if len(texts) > NAMES_MAX else ""
-    return separator.join(texts[:NAMES_MAX]) + more
-
-
 def versions(by_node: Mapping[str, str]) -> str:
     """Return one line for each set of versions, with its nodes if they differ."""
     nodes = defaultdict(list)
     for name, text in by_node.items():
         nodes[text].append(name)
-    return "\n".join(text if len(nodes) == 1 else f"{listed(names, ', ')}: {text}" for text, names in nodes.items())
+    return "\n".join(text if len(nodes) == 1 else f"{listed(names)}: {text}" for text, names in nodes.items())
 
 
 def table(rows: Sequence[Row], problem: str, own_versions: str) -> tuple[str, bool]:

@@ -44,9 +44,9 @@ from rdzv.node.launcher.self_test.report import (
     TESTED,
     VERSIONS,
     Row,
-    listed,
     versions,
 )
+from rendezvousd.common.text import listed
 
 CONNECT_S = 3.0
 PEERS_MAX = 64  # that one node connects to
@@ -109,7 +109,10 @@ class Test:
             shared = self._share("ports", {"errors": errors, "count": len(peers)})
         broken, count = [text for it in shared for text in it["errors"]], sum(it["count"] for it in shared)
         ports = Row(
-            PORTS, FAILED if broken else OK, time.monotonic() - began_at, listed(broken) or f"{count} connections"
+            PORTS,
+            FAILED if broken else OK,
+            time.monotonic() - began_at,
+            listed(broken, separator="; ") or f"{count} connections",
         )
         self._record(ports if count else Row(PORTS, SKIPPED, None, "it needs two nodes"))
         if FAILED in (health.result, ports.result):
@@ -148,7 +151,7 @@ class Test:
         if step == RESTART:
             self._record(Row(step, OK, workers[-1]["seconds"], f"{text}all workers were started again"))
         elif lost:
-            self._record(Row(step, FAILED, workers[-1]["seconds"], f"{text}{listed(lost, ', ')} did not survive"))
+            self._record(Row(step, FAILED, workers[-1]["seconds"], f"{text}{listed(lost)} did not survive"))
         else:
             self._record(Row(step, OK, workers[-1]["seconds"], f"{text}all others kept their processes"))
 
@@ -192,11 +195,11 @@ def _health(workers: list[dict[str, Any]], nodes: list[dict[str, Any]]) -> Row:
             f"{it['name']}: torch finds no GPU, unlike on other nodes" for it in nodes if it["backend"] == "gloo"
         ]
     if faults:
-        return Row(HEALTH, FAILED, None, listed(faults))
+        return Row(HEALTH, FAILED, None, listed(faults, separator="; "))
     checks = " or ".join(dict.fromkeys(it["checks"] for it in nodes))
     warnings = [f"{it['name']}: {text}" for it in nodes for text in it["warnings"]]
     text = f"{len(nodes)} node{'s' if len(nodes) > 1 else ''} with {checks}"
-    return Row(HEALTH, OK, None, f"{text}; {listed(warnings)}" if warnings else text)
+    return Row(HEALTH, OK, None, f"{text}; {listed(warnings, separator='; ')}" if warnings else text)
 
 
 def _connect(peer: dict[str, Any]) -> str:

@@ -1,0 +1,53 @@
+"""Texts of any size, cut to what a message may carry, to the line that matters, or to the first few. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+TRACEBACK = "Traceback (most recent call last)"
+NAMES_MAX = 3  # in one line, before "and N more"
+_UNINDENTED = re.compile(r"\n(?=\S)")
+
+
+def cut(text: str, bytes_max: int) -> str:
+    """Return `text` as clean UTF-8 of about `bytes_max` bytes. A longer text keeps a third from its beginning and two
+    thirds from its end, because the end of a traceback matters most. A note says how much is missing between them."""
+    data = text.replace("\0", "\\0").encode("utf-8", "backslashreplace")
+    if len(data) <= bytes_max:
+        return data.decode()
+    head = data[: bytes_max // 3].decode("utf-8", "ignore")
+    tail = data[len(data) - (bytes_max - bytes_max // 3) :].decode("utf-8", "ignore")
+    return f"{head}\n... [{len(data) - bytes_max} bytes cut] ...\n{tail}"
+
+
+def exception_at(text: str) -> int | None:
+    """Return where the line with the type of the last exception begins. None: the text has no traceback."""
+    start = text.rfind(TRACEBACK)
+    found = _UNINDENTED.search(text, start) if start >= 0 else None
+    return None if found is None else found.end()
+
+
+def headline(text: str) -> str:
+    """Return the one line that describes a failure best: its exception, or else the last line."""
+    at = exception_at(text)
+    return (text.rstrip().rpartition("\n")[2] if at is None else text[at:].partition("\n")[0]).strip()
+
+
+def listed(names: Sequence[str], limit: int = NAMES_MAX, *, total: int | None = None, separator: str = ", ") -> str:
+    """Return "a, b, c and 5 more". `total`: their number, if `names` has only the first ones of a large job."""
+    more = (len(names) if total is None else total) - limit
+    return separator.join(names[:limit]) + (f" and {more} more" if more > 0 else "")
+
+
+def first_few(texts: Sequence[str], rest: str, limit: int = NAMES_MAX, *, total: int | None = None) -> list[str]:
+    """Return the first texts, and one like "5 more sit out" for the others, whose end is `rest`."""
+    more = (len(texts) if total is None else total) - limit
+    return [*texts[:limit], *([f"{more} more {rest}"] if more > 0 else [])]
+
+
+def connection_error(details: str) -> str | None:
+    """Return the kernel's error from gRPC's text about a failed connection, which lists all of its attempts:
+    "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:29400: ...: Connection refused (111)".
+    None: the text is about something else."""
+    return re.sub(r" \(\d+\)$", "", details.rstrip(". ")).rpartition(": ")[2] if "last error" in details else None
