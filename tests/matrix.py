@@ -8,7 +8,6 @@ python -m tests.matrix "3.11 2.13.0 oldest" "3.12 none"    only the cells that b
 
 from __future__ import annotations
 
-import datetime
 import itertools
 import shutil
 import subprocess
@@ -74,7 +73,7 @@ class Cell:
                 ended_calls.update(made.program("python"), made.tests)
         except subprocess.CalledProcessError:
             return "**fails**"
-        return f"passes, {datetime.datetime.now(datetime.timezone.utc):%Y-%m-%d}"
+        return "passes"
 
     def _install(self, made: Environment, wheel: str) -> None:
         if self.torch != "none":

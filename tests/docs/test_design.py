@@ -53,7 +53,7 @@ def test_a_rule_is_where_the_catalogue_says(cells: list[str]) -> None:
 @pytest.mark.parametrize("text", [DESIGN, GLOSSARY], ids=["design", "glossary"])
 def test_every_path_exists(text: str) -> None:
     paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)", text)
-    bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv")
+    bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv", ROOT / "client/rdzv/node")
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10
     assert missing == []
