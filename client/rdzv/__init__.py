@@ -45,10 +45,10 @@ if TYPE_CHECKING:
     from rdzv.checkpoints.latest import latest_checkpoint
     from rdzv.current import DaemonUnreachableError, is_current
     from rdzv.inprocess.errors import RoundBroken
-    from rdzv.inprocess.join import join
     from rdzv.inprocess.own import PerRank
     from rdzv.inprocess.rounds import World, rounds
     from rdzv.inprocess.state import State
+    from rdzv.joining import join
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
     from rdzv.samples.sampler import StepSampler
@@ -87,7 +87,7 @@ __all__ = [
 _HOMES = {
     "DaemonUnreachableError": ("rdzv.current", "DaemonUnreachableError"),
     "is_current": ("rdzv.current", "is_current"),
-    "join": ("rdzv.inprocess.join", "join"),
+    "join": ("rdzv.joining", "join"),
     "latest_checkpoint": ("rdzv.checkpoints.latest", "latest_checkpoint"),
     "leave": ("rdzv.stopping", "leave"),
     "on_stop": ("rdzv.stopping", "on_stop"),

@@ -4,16 +4,15 @@ ones."""
 from __future__ import annotations
 
 import argparse
-import difflib
 import ipaddress
 import os
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NoReturn
+from typing import Any
 
-import rendezvousd
 from rendezvousd import legacy
+from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
 from rendezvousd.common.text_files import read_text
 from rendezvousd.config.options import (
     CLIENT_VARIABLES,
@@ -43,17 +42,11 @@ exit codes: 0 after SIGTERM or SIGINT, 2 for a wrong option, 1 for other errors
 variable, and a variable overrides the file. The manual is docs/daemon.md.
 """
 
-SIMILAR = 0.76  # of two names; below it most suggestions are wrong
-
 __all__ = ["OPTIONS", "Address", "CannotListen", "Config", "ConfigError", "EtcdOptions", "load"]
 
 
-class ConfigError(Exception):
+class ConfigError(OneLineError):
     """The configuration cannot be used. The text is one line with the place, the value and what is expected."""
-
-    def __init__(self, text: str) -> None:
-        # The text quotes the given value, which may have line breaks or be invalid UTF-8.
-        super().__init__("".join(c if c.isprintable() else ascii(c)[1:-1] for c in text))
 
 
 class CannotListen(ConfigError):
@@ -139,9 +132,6 @@ def _read(option: Option, given: _Given) -> Any:
 
 def _from_flags(argv: Sequence[str]) -> tuple[dict[str, _Given], str]:
     """Return the options that are given as flags, and the path of --config."""
-    for flag, _, value in (argument.partition("=") for argument in argv):
-        if value == "--":  # some versions of argparse return an empty list for it
-            raise ConfigError(f"{flag}: expected a value, not '--'")
     parsed, rest = parser().parse_known_args(list(argv))
     if rest:
         name = rest[0].partition("=")[0]
@@ -218,8 +208,8 @@ def _near(name: str, known: list[str]) -> str:
     """Return the end of an error: the known name that looks like `name`, if there is one. A prefix that all names have
     does not count."""
     by_rest = {_without_prefix(text): text for text in known}
-    close = difflib.get_close_matches(_without_prefix(name), by_rest, n=1, cutoff=SIMILAR)
-    return f": did you mean {by_rest[close[0]]}?" if close else ": see rendezvousd --help"
+    close = closest(_without_prefix(name), by_rest)
+    return f": did you mean {by_rest[close]}?" if close else ": see rendezvousd --help"
 
 
 def _without_prefix(name: str) -> str:
@@ -356,15 +346,8 @@ def _setting(config: Config, given: Mapping[str, _Given], name: str) -> str:
 # ------------------------------------------------------------------------------------------------ argparse
 
 
-class _Parser(argparse.ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise ConfigError(message)
-
-
-class _Version(argparse.Action):
-    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        sys.stdout.write(f"rendezvousd {rendezvousd.__version__}\n")
-        parser.exit()
+class _Parser(ArgumentParser):
+    error_type = ConfigError
 
 
 def parser() -> argparse.ArgumentParser:
@@ -377,7 +360,7 @@ def parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
+    parser.add_version()
     parser.add_argument("--config", metavar="FILE", help="TOML file with any of these options")
     titles = {
         "": parser,

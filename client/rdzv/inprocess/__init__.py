@@ -23,7 +23,7 @@ transfer.py       sends the tensors of a nested value
 saving.py         `state.save()` and `state.restore()`
 remade.py         `state.load()`: values that are made again in each round, like a sharded model
 shards.py         who has which part of a sharded tensor, and sends it
-join.py           `rdzv.join()`: the same loop without rdzvrun
+join.py           the same loop without rdzvrun, after `rdzv.join()`
 launcher_link.py  the socket to the launcher, and the thread that ends a broken round
 round_store.py    the bootstrap store, whose waits end with the round
 gloo_sockets.py   end collectives of gloo, which has no function for it

@@ -7,12 +7,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-import rdzv
 from rdzv.net.arbiters import parse_place
-from rdzv.node.cli.argument_parser import ArgumentParser
-from rdzv.node.cli.spelling import closest
 from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
+from rendezvousd.common.command_line import ArgumentParser, closest
 
 VARIABLES = ("RENDEZVOUSD_ENDPOINT", "PET_RDZV_ENDPOINT")
 DEFAULT_ENDPOINT = "localhost"
@@ -63,12 +61,6 @@ class _Parser(ArgumentParser):
         super()._check_value(action, value)
 
 
-class _Version(argparse.Action):
-    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        sys.stdout.write(f"rdzvctl {rdzv.__version__}\n")
-        parser.exit()
-
-
 class _PrintCompletion(argparse.Action):
     def __call__(self, parser: argparse.ArgumentParser, _: object, shell: Any, __: object = None) -> None:
         import shtab
@@ -102,7 +94,7 @@ def parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
         parents=[_common()],
     )
-    top.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
+    top.add_version()
     top.add_argument(
         "--print-completion", action=_PrintCompletion, choices=("bash", "zsh"), help="print a script for the shell"
     )

@@ -7,7 +7,6 @@ import time
 from argparse import Namespace
 from collections.abc import Sequence
 
-from rdzv.node.cli.spelling import closest
 from rdzv.operator import records
 from rdzv.operator.client import FAILOVER_S, RETRY_S, Answer, Client, Disconnected, no_leader
 from rdzv.operator.diagnosis import Facts, sentence, why_job, why_node
@@ -17,6 +16,7 @@ from rdzv.operator.node_table import node_table, training
 from rdzv.operator.printer import Printer
 from rdzv.operator.records import Daemon, Diagnosis, Event, Job, Node
 from rdzv.operator.topics import Topic
+from rendezvousd.common.command_line import closest
 from rendezvousd.common.text import listed
 from rendezvousd.v1 import rendezvous_pb2 as pb
 

@@ -2,11 +2,9 @@
 
 options.py          Options: all options, parsed and checked
 arguments.py        finds the options and the script in the command line
-argument_parser.py  the base class of its parser, and of that of rdzvctl
 option_table.py     all options with their help texts
 values.py           converts single values
 rdzv_conf.py        the keys of --rdzv-conf
-spelling.py         finds the name that a user probably meant
 devices.py          counts accelerators for --nproc-per-node
 chaos.py            deliberate faults
 """

@@ -10,19 +10,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NoReturn
 
-import rendezvousd
-from rdzv.node.cli.argument_parser import ArgumentParser
 from rdzv.node.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
 from rdzv.node.cli.rdzv_conf import KEYS
-from rdzv.node.cli.spelling import closest
+from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
 
 
-class UsageError(Exception):
+class UsageError(OneLineError):
     """The command line is wrong. The text is one line with the problem, its reason and a remedy."""
-
-    def __init__(self, text: str) -> None:
-        # The text quotes user input, which may have line breaks or invalid UTF-8.
-        super().__init__("".join(c if c.isprintable() else ascii(c)[1:-1] for c in text))
 
 
 _NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
@@ -154,14 +148,7 @@ def _looks_like_option(token: str) -> bool:
 
 
 class _Parser(ArgumentParser):
-    def error(self, message: str) -> NoReturn:
-        raise UsageError(message)
-
-
-class _Version(argparse.Action):
-    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        sys.stdout.write(f"rdzvrun {rendezvousd.__version__}\n")
-        parser.exit()
+    error_type = UsageError
 
 
 def _keys() -> str:
@@ -179,7 +166,7 @@ def parser() -> argparse.ArgumentParser:
         allow_abbrev=False,
         argument_default=argparse.SUPPRESS,
     )
-    parser.add_argument("--version", action=_Version, nargs=0, help="show the version and exit")
+    parser.add_version()
     for title, arguments in GROUPS.items():
         group = parser.add_argument_group(title)
         for argument in arguments:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, get_args
 
 from rdzv.node.cli import legacy
-from rdzv.node.cli.spelling import closest
+from rendezvousd.common.command_line import closest
 
 CREDENTIALS = ("token_file", "tls_ca", "tls_cert", "tls_key")  # as in net/credentials.py, which needs gRPC
 
