@@ -11,10 +11,18 @@ from typing import Any
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import (
+    Hang,
+    Health,
+    JobUid,
+    JobWatermark,
+    RoundUid,
+    StopPromise,
+    WorkerEvidence,
+    WorkerGroupPhase,
+)
 from rendezvousd.core.assignment import Assigned, DesiredState
 from rendezvousd.core.command import Command
-from rendezvousd.core.hang import Hang, WorkerEvidence
-from rendezvousd.core.health import Health
 from rendezvousd.core.model import (
     NO_PROMISE,
     Assignment,
@@ -23,18 +31,13 @@ from rendezvousd.core.model import (
     Ending,
     Failure,
     JobSpec,
-    JobUid,
-    JobWatermark,
     NodeReport,
     NodeSpec,
     NodeUid,
     Offer,
     Round,
-    RoundUid,
     Seat,
     StopPlan,
-    StopPromise,
-    WorkerGroupPhase,
     WorkerGroupStatus,
 )
 from rendezvousd.core.work import Work

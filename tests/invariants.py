@@ -10,35 +10,15 @@ from collections import Counter
 
 from immutables import Map
 
+from rendezvousd.common.model import Grow, JobUid, OnDaemonLoss, Outcome, RoundUid, WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.command import was_run
-from rendezvousd.core.events import (
-    Event,
-    NodeReported,
-    OptionsChanged,
-    TimePassed,
-)
+from rendezvousd.core.events import Event, NodeReported, OptionsChanged, TimePassed
 from rendezvousd.core.explain import explain
 from rendezvousd.core.health import BUILT_IN
 from rendezvousd.core.machine import step, wakes_at
-from rendezvousd.core.model import (
-    CauseKind,
-    Grow,
-    Job,
-    JobUid,
-    Node,
-    NodeCounts,
-    NodeUid,
-    OfferState,
-    OnDaemonLoss,
-    Outcome,
-    Round,
-    RoundUid,
-    Seat,
-    SitOut,
-    WorkerGroupPhase,
-)
+from rendezvousd.core.model import CauseKind, Job, Node, NodeCounts, NodeUid, OfferState, Round, Seat, SitOut
 from tests.report_records import Evidence, ReportRecords, RoundRecord
 
 

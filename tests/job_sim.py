@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Grow, JobUid, WorkerGroupPhase
 from rendezvousd.core.assignment import DesiredState, active_round_uid, desired_state, hang_check
 from rendezvousd.core.command import Command
 from rendezvousd.core.events import (
@@ -24,19 +25,7 @@ from rendezvousd.core.events import (
 )
 from rendezvousd.core.explain import explain
 from rendezvousd.core.machine import step, wakes_at
-from rendezvousd.core.model import (
-    Ending,
-    Failure,
-    Grow,
-    Job,
-    JobSpec,
-    JobUid,
-    NodeReport,
-    NodeSpec,
-    NodeUid,
-    Round,
-    WorkerGroupPhase,
-)
+from rendezvousd.core.model import Ending, Failure, Job, JobSpec, NodeReport, NodeSpec, NodeUid, Round
 from rendezvousd.core.rules.admit import Instance, found, in_the_way, instance, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing
 from tests.fake_node import LIVE, DaemonMessage, FakeNode

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.model import Grow, RoundUid, WorkerGroupPhase
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -22,18 +23,7 @@ from rendezvousd.core.events import (
     StreamBroke,
     TimePassed,
 )
-from rendezvousd.core.model import (
-    LONG_AGO_S,
-    CauseKind,
-    Grow,
-    Job,
-    JobSpec,
-    NodeReport,
-    NodeUid,
-    RoundUid,
-    Seat,
-    WorkerGroupPhase,
-)
+from rendezvousd.core.model import LONG_AGO_S, CauseKind, Job, JobSpec, NodeReport, NodeUid, Seat
 
 ENDS = (
     WorkerGroupPhase.SUCCEEDED,

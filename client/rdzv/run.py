@@ -6,9 +6,9 @@ import os
 import signal
 import sys
 import time
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE, in_style
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -175,6 +175,13 @@ async def _write_outcome(path: str, code: int, console: Console) -> None:
     except (OSError, TimeoutError) as error:
         reason = messages.problem(error) or "the file system does not respond"
         console.log(LogLine(Topic.WARN, messages.no_outcome_file(path, reason)), time.monotonic())
+
+
+def in_style(code: int, style: Literal["rdzvrun", "torchrun"]) -> int:
+    """Return the exit code in the style of `--exit-codes`. torchrun's codes are 0, 1 and, for usage, 2."""
+    if style == "torchrun" and code not in (0, USAGE):
+        return 1
+    return code
 
 
 if __name__ == "__main__":

@@ -26,11 +26,11 @@ def create_handler(params: Any) -> Any:
 
     The handler connects to a daemon at its first rendezvous.
     """
-    from rdzv.node.agent.exit_codes import USAGE
     from rdzv.torch_agent.exits import failed
     from rdzv.torch_agent.handler import Handler
     from rdzv.torch_agent.settings import settings
     from rdzv.torch_agent.torch_internals import entry_digest, launch_config
+    from rendezvousd.common.exit_codes import USAGE
 
     try:
         return Handler(settings(params, launch_config(), entry_digest()))

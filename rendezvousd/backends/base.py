@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Protocol
 
-from rendezvousd.core.model import Job, JobUid
+from rendezvousd.common.model import JobUid
+from rendezvousd.core.model import Job
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

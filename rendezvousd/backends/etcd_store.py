@@ -16,7 +16,7 @@ from rendezvousd.backends.etcd import DEFAULT_PREFIX, OPERATIONS_MAX, LeaderKey,
 from rendezvousd.backends.etcd_client import EtcdClient, prefix_end
 from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdUnknown, Trouble
 from rendezvousd.backends.etcd_order import OrderedWrites
-from rendezvousd.core.model import JobUid
+from rendezvousd.common.model import JobUid
 
 # Keys that are read at a time: as many as fit into PAGE_BYTES if all are as large as the largest so far. Values have at
 # most half a megabyte, and large ones may follow small ones.

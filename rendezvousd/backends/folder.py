@@ -15,9 +15,10 @@ from dataclasses import dataclass
 
 from rendezvousd.backends.base import Stored
 from rendezvousd.backends.folder_state import Tables
+from rendezvousd.common.model import JobUid
 from rendezvousd.core import record_reader, record_writer, records
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job, JobUid
+from rendezvousd.core.model import Job
 
 log = logging.getLogger(__name__)
 

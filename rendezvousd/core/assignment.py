@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-import enum
 from typing import TypeAlias
 
 from msgspec import Struct
 
+from rendezvousd.common.exit_codes import USAGE
+from rendezvousd.common.model import NO_ROUND, Grow, RoundUid, WaitReason
 from rendezvousd.core.command import NOT_RUN, was_run
-from rendezvousd.core.exit_codes import USAGE
-from rendezvousd.core.model import NO_ROUND, Departure, Ending, Grow, Job, Node, NodeUid, Round, RoundUid, Seat
+from rendezvousd.core.model import Departure, Ending, Job, Node, NodeUid, Round, Seat
 from rendezvousd.core.rules import ending, growth, peers, recover, sealing, worker_lease
 from rendezvousd.core.rules.admit import DAEMON
-
-
-class Wait(enum.Enum):
-    GATHERING = "gathering"
-    RECOVERING = "recovering"
-    SPARE = "spare"
-    GROWING = "growing"
-    COOLDOWN = "cooldown"
 
 
 class Assigned(Struct, frozen=True):
@@ -28,7 +20,7 @@ class Assigned(Struct, frozen=True):
 
 
 class Waiting(Struct, frozen=True):
-    reason: Wait
+    reason: WaitReason
     left_s: float | None  # until the next decision; None: no limit
 
 
@@ -61,9 +53,9 @@ def desired_state(job: Job, uid: NodeUid, now: float) -> DesiredState:
     if round_ is not None and uid in round_.index and uid not in round_.given_up:
         return Assigned(round_, round_.seats[round_.index[uid]])
     if node is not None and node.cooling_until_at is not None:
-        return _until(Wait.COOLDOWN, node.cooling_until_at, now)
+        return _until(WaitReason.COOLDOWN, node.cooling_until_at, now)
     if node is not None and node.unfit:
-        return Waiting(Wait.COOLDOWN, None)
+        return Waiting(WaitReason.COOLDOWN, None)
     return next_decision(job, now)
 
 
@@ -76,19 +68,19 @@ def waits_like_all(job: Job, node: Node) -> bool:
 def next_decision(job: Job, now: float) -> Waiting:
     """Return what a node without a seat waits for, and when the daemon decides next."""
     if job.recovering is not None:
-        return _until(Wait.RECOVERING, recover.due_at(job), now)
+        return _until(WaitReason.RECOVERING, recover.due_at(job), now)
     if job.running is None:
         due_at = ending.too_few_due_at(job)
         due_at = (
             due_at if due_at is not None else job.hold_until_at or worker_lease.due_at(job) or sealing.seal_due_at(job)
         )
-        return _until(Wait.GATHERING, due_at, now)
+        return _until(WaitReason.GATHERING, due_at, now)
     if job.spec.grow is Grow.NEVER or not growth.has_room(job) or (job.spec.unit > 1 and not growth.joining(job)):
-        return Waiting(Wait.SPARE, None)
-    return _until(Wait.GROWING, growth.growth_due_at(job), now)
+        return Waiting(WaitReason.SPARE, None)
+    return _until(WaitReason.GROWING, growth.growth_due_at(job), now)
 
 
-def _until(reason: Wait, due_at: float | None, now: float) -> Waiting:
+def _until(reason: WaitReason, due_at: float | None, now: float) -> Waiting:
     return Waiting(reason, None if due_at is None else max(0.0, due_at - now))
 
 

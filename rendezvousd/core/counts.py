@@ -13,10 +13,11 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.health import BUILT_IN, unfit
 from rendezvousd.core.lease_math import pace
-from rendezvousd.core.model import NO_PROMISE, Job, Node, NodeCounts, NodeUid, OfferState, SitOut, WorkerGroupPhase
+from rendezvousd.core.model import NO_PROMISE, Job, Node, NodeCounts, NodeUid, OfferState, SitOut
 
 
 def holds_seat(job: Job, node: Node) -> bool:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from immutables import Map
 from msgspec import Struct
 
-from rendezvousd.core.hang import Collective, WorkerEvidence
+from rendezvousd.common.model import Collective, WorkerEvidence
 
 # A worker that has made steps between this many pairs of checks is not waited for. One pair proves nothing: its phase
 # may have ended between the replies of two nodes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from rendezvousd.common.model import ALONE, COLLECTIVE, NO_PROGRESS, NO_RETRY, OOM, SPAWN, WENT_BACK
 from rendezvousd.core.model import Failure
 
 # Linux numbers, as in signal(7). The core cannot ask the operating system, and nodes may run on another one.
@@ -27,27 +28,11 @@ NAMES = {
     25: "SIGXFSZ",
     31: "SIGSYS",
 }
-# Kind of a failure whose worker could not be started. The node is the reason.
-SPAWN = "spawn"
-# Kind of a failure that another start would repeat. The job ends even if it has restarts left.
-NO_RETRY = "no-retry"
-# Kind of a failure after several rounds in a row without a greater step. It ends the job in the same way.
-NO_PROGRESS = "no-progress"
-# Kind of a failure whose worker began at an earlier step than the job had reached. It ends the job too.
-WENT_BACK = "went-back"
 OPTIONS = {
     NO_RETRY: " (--no-retry-exit-codes)",
     NO_PROGRESS: ", again without progress (--no-progress-restarts)",
     WENT_BACK: " (--on-step-loss=fail)",
 }
-# Kind of a failure whose worker lives, but cannot finish a collective.
-COLLECTIVE = "collective"
-# Kind of a failure whose worker lost its peers because they had finished. Nothing is wrong with them or the network.
-ALONE = "alone"
-# Kind of a failure for which learned imports may be the reason. The nodes do without them, and no restart is used.
-PRELOAD = "preload"
-# Kind of a failure whose worker made no progress, and was killed.
-HUNG = "hung"
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
 _NCCL_TIMEOUT = re.compile(
@@ -80,6 +65,6 @@ def describe_end(failure: Failure) -> str:
         why = ": a peer had finished"
     if not failure.signal:
         return f"exited with code {failure.exit_code}{why}"
-    if failure.kind == "oom":
+    if failure.kind == OOM:
         return "was killed: out of memory"
     return f"was killed by {NAMES.get(failure.signal, f'signal {failure.signal}')}{why}"

@@ -6,10 +6,11 @@ import enum
 from collections.abc import Iterable
 from heapq import nsmallest
 
+from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.core import shape
 from rendezvousd.core.differences import duration
-from rendezvousd.core.model import Job, Node, OfferState, Outcome, Recovery, Round
+from rendezvousd.core.model import Job, Node, OfferState, Recovery, Round
 from rendezvousd.core.rules import ending, growth, health, recover, resize, sealing, work, worker_lease
 
 

@@ -21,73 +21,12 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from rendezvousd.common.model import FRAMES, Collective, WorkerEvidence
+
 # The names of the process group of all workers. Each worker belongs to it, also if its recorder has no entry of it.
 WORLD = ("0", "0 nccl")
 ON_GPU = " nccl"  # the end of the name of a group whose collectives run on GPUs
 STOPPED, UNINTERRUPTIBLE, TRACED = "T", "D", "t"  # process states
-# Python files whose functions wait for other workers.
-COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")
-# Places of files that a user has not written.
-LIBRARIES = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen ")
-# Innermost frames that are compared. The outer ones are mostly the same.
-FRAMES = 6
-
-
-class Collective(Struct, frozen=True, kw_only=True):
-    """The last collective that a worker has called in a process group."""
-
-    group: str
-    number: int
-    name: str  # with the sizes of its data
-    pending: bool = False
-
-
-class WorkerEvidence(Struct, frozen=True, kw_only=True):
-    """What one worker does."""
-
-    rank: int
-    local_rank: int = 0
-    pid: int = 0
-    idle_s: float = 0.0  # since its last progress; 0: it has never reported any
-    limit_s: float = 0.0  # how long it may make no progress; 0: no limit
-    process_state: str = ""  # as in /proc; empty: unknown
-    moves_data: bool = False
-    stack: tuple[str, ...] = ()  # innermost frame first; empty: unknown
-    collectives: tuple[Collective, ...] = ()
-    answers: bool = False  # `collectives` is known
-    no_stack: str = ""  # why `stack` is empty
-    is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
-    steps: int = 0  # grows with its steps
-
-    @property
-    def has_pending(self) -> bool:
-        """Whether it has called a collective that has not finished."""
-        return any(it.pending for it in self.collectives)
-
-    @property
-    def waits(self) -> bool:
-        """Whether it waits for other workers."""
-        return self.has_pending or any(file in frame for frame in self.stack[:FRAMES] for file in COLLECTIVE_FILES)
-
-    @property
-    def is_known(self) -> bool:
-        """Whether it is known what it does."""
-        return self.answers or bool(self.stack)
-
-    @property
-    def place(self) -> str:
-        """The innermost frame in the user's own code; empty: unknown."""
-        own = (frame for frame in self.stack if not any(path in frame for path in LIBRARIES))
-        return _short(next(own, self.stack[0] if self.stack else ""))
-
-
-class Hang(Struct, frozen=True, kw_only=True):
-    """What a node reports of workers that may hang."""
-
-    suspected: bool = False  # a worker has made no progress for longer than its limit
-    check: int = 0  # the last check that it has replied to
-    workers: tuple[WorkerEvidence, ...] = ()
-    no_progress: bool = False  # if the round breaks, more restarts would not help
 
 
 class Culprit(Struct, frozen=True):
@@ -207,9 +146,3 @@ def _by_group(workers: Sequence[WorkerEvidence]) -> dict[str, dict[int, Collecti
         for call in it.collectives:
             groups[call.group][it.rank] = call
     return groups
-
-
-def _short(frame: str) -> str:
-    """Return a frame with the name of its file instead of the whole path."""
-    name, _, file = frame.partition(" (")
-    return f"{name} ({file.rpartition('/')[2]}" if file else frame

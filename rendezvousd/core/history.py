@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Outcome
 from rendezvousd.core import shape
 from rendezvousd.core.events import (
     CloseRequested,
@@ -18,7 +19,7 @@ from rendezvousd.core.events import (
     OptionsChanged,
     RestartRequested,
 )
-from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Outcome, Round
+from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Round
 from rendezvousd.core.rules.admit import DAEMON
 from rendezvousd.core.rules.steering import describe
 

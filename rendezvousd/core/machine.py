@@ -7,6 +7,8 @@ expired waits, the root cause of a broken round, the end of the job, growth, sea
 from __future__ import annotations
 
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -19,16 +21,7 @@ from rendezvousd.core.events import (
     StreamBroke,
     TimePassed,
 )
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, DRAINED
-from rendezvousd.core.model import (
-    Cause,
-    CauseKind,
-    Departure,
-    Ending,
-    Job,
-    NodeReport,
-    Outcome,
-)
+from rendezvousd.core.model import Cause, CauseKind, Departure, Ending, Job, NodeReport
 from rendezvousd.core.rules import (
     agreed_stop,
     ending,

@@ -14,46 +14,29 @@ from typing import NewType
 from immutables import Map
 from msgspec import Struct
 
+from rendezvousd.common.model import (
+    NO_ROUND,
+    Grow,
+    Hang,
+    Health,
+    JobUid,
+    JobWatermark,
+    OnDaemonLoss,
+    Outcome,
+    RoundUid,
+    StopPromise,
+    WorkerGroupPhase,
+)
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
-from rendezvousd.core.hang import Hang
-from rendezvousd.core.health import Health
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.work import JobWork, Work
 
 NodeUid = NewType("NodeUid", str)
-RoundUid = NewType("RoundUid", str)
-JobUid = NewType("JobUid", str)
 
-NO_ROUND = RoundUid("")
 # How far back an event is dated that happened at an unknown time under an earlier leader. Nodes report the true age of
 # their failures, which may be consequences of this event, and no failure waits this long for a daemon.
 LONG_AGO_S = 2.0**24
-
-
-class Grow(enum.Enum):
-    QUIET = "quiet"  # nodes that wait while a round runs are let in after the growth delay
-    POLITE = "polite"  # the same, but the workers save their state first (Agreed stop)
-    NOW = "now"
-    NEVER = "never"
-
-
-class OnDaemonLoss(enum.Enum):
-    CONTINUE = "continue"
-    STOP = "stop"
-
-
-class WorkerGroupPhase(enum.Enum):
-    """What a node reports of its processes of one round."""
-
-    STARTING = "starting"
-    RUNNING = "running"
-    SUCCEEDED = "succeeded"
-    FAILED = "failed"
-    STOPPING = "stopping"
-    STOPPED = "stopped"
-    LEASE_EXPIRED = "lease expired"
-    DRAINED = "drained"
 
 
 class JobSpec(Struct, frozen=True, kw_only=True):
@@ -156,25 +139,6 @@ class Offer(Struct, frozen=True, kw_only=True, gc=False):
     after: RoundUid
     address: str
     port: int
-
-
-class JobWatermark(Struct, frozen=True, kw_only=True):
-    """The greatest values that a node ever received or that the daemon read from one."""
-
-    job_uid: JobUid = JobUid("")
-    round: int = 0
-    round_uid: RoundUid = NO_ROUND
-    group_size: int = 0
-    restarts_used: int = 0
-    charged_round: int = 0
-    charged_round_uid: RoundUid = NO_ROUND
-
-
-class StopPromise(Struct, frozen=True):
-    """None of a node's workers gets past this call of should_stop() without the daemon's word."""
-
-    call: int  # counted from 1; 0: no promise
-    refusal: str = ""  # why its workers cannot stop by themselves
 
 
 NO_PROMISE = StopPromise(0)
@@ -439,13 +403,6 @@ class Round(Struct, frozen=True, kw_only=True):
     def cause(self) -> Cause | None:
         """Why the round broke, as far as it is known. None while it runs."""
         return self.causes[0] if self.causes else None
-
-
-class Outcome(enum.Enum):
-    SUCCEEDED = "succeeded"
-    FAILED = "failed"
-    CLOSED = "closed"
-    DRAINED = "drained"  # all its nodes were
 
 
 class Ending(Struct, frozen=True, kw_only=True):

@@ -1,28 +1,16 @@
-"""What workers have reported of their training. It decides nothing: people see it."""
+"""Find the slowest worker of a round. It decides nothing: people see it."""
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping
 
-from immutables import Map
 from msgspec import Struct
+
+from rendezvousd.common.model import Progress
 
 # A worker is named as slow if its steps take this much longer than the median. Less is noise.
 STRAGGLER_RATIO = 1.2
-
-
-class Progress(Struct, frozen=True, kw_only=True):
-    """The progress of one node's workers. Durations are in seconds."""
-
-    workers: int  # that have reported anything
-    step: int | None  # the last finished one, of the worker that is behind the others
-    idle_s: float  # since the last report, of the worker that has been silent the longest
-    step_s: float  # median time of the last steps; 0: unknown
-    slowest: int = 0  # the local rank with the longest steps
-    slowest_s: float = 0.0
-    phase: str = ""  # what a worker does instead of steps
-    facts: Mapping[str, str] = Map()
 
 
 class Straggler(Struct, frozen=True):

@@ -9,13 +9,12 @@ import msgspec
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import NO_ROUND, Health
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import offer_state, recompute
-from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import (
     LONG_AGO_S,
-    NO_ROUND,
     Cause,
     Ending,
     Job,

@@ -18,21 +18,17 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from rendezvousd.common.model import JobUid, JobWatermark, Outcome, RoundUid, WorkerGroupPhase
 from rendezvousd.core.model import (
     CauseKind,
     Departure,
     Failure,
     GrowthBackoff,
     JobSpec,
-    JobUid,
-    JobWatermark,
     MembershipEnd,
     NodeUid,
-    Outcome,
-    RoundUid,
     Seat,
     SitOut,
-    WorkerGroupPhase,
 )
 
 MAJOR, MINOR = 1, 2

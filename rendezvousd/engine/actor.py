@@ -19,15 +19,16 @@ from msgspec.structs import replace
 
 from rendezvousd.backends.base import Backend, Shared
 from rendezvousd.common import aio
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
+from rendezvousd.common.model import NO_ROUND, JobUid
 from rendezvousd.core.assignment import active_round_uid, urgent
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.errors import BadRequest, NoRoom, NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import Event, NodeLost, NodeReported, StreamBroke, TimePassed
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN, USAGE
 from rendezvousd.core.history import JobEvent
 from rendezvousd.core.kv import shown
 from rendezvousd.core.machine import step, step_in_crowd
-from rendezvousd.core.model import NO_ROUND, Job, JobUid, NodeReport, NodeUid
+from rendezvousd.core.model import Job, NodeReport, NodeUid
 from rendezvousd.core.rules import restored, slow_write, worker_lease
 from rendezvousd.core.rules.admit import Instance, found, instance, superseding, why_it_waits
 from rendezvousd.core.settings import Limits, Timing

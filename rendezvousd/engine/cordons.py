@@ -8,9 +8,9 @@ from collections.abc import Mapping
 import msgspec
 
 from rendezvousd.backends.base import Stores
+from rendezvousd.common.model import JobUid
 from rendezvousd.common.text import first_few
 from rendezvousd.core.errors import LimitExceeded, NotServed
-from rendezvousd.core.model import JobUid
 
 log = logging.getLogger("rendezvousd.cordons")
 

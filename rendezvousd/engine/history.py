@@ -14,9 +14,10 @@ from typing import TypeAlias
 
 from msgspec import Struct
 
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.events import Event
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
-from rendezvousd.core.model import CauseKind, Job, JobUid
+from rendezvousd.core.model import CauseKind, Job
 from rendezvousd.engine.timeline import Timeline
 
 EVENTS_MAX = 1000  # of one job

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Mapping
 
 from rendezvousd.backends.base import Shared
+from rendezvousd.common.model import Progress
 from rendezvousd.core.errors import NoSuchJob
 from rendezvousd.core.explain import WaitsFor, waits_for
 from rendezvousd.core.kv import shown
 from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.lookalikes import Lookalikes
 from rendezvousd.core.model import Job, NodeReport, NodeUid
-from rendezvousd.core.progress import Progress
 from rendezvousd.core.rules.admit import runs_another
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.cordons import Cordons

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from rendezvousd.core.model import Job, JobUid
+from rendezvousd.common.model import JobUid
+from rendezvousd.core.model import Job
 
 
 class Namespaces(Protocol):

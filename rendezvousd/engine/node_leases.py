@@ -9,9 +9,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from rendezvousd.common.model import Progress
 from rendezvousd.core.lease_math import Pace, grace_s
 from rendezvousd.core.model import NodeUid
-from rendezvousd.core.progress import Progress
 from rendezvousd.core.settings import Timing
 
 TICK_S = 0.1

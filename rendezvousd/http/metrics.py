@@ -19,9 +19,10 @@ from prometheus_client import (
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 import rendezvousd
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
 from rendezvousd.core.history import Activity, JobEventKind
-from rendezvousd.core.model import CauseKind, Job, OfferState, Outcome
+from rendezvousd.core.model import CauseKind, Job, OfferState
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.history import Recorded, Spent
 from rendezvousd.engine.leader_gate import LeaderGate

@@ -7,21 +7,16 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.protos import OUTCOME_NAMES
 from rendezvousd.engine.history import Recorded, Spent
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}
-OUTCOMES = {
-    pb.OUTCOME_SUCCEEDED: "succeeded",
-    pb.OUTCOME_FAILED: "failed",
-    pb.OUTCOME_CLOSED: "closed",
-    pb.OUTCOME_DRAINED: "drained",
-}
 
 
 def job(view: pb.JobView) -> dict[str, Any]:
     """Return a job without its nodes."""
-    ended = OUTCOMES.get(view.ended.outcome, "ended") if view.HasField("ended") else ""
+    ended = OUTCOME_NAMES.get(view.ended.outcome, "ended") if view.HasField("ended") else ""
     return {
         "id": view.run_id,
         "uid": view.job_uid,

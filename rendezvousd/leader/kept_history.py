@@ -21,9 +21,10 @@ import msgspec
 from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.history import Activity, JobEvent
-from rendezvousd.core.model import Job, JobUid
+from rendezvousd.core.model import Job
 from rendezvousd.engine.history import NO_STEP, Doing, History, JobHistory, Recorded
 
 log = logging.getLogger("rendezvousd.kept_history")

@@ -17,10 +17,11 @@ from msgspec.structs import replace
 from rendezvousd.backends.base import Stored
 from rendezvousd.common import aio
 from rendezvousd.common.hints import CALL_S, HINTS_PER_S, Hint, call_name, is_call_to, job_tag
+from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import Config
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
-from rendezvousd.core.model import Job, JobUid, Node, NodeUid
+from rendezvousd.core.model import Job, Node, NodeUid
 from rendezvousd.core.records import RecordError
 from rendezvousd.core.rules import hand_over
 from rendezvousd.engine.actor import Engine

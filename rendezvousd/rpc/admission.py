@@ -21,10 +21,9 @@ from rendezvousd.common import aio
 from rendezvousd.core.errors import NoRoom
 from rendezvousd.core.settings import Limits
 from rendezvousd.logging_setup import LineLimit
-from rendezvousd.rpc.convert import peer_host
 from rendezvousd.rpc.permissions import Permissions
 from rendezvousd.rpc.refused_nodes import RefusedNodes
-from rendezvousd.rpc.shared_port import real_peer
+from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.status import status_text
 
 log = logging.getLogger(__name__)

@@ -13,9 +13,9 @@ from typing import Any, TypeAlias
 import grpc
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.command import OTHER_COMMAND, Command
 from rendezvousd.core.errors import BadRequest, Forbidden, NoRoom, NotLeader, NotServed
-from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import NodeReport, NodeUid
 from rendezvousd.core.settings import Limits
@@ -26,16 +26,13 @@ from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.batches import Batches
-from rendezvousd.rpc.convert import Specs, peer_host, read_report, read_spec
-from rendezvousd.rpc.health import read_health
-from rendezvousd.rpc.peers import read_replies
+from rendezvousd.rpc.convert import read_end, read_report
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
-from rendezvousd.rpc.progress import read_end
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
-from rendezvousd.rpc.shared_port import real_peer
+from rendezvousd.rpc.shared_port import peer_host, real_peer
+from rendezvousd.rpc.spec import Specs, read_spec
 from rendezvousd.rpc.startups import note_startup
 from rendezvousd.rpc.status import refusals, status_text
-from rendezvousd.rpc.work import read_work
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -157,13 +154,8 @@ class JoinStream:
         report = read_report(state, self._specs, engine.limits, self._host)
         if state.HasField("spec"):
             self._meet(report, may_host=state.spec.may_host)
-        reached = read_replies(state) if state.HasField("peers") else None
-        work = read_work(state.work) if state.HasField("work") else None
-        hosts = self._renderer.hosting.stays_with(report)
-        if reached is not None or work is not None or hosts:
-            report = replace(report, reached=reached, work=work, hosts_daemon=hosts)
-        if state.HasField("health"):
-            report = replace(report, health=read_health(state.health))
+        if self._renderer.hosting.stays_with(report):
+            report = replace(report, hosts_daemon=True)
         if log.isEnabledFor(logging.DEBUG):
             log.debug("node %s reports: %s", report.name, describe(report), extra={"run_id": self.run_id})
         self._seq = state.seq.to_bytes(SEQ_BYTES, "little")

@@ -16,10 +16,10 @@ from rendezvousd.core.events import CloseRequested, NodeRemoved, OptionsChanged,
 from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
-from rendezvousd.rpc.convert import DURATION_MAX_S, cut, peer_host
+from rendezvousd.rpc.bounds import DURATION_MAX_S, cut
 from rendezvousd.rpc.permissions import may_see
-from rendezvousd.rpc.shape import check_shape
-from rendezvousd.rpc.shared_port import real_peer
+from rendezvousd.rpc.shared_port import peer_host, real_peer
+from rendezvousd.rpc.spec import check_shape
 from rendezvousd.rpc.stacks import get_stacks
 from rendezvousd.rpc.startups import get_startups
 from rendezvousd.rpc.status import refusals

@@ -14,7 +14,7 @@ import grpc
 
 from rendezvousd import legacy
 from rendezvousd.core.errors import Forbidden
-from rendezvousd.rpc.convert import peer_host
+from rendezvousd.rpc.shared_port import peer_host
 from rendezvousd.rpc.tokens import LOOK_S, WORKER, Grant, Tokens
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]

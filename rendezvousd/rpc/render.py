@@ -9,15 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
-from rendezvousd.core.assignment import (
-    Assigned,
-    Wait,
-    Waiting,
-    active_round_uid,
-    desired_state,
-    hang_check,
-    waits_like_all,
-)
+from rendezvousd.common.model import WaitReason
+from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state, hang_check, waits_like_all
 from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
@@ -27,9 +20,7 @@ from rendezvousd.core.rules.admit import why_it_waits
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.engine.waiting import Waiter
-from rendezvousd.rpc.peers import add_check
-from rendezvousd.rpc.replies import last_cause_pb, set_seat, status_pb, watermark_pb
-from rendezvousd.rpc.work import add_work
+from rendezvousd.rpc.replies import add_check, add_work, last_cause_pb, set_seat, status_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # `seq` (field 31, fixed64) comes last.
@@ -182,7 +173,7 @@ class Renderer:
             set_seat(message.assigned, it.seat)
         else:
             message = status_pb(it, job.spec.max_restarts, engine.term)
-        if isinstance(it, Waiting) and it.reason is Wait.SPARE:
+        if isinstance(it, Waiting) and it.reason is WaitReason.SPARE:
             # replaces the explanation for all nodes
             message.explain = explain_spare(job, engine.now(), moves=self.hosting.moves)
         if node is not None and node.drain is not None and node.drain.removed and node.leaving is None:

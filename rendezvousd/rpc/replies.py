@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from rendezvousd.common.model import JobWatermark
+from rendezvousd.common.protos import OUTCOME_NUMBERS, WAIT_NUMBERS
 from rendezvousd.core import model
-from rendezvousd.core.assignment import Assigned, DesiredState, Wait, Waiting
-from rendezvousd.core.model import CauseKind, Departure, Ending, Failure, Outcome
+from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
+from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
+from rendezvousd.core.rules import peers
+from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 CAUSES = {
@@ -23,24 +27,11 @@ CAUSES = {
     CauseKind.RESTART_REQUESTED: pb.RESTART_REQUESTED,
     CauseKind.HARDWARE: pb.HARDWARE,
 }
-WAITS = {
-    Wait.GATHERING: pb.GATHERING,
-    Wait.SPARE: pb.SPARE,
-    Wait.RECOVERING: pb.RECOVERING,
-    Wait.GROWING: pb.GROWING,
-    Wait.COOLDOWN: pb.COOLDOWN,
-}
-OUTCOMES = {
-    Outcome.SUCCEEDED: pb.OUTCOME_SUCCEEDED,
-    Outcome.FAILED: pb.OUTCOME_FAILED,
-    Outcome.CLOSED: pb.OUTCOME_CLOSED,
-    Outcome.DRAINED: pb.OUTCOME_DRAINED,
-}
 
 U32_MAX = 2**32 - 1
 
 
-def watermark_pb(watermark: model.JobWatermark, job_uid: str) -> pb.JobWatermark:
+def watermark_pb(watermark: JobWatermark, job_uid: str) -> pb.JobWatermark:
     return pb.JobWatermark(
         job_uid=job_uid,
         round=watermark.round,
@@ -83,7 +74,7 @@ def _failure_pb(failure: Failure) -> pb.Failure:
 
 
 def ended_pb(ending: Ending) -> pb.Ended:
-    message = pb.Ended(outcome=OUTCOMES[ending.outcome], exit_code=ending.exit_code, may_exit=ending.may_exit)
+    message = pb.Ended(outcome=OUTCOME_NUMBERS[ending.outcome], exit_code=ending.exit_code, may_exit=ending.may_exit)
     if ending.cause is not None:
         message.root_cause.CopyFrom(cause_pb(ending.cause, final=True))
     return message
@@ -108,7 +99,7 @@ def status_pb(desired_state: DesiredState, max_restarts: int, generation: str) -
 
 def waiting_pb(waiting: Waiting) -> pb.Waiting:
     left_ms = 0 if waiting.left_s is None else min(max(1, int(waiting.left_s * 1000)), U32_MAX)
-    return pb.Waiting(reason=WAITS[waiting.reason], left_ms=left_ms)
+    return pb.Waiting(reason=WAIT_NUMBERS[waiting.reason], left_ms=left_ms)
 
 
 def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Assigned:
@@ -133,3 +124,24 @@ def set_seat(assigned: pb.Assigned, seat: model.Seat) -> None:
     """Set the fields of an assignment that differ between members."""
     assigned.group_rank, assigned.first_rank, assigned.slots = seat.group_rank, seat.first_rank, seat.slots
     assigned.role_first_rank, assigned.role_world_size = seat.role_first_rank, seat.role_world_size
+
+
+def add_work(message: pb.DesiredState, job: model.Job) -> None:
+    """Add what all nodes must know of the job's work."""
+    if job.work.change is not None:
+        message.work.asks = True
+    if job.counts.holders:
+        message.work.state_is_held = True
+    if (reached := job.work.reached) is not None:
+        message.work.reached.CopyFrom(pb.Reached(round=reached.round, step=reached.step))
+    if text := went_back(job):
+        message.work.went_back = text
+
+
+def add_check(message: pb.DesiredState, job: model.Job) -> None:
+    """Add the job's check to a message, if it has one."""
+    if (wanted := peers.wanted(job)) is not None:
+        nodes, offers = wanted
+        message.peer_check.node_uids.extend(nodes)
+        for offer in offers:
+            message.peer_check.offers.add(offer_id=offer.offer_id, address=offer.address, port=offer.port)

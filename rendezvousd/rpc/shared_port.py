@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
+from urllib.parse import unquote
 
 from rendezvousd.common import aio
 
@@ -96,3 +97,9 @@ async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> N
 def _name(host: str, port: int) -> str:
     host = host.removeprefix("::ffff:")
     return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
+
+
+def peer_host(peer: str) -> str:
+    """Return the address in gRPC's name of a peer, without the port. Empty: it has none."""
+    family, _, rest = unquote(real_peer(peer)).partition(":")
+    return rest.rpartition(":")[0].strip("[]") if family in ("ipv4", "ipv6") else ""

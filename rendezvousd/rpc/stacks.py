@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from rendezvousd.common.protos import evidence_pb
 from rendezvousd.core.errors import NotRunning
 from rendezvousd.core.events import StacksRequested
-from rendezvousd.core.hang import WorkerEvidence
 from rendezvousd.core.rules import hangs
 from rendezvousd.engine.actor import Engine
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -30,24 +30,3 @@ async def get_stacks(engine: Engine, run_id: str) -> pb.GetStacksReply:
         await asyncio.sleep(POLL_S)
         round_ = engine.job_entry(run_id).job.running
     raise NotRunning(f"job {run_id!r} has no running round")
-
-
-def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
-    return pb.WorkerEvidence(
-        rank=it.rank,
-        local_rank=it.local_rank,
-        pid=it.pid,
-        idle_ms=round(it.idle_s * 1000),
-        limit_ms=round(it.limit_s * 1000),
-        process_state=it.process_state,
-        moves_data=it.moves_data,
-        stack=it.stack,
-        collectives=[
-            pb.Collective(group=call.group, number=call.number, name=call.name, pending=call.pending)
-            for call in it.collectives
-        ],
-        answers=it.answers,
-        no_stack=it.no_stack,
-        is_awaited=it.is_awaited,
-        steps=it.steps,
-    )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.convert import NUMBER_MAX, cut
+from rendezvousd.rpc.bounds import NUMBER_MAX, cut
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 NODES_MAX = 100

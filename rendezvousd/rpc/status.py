@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 
 from rendezvousd.core import errors
-from rendezvousd.rpc.convert import cut
+from rendezvousd.rpc.bounds import cut
 
 CODES: dict[type[errors.Refusal], grpc.StatusCode] = {
     errors.NotLeader: grpc.StatusCode.UNAVAILABLE,

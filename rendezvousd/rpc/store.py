@@ -19,9 +19,9 @@ import grpc
 from rendezvousd import legacy
 from rendezvousd.backends.base import Stores
 from rendezvousd.common import aio
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
-from rendezvousd.core.model import JobUid
 from rendezvousd.rpc.durable import Durable
 from rendezvousd.rpc.status import refusals
 from rendezvousd.rpc.store_writes import StoreWrites

@@ -8,10 +8,10 @@ import secrets
 from collections.abc import Mapping
 
 from rendezvousd.backends.base import Stores
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import BadRequest, NoRoom, StoreLost
 from rendezvousd.core.kv import ITEM_BYTES, KvLimits
 from rendezvousd.core.kv_journal import WRITES
-from rendezvousd.core.model import JobUid
 
 log = logging.getLogger(__name__)
 

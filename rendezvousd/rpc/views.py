@@ -16,19 +16,18 @@ from weakref import WeakKeyDictionary
 
 from immutables import Map
 
+from rendezvousd.common.model import Progress
+from rendezvousd.common.protos import PHASE_NUMBERS, progress_pb
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
-from rendezvousd.core.progress import Progress, Straggler, straggler
+from rendezvousd.core.progress import Straggler, straggler
 from rendezvousd.core.rules import growth
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
-from rendezvousd.rpc.convert import PHASE_NUMBERS
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
-from rendezvousd.rpc.health import health_warning, why_unfit
-from rendezvousd.rpc.progress import progress_pb
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -215,8 +214,8 @@ def _nodes_view(
             address=node.offer.address if node.offer is not None else "",
             silent_ms=int(silent_s * 1000),
             state_ms=int((engine.now() - node.state_at) * 1000),
-            unfit=why_unfit(node),
-            health_warning=health_warning(job, node),
+            unfit=_why_unfit(node),
+            health_warning=_health_warning(job, node),
             domain=node.domain,
         )
         if job.running is not None and (rank := index.get(node.uid)) is not None:
@@ -275,3 +274,16 @@ def _varint(number: int) -> bytes:
         number >>= 7
     digits.append(number)
     return bytes(digits)
+
+
+def _why_unfit(node: Node) -> str:
+    """Return why a node gets no seat, with what has happened to its GPUs in its last round. Empty: it is fit."""
+    return "; ".join(filter(None, (node.unfit, node.health.event))) if node.unfit and node.health is not None else ""
+
+
+def _health_warning(job: Job, node: Node) -> str:
+    """Return what is wrong with a node, apart from what makes it unfit."""
+    if node.health is None:
+        return ""
+    ignored = (it.text for it in node.health.findings if it.check in job.distrusted)
+    return "; ".join(filter(None, (*ignored, node.health.warning, "" if node.unfit else node.health.event)))

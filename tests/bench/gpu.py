@@ -10,9 +10,10 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import JobUid, RoundUid
 from rendezvousd.core.events import NodeLost, NodeReported
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import JobSpec, JobUid, NodeReport, NodeSpec, NodeUid, Offer, RoundUid
+from rendezvousd.core.model import JobSpec, NodeReport, NodeSpec, NodeUid, Offer
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits
 from tests.bench.harness import BenchFailed, command_path, scenario

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.e2e.harness import ask
 from tests.paths import python_path

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess
 from tests.e2e.speaking import SPEAKER
 from tests.ports import free_port

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from rendezvousd.core.exit_codes import DRAINED
+from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.e2e.harness import ALL_AT_FIRST, JobHarness, LauncherProcess, ask
 

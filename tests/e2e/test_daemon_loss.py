@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from tests.daemon import DaemonProcess
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, TrainingRound, frozen, until
 from tests.etcd import etcd

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import JobHarness
 from tests.e2e.speaking import SPEAKER, out_of, start
 

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from rendezvousd.core.exit_codes import DRAINED
+from rendezvousd.common.exit_codes import DRAINED
 from tests.e2e.harness import JobHarness, LauncherProcess, until
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 from tests.chaos import sandbox
 from tests.e2e.test_moving_daemon import Site
 

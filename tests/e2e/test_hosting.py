@@ -9,7 +9,7 @@ import threading
 import pytest
 from torch.distributed import TCPStore
 
-from rdzv.node.agent.exit_codes import USAGE
+from rendezvousd.common.exit_codes import USAGE
 from tests.e2e.harness import JobHarness, LauncherProcess
 from tests.ports import free_port
 

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
 from rdzv.node.processes.facts import SpawnerEnded, WorkerExited
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.chaos import sandbox
 from tests.e2e.harness import TOGETHER, JobHarness
 from tests.e2e.named_hosts import named_hosts

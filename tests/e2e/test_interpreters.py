@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import rdzv.bare
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import TOGETHER, JobHarness
 from tests.slow import slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rendezvousd.core.exit_codes import DRAINED
+from rendezvousd.common.exit_codes import DRAINED
 from tests.chaos import sandbox
 from tests.e2e.harness import WORKERS, JobHarness
 from tests.e2e.named_hosts import named_hosts

@@ -15,8 +15,8 @@ import pytest
 from rdzv.net.arbiters import Etcd, parse_place
 from rdzv.net.endpoints import parse_endpoints
 from rdzv.net.resolver import Resolver
-from rdzv.node.agent.exit_codes import DRAINED, USAGE
 from rdzv.node.hosting.etcd_or_daemon import is_etcd
+from rendezvousd.common.exit_codes import DRAINED, USAGE
 from tests.e2e.harness import STAND_IN, WORKERS, frozen, until
 from tests.etcd import etcd
 from tests.ports import free_port

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, until
 from tests.paths import ROOT
 from tests.ports import free_port

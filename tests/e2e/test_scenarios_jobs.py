@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from rdzv.node.agent.exit_codes import USAGE
+from rendezvousd.common.exit_codes import USAGE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests import needs
 from tests.e2e.harness import ALL_AT_FIRST, RDZVRUN, JobHarness, LauncherProcess, TrainingRound, frozen, until

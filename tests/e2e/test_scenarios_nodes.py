@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import HASTY, TOGETHER, JobHarness, TrainingRound, frozen, until
 from tests.ports import free_port
 from tests.proxy import threaded_proxy

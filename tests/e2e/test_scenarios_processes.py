@@ -11,7 +11,7 @@ from contextlib import suppress
 import psutil
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness
 
 # rdzvrun with a bug in a callback, which a signal triggers

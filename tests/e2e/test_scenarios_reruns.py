@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
 from tests.ports import free_port
 from tests.proxy import threaded_proxy

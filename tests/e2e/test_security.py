@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from rdzv.net import credentials
-from rdzv.node.agent.exit_codes import USAGE
+from rendezvousd.common.exit_codes import USAGE
 from tests.certificates import make_certificates
 from tests.chaos import sandbox
 from tests.e2e.harness import LIMIT_S, RDZVRUN, STAND_IN, TOGETHER, WITH_STORE, JobHarness

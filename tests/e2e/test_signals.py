@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from rdzv.run import STOPPED_BY
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
 from rendezvousd.core.settings import Timing
 from tests.e2e.harness import RDZVRUN, STAND_IN, JobHarness, LauncherProcess, frozen
 from tests.e2e.processes_harness import state

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import rendezvousd
-from rdzv.node.agent.exit_codes import USAGE
+from rendezvousd.common.exit_codes import USAGE
 from tests.e2e.harness import WITH_STORE, JobHarness, until
 from tests.etcd import etcd
 from tests.ports import free_port

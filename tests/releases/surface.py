@@ -145,7 +145,8 @@ def http():
 
 
 def exit_codes():
-    for name in ("rendezvousd.core.exit_codes", f"{NODE}.agent.exit_codes", "rendezvousd.cli"):
+    released = ("rendezvousd.core.exit_codes", "rdzv.agent.exit_codes")  # up to 0.3
+    for name in (*(released if NODE == "rdzv" else ("rendezvousd.common.exit_codes",)), "rendezvousd.cli"):
         yield from (f"exit {key} = {it}" for key, it in vars(import_module(name)).items() if type(it) is int)
     yield from (f"exit rdzvctl {it.name} = {it.value}" for it in import_module("rdzv.operator.failures").ExitCode)
 

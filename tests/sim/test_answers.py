@@ -7,8 +7,9 @@ import asyncio
 
 import pytest
 
+from rendezvousd.common.model import OnDaemonLoss
 from rendezvousd.core.events import RestartRequested
-from rendezvousd.core.model import JobSpec, OnDaemonLoss
+from rendezvousd.core.model import JobSpec
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ANSWER_A_NODE_S, SMALL_MAX
 from tests.sim.test_engine import SimNode, beating, engine_running

@@ -12,23 +12,12 @@ from msgspec.structs import replace
 
 from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import JobWatermark, OnDaemonLoss, RoundUid, WorkerGroupPhase
 from rendezvousd.core import lease_math
 from rendezvousd.core.assignment import DesiredState, desired_state
 from rendezvousd.core.errors import NoSuchJob, NotLeader, RoundOver, StillLearning, StoreLost
 from rendezvousd.core.events import CloseRequested, RestartRequested
-from rendezvousd.core.model import (
-    Job,
-    JobSpec,
-    JobWatermark,
-    NodeReport,
-    NodeSpec,
-    NodeUid,
-    Offer,
-    OnDaemonLoss,
-    RoundUid,
-    WorkerGroupPhase,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import NodeLease

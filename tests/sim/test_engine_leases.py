@@ -8,32 +8,15 @@ import random
 import pytest
 
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import JobUid, JobWatermark, RoundUid, WorkerGroupPhase
 from rendezvousd.core.errors import NoSuchJob
 from rendezvousd.core.events import CloseRequested, Event, RestartRequested
 from rendezvousd.core.lease_math import Pace
-from rendezvousd.core.model import (
-    Job,
-    JobSpec,
-    JobUid,
-    JobWatermark,
-    NodeReport,
-    NodeSpec,
-    NodeUid,
-    RoundUid,
-    WorkerGroupPhase,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import ABSENT
 from rendezvousd.engine.node_leases import NodeLease, NodeLeases
-from tests.sim.test_engine import (
-    TIMING,
-    SimNode,
-    SlowBackend,
-    beating,
-    engine_running,
-    pair,
-)
+from tests.sim.test_engine import TIMING, SimNode, SlowBackend, beating, engine_running, pair
 from tests.sim.test_engine_faults import ALONE
 from tests.simloop import simulate
 from tests.slow import HUNT

@@ -9,22 +9,14 @@ import functools
 import pytest
 
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import JobUid, JobWatermark, OnDaemonLoss, RoundUid, WorkerGroupPhase
 from rendezvousd.config.load import OPTIONS, ConfigError, load
 from rendezvousd.core.events import CloseRequested, RestartRequested
-from rendezvousd.core.model import (
-    JobSpec,
-    JobUid,
-    JobWatermark,
-    NodeUid,
-    OnDaemonLoss,
-    RoundUid,
-    WorkerGroupPhase,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import JobSpec, NodeUid, WorkerGroupStatus
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.engine.actor import Engine
-from rendezvousd.rpc.convert import read_spec
 from rendezvousd.rpc.render import Renderer
+from rendezvousd.rpc.spec import read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.test_engine import SimNode, beating
 from tests.simloop import simulate

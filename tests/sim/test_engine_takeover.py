@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator
 
 from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import RoundUid, WorkerGroupPhase
 from rendezvousd.core.events import OptionsChanged
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Job, RoundUid, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.core.model import Job, WorkerGroupStatus
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.engine.actor import Engine

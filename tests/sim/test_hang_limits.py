@@ -17,8 +17,8 @@ from rdzv.node.agent import progress_watch
 from rdzv.node.agent.progress_watch import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import NO_STEP, WAITS, Word
+from rendezvousd.common.model import Collective
 from rendezvousd.core import excuses
-from rendezvousd.core.hang import Collective
 from rendezvousd.core.model import CauseKind
 from tests.job_sim import JobSim
 from tests.slow import HUNT, SEED

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from rendezvousd.app import hosted
-from rendezvousd.core.model import JobSpec, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.common.model import WorkerGroupPhase
+from rendezvousd.core.model import JobSpec, WorkerGroupStatus
 from rendezvousd.engine.leader_gate import LeaderGate
 from tests.sim.test_engine import TIMING, SimNode, beating, engine_running
 from tests.simloop import simulate

@@ -13,7 +13,8 @@ from hypothesis import HealthCheck, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from rendezvousd.core.model import Drain, Failure, Grow, OnDaemonLoss, WorkerGroupPhase
+from rendezvousd.common.model import Grow, OnDaemonLoss, WorkerGroupPhase
+from rendezvousd.core.model import Drain, Failure
 from tests.fake_node import LIVE
 from tests.job_sim import FakeNode, JobSim
 from tests.slow import HUNT

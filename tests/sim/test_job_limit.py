@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.events import CloseRequested, NodeRemoved
-from rendezvousd.core.model import Job, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.core.model import Job, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from tests.sim.test_engine import LIMITS, TIMING, SimNode, beating, engine_running, pair
 from tests.simloop import simulate

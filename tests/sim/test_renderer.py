@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.events import CloseRequested
-from rendezvousd.core.model import Failure, JobSpec, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.core.model import Failure, JobSpec, WorkerGroupStatus
 from rendezvousd.engine.actor import Engine
 from rendezvousd.rpc.render import Renderer
 from rendezvousd.v1 import rendezvous_pb2 as pb

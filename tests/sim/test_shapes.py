@@ -8,10 +8,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Finding, Grow, Health, WorkerGroupPhase
 from rendezvousd.core import counts, segments, shape
-from rendezvousd.core.health import Finding, Health
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.model import Grow, WorkerGroupPhase
 from rendezvousd.core.rules import growth, health, sealing
 from tests.invariants import _largest
 from tests.job_sim import JobSim, failure

@@ -11,9 +11,9 @@ import pytest
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
 from rdzv.node.agent.candidacy import Candidate, Role, role
-from rdzv.node.agent.model import JobWatermark
 from rdzv.node.connection import leader_watch
 from rendezvousd.common.hints import HINTS_PER_S, Hint
+from rendezvousd.common.model import JobWatermark
 from rendezvousd.leader.folder_arbiter import FolderArbiter
 from tests.sim.baton.files import FileServer, SimFiles
 from tests.simloop import simulate

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rendezvousd.core.model import OnDaemonLoss
+from rendezvousd.common.model import OnDaemonLoss
 from tests.job_sim import failure
 from tests.transcripts.core_story import CoreStory
 from tests.transcripts.transcript import Transcript

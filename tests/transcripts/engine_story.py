@@ -11,9 +11,10 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.node.connection.split_brain import LeaderIdentity
 from rendezvousd.backends.base import Shared
 from rendezvousd.backends.memory import MemoryBackend
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core.assignment import active_round_uid, desired_state
 from rendezvousd.core.errors import Refusal
-from rendezvousd.core.model import Job, NodeReport, NodeSpec, NodeUid, WorkerGroupPhase
+from rendezvousd.core.model import Job, NodeReport, NodeSpec, NodeUid
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.settings import Limits, Timing

@@ -7,18 +7,19 @@ import re
 import textwrap
 from collections.abc import Iterator
 
-from rendezvousd.core.assignment import Assigned, DesiredState, Wait, Waiting
-from rendezvousd.core.model import Departure, Ending, Failure, NodeReport, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.common.model import WaitReason, WorkerGroupPhase
+from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
+from rendezvousd.core.model import Departure, Ending, Failure, NodeReport, WorkerGroupStatus
 from tests.fake_node import DaemonMessage
 
 WIDTH = 99
 COUNTDOWN = re.compile(r"\d+ s\b")
 WAITS = {
-    Wait.GATHERING: "wait for a round",
-    Wait.RECOVERING: "wait while the daemon recovers the job",
-    Wait.SPARE: "wait as a spare",
-    Wait.GROWING: "wait to be let in",
-    Wait.COOLDOWN: "sit out",
+    WaitReason.GATHERING: "wait for a round",
+    WaitReason.RECOVERING: "wait while the daemon recovers the job",
+    WaitReason.SPARE: "wait as a spare",
+    WaitReason.GROWING: "wait to be let in",
+    WaitReason.COOLDOWN: "sit out",
 }
 
 

@@ -7,10 +7,11 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import DesiredStateReceived, Fact, StoreOpened, WorkerEnded, WorkersGone, WorkersStarted
-from rdzv.node.agent.model import Assignment, DesiredState, JobWatermark, Status, Waiting, WaitReason
+from rdzv.node.agent.model import Assignment, DesiredState, Status, Waiting
 from rdzv.node.agent.orders import Order
 from rdzv.node.agent.step import Config, begin, step
 from rendezvousd.common.backports import Self
+from rendezvousd.common.model import JobWatermark, WaitReason
 
 T = TypeVar("T")
 GATHERING = Waiting(reason=WaitReason.GATHERING)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
 from rdzv.node.agent.facts import (
     DaemonAway,
     DesiredStateReceived,
@@ -18,7 +17,7 @@ from rdzv.node.agent.facts import (
     WorkerEnded,
     WorkersStarted,
 )
-from rdzv.node.agent.model import Cause, Ended, Outcome, Waiting, WaitReason, WorkerGroupPhase
+from rdzv.node.agent.model import Cause, Ended, Waiting
 from rdzv.node.agent.orders import (
     DropStore,
     Exit,
@@ -32,6 +31,8 @@ from rdzv.node.agent.orders import (
     Topic,
 )
 from rdzv.node.agent.step import report, wakes_at
+from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 # ------------------------------------------------------------------------------------------------ offers

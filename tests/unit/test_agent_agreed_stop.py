@@ -15,9 +15,10 @@ from rdzv.node.agent.facts import (
     WorkersGone,
 )
 from rdzv.node.agent.messages import WENT_ON
-from rdzv.node.agent.model import AgreedStop, Removed, StopPromise, WorkerGroupPhase
+from rdzv.node.agent.model import AgreedStop, Removed
 from rdzv.node.agent.orders import Exit, OpenGate, PrepareStop, Stop, StopAt
 from rdzv.node.agent.step import report, wakes_at
+from rendezvousd.common.model import StopPromise, WorkerGroupPhase
 from tests.unit.agent_node import AgentSim, none, only
 
 WANTED = AgreedStop(call=0, reason="node b is drained")

@@ -4,29 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN, USAGE
 from rdzv.node.agent.facts import DaemonAway, DaemonRefused, DesiredStateReceived, LeaveRequested, TimePassed
-from rdzv.node.agent.model import (
-    Cause,
-    Ended,
-    JobWatermark,
-    Outcome,
-    Removed,
-    Waiting,
-    WaitReason,
-    WorkerGroupPhase,
-)
-from rdzv.node.agent.orders import (
-    Exit,
-    KillNow,
-    LogLine,
-    ReachMaster,
-    SendReport,
-    Spawn,
-    Stop,
-    Topic,
-)
+from rdzv.node.agent.model import Cause, Ended, Removed, Waiting
+from rdzv.node.agent.orders import Exit, KillNow, LogLine, ReachMaster, SendReport, Spawn, Stop, Topic
 from rdzv.node.agent.step import Agent, report, wakes_at
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.model import JobWatermark, Outcome, WaitReason, WorkerGroupPhase
 from tests.unit.agent_node import LEASE_S, AgentSim, none, only
 
 # ------------------------------------------------------------------------------------------------ the end

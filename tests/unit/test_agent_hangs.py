@@ -10,11 +10,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected, LoopChanged, WorkerEnded
-from rdzv.node.agent.model import NO_PROGRESS, WORKER_FAILED, WORKER_HUNG, Cause, Hang, LoopPhase, WorkerEvidence
+from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, LoopPhase
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import CollectEvidence, SendReport, Stop
 from rdzv.node.agent.progress_watch import LEARNT_MIN_S, TICK_MAX_S, TICK_S, Idle, Limits, ProgressWatch, Reading
 from rdzv.node.agent.state import report
+from rendezvousd.common.model import NO_PROGRESS, Hang, WorkerEvidence
 from tests.unit.agent_node import GATHERING, AgentSim
 
 EVIDENCE = (WorkerEvidence(rank=0, local_rank=0),)

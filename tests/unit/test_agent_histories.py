@@ -35,20 +35,7 @@ from rdzv.node.agent.facts import (
     WorkersStarted,
     WorkersStopped,
 )
-from rdzv.node.agent.model import (
-    AgreedStop,
-    Assignment,
-    DesiredState,
-    Ended,
-    JobWatermark,
-    LoopPhase,
-    Outcome,
-    Removed,
-    Status,
-    Waiting,
-    WaitReason,
-    WorkerGroupPhase,
-)
+from rdzv.node.agent.model import AgreedStop, Assignment, DesiredState, Ended, LoopPhase, Removed, Status, Waiting
 from rdzv.node.agent.orders import (
     CollectEvidence,
     Dismiss,
@@ -66,6 +53,7 @@ from rdzv.node.agent.orders import (
     StopAt,
 )
 from rdzv.node.agent.step import Config, begin, report, step, wakes_at
+from rendezvousd.common.model import JobWatermark, Outcome, WaitReason, WorkerGroupPhase
 from tests.slow import HUNT
 
 SLOTS = 2

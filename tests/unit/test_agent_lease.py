@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
 from rdzv.node.agent.facts import (
     DaemonAway,
     DesiredStateReceived,
@@ -15,19 +14,11 @@ from rdzv.node.agent.facts import (
     TimePassed,
 )
 from rdzv.node.agent.lease import UNANSWERED_MAX, SentHeartbeats, WorkerLease
-from rdzv.node.agent.model import DesiredState, LoopPhase, WorkerGroupPhase
-from rdzv.node.agent.orders import (
-    Exit,
-    KillNow,
-    LogLine,
-    OpenStore,
-    Order,
-    SendReport,
-    Spawn,
-    Stop,
-    Topic,
-)
+from rdzv.node.agent.model import DesiredState, LoopPhase
+from rdzv.node.agent.orders import Exit, KillNow, LogLine, OpenStore, Order, SendReport, Spawn, Stop, Topic
 from rdzv.node.agent.step import lease_ends_at, report, wakes_at, watchdog_ends_at
+from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.model import WorkerGroupPhase
 from tests.unit.agent_node import GATHERING, LEASE_S, AgentSim, none, only
 
 DEALT_AT = 5000.0  # on another clock than the agent's `now`

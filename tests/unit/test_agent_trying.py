@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from rdzv.node.agent.facts import LeaveRequested, SpawnFailed, TimePassed, WorkerEnded
-from rdzv.node.agent.model import NO_RETRY, OOM
 from rdzv.node.agent.orders import Exit, LogLine, OpenStore
 from rdzv.node.agent.round_facts import PAUSE_MAX_S
 from rdzv.node.agent.step import report, wakes_at
+from rendezvousd.common.model import NO_RETRY, OOM
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 

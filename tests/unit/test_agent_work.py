@@ -16,10 +16,11 @@ from rdzv.node.agent.facts import (
     WorkersGone,
     WorkersSeen,
 )
-from rdzv.node.agent.model import COLLECTIVE, WENT_BACK, WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
+from rdzv.node.agent.model import WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
 from rdzv.node.agent.orders import Exit, LeaveRound, LogLine, Stop
 from rdzv.node.agent.progress_watch import Reading
 from rdzv.node.agent.step import report, wakes_at
+from rendezvousd.common.model import COLLECTIVE, WENT_BACK
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 EVALUATES = ("rank 0 is in the phase 'evaluation'",)

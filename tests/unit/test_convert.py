@@ -10,15 +10,14 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from immutables import Map
 
-from rdzv.node.agent import model as agent
 from rdzv.node.agent.model import NodeReport, WorkerGroup
 from rdzv.node.connection import convert as node
-from rendezvousd.core import hang as core
+from rendezvousd.common.model import Collective, Hang, RoundUid, WorkerEvidence
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc import convert as daemon
-from rendezvousd.rpc import hang, replies, stacks
+from rendezvousd.rpc import replies
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 M = TypeVar("M", bound=Message)
@@ -73,7 +72,7 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         offer_id=message.master_offer_id,
     )
     round_ = model.Round(
-        uid=model.RoundUid(message.round_uid),
+        uid=RoundUid(message.round_uid),
         number=message.round,
         seats=(seat,) * message.group_size,
         index=Map(),
@@ -124,22 +123,16 @@ def test_every_field_is_converted(name: str) -> None:
 
 
 def test_what_a_worker_does_arrives_complete() -> None:
-    """From the launcher's value to the daemon's, and to GetStacks."""
+    """From the launcher to the daemon."""
     call = {"group": "1", "number": 2, "name": "all_reduce 3", "pending": True}
     values = {
         "rank": 3, "local_rank": 4, "pid": 5, "idle_s": 6.0, "limit_s": 7.0, "process_state": "S", "moves_data": True,
         "stack": ("f (x.py:1)",), "answers": True, "no_stack": "why", "is_awaited": True, "steps": 9,
     }  # fmt: skip
-    sent = agent.WorkerEvidence(**values, collectives=(agent.Collective(**call),))  # type: ignore[arg-type]
-    message = node._hang_pb(agent.Hang(suspected=True, check=8, workers=(sent,), no_progress=True))
-    received = hang.read_hang(message)
-    assert received == core.Hang(
-        suspected=True,
-        check=8,
-        no_progress=True,
-        workers=(core.WorkerEvidence(**values, collectives=(core.Collective(**call),)),),  # type: ignore[arg-type]
-    )
-    assert stacks.evidence_pb(received.workers[0]) == message.workers[0]
+    sent = WorkerEvidence(**values, collectives=(Collective(**call),))  # type: ignore[arg-type]
+    hang = Hang(suspected=True, check=8, workers=(sent,), no_progress=True)
+    message = node._hang_pb(hang)
+    assert daemon._hang(message) == hang
     assert {field.name for field, _ in message.workers[0].ListFields()} == {
         field.name for field in pb.WorkerEvidence.DESCRIPTOR.fields
     }

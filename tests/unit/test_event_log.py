@@ -13,9 +13,10 @@ import pytest
 
 from rendezvousd.app import event_log
 from rendezvousd.app.event_log import EventLog, logging_events
+from rendezvousd.common.model import JobUid
 from rendezvousd.config.load import ConfigError
 from rendezvousd.core.history import JobEvent, JobEventKind
-from rendezvousd.core.model import CauseKind, JobUid
+from rendezvousd.core.model import CauseKind
 from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
 from tests.e2e.harness import until

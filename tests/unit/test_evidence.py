@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.node.agent.model import Collective, WorkerEvidence
 from rdzv.node.launcher.watch import evidence, timeouts
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.node.output.failure_report import last_words
 from rdzv.page.layout import PATH, Word
+from rendezvousd.common.model import Collective, WorkerEvidence
 from tests.e2e.harness import until
 
 SLEEPER = """

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rendezvousd.core.hang import Collective, WorkerEvidence, find_culprit, is_complete
+from rendezvousd.common.model import Collective, WorkerEvidence
+from rendezvousd.core.hang import find_culprit, is_complete
 
 ALL_REDUCE = "all_reduce (/usr/lib/python3/site-packages/torch/distributed/distributed_c10d.py:3149)"
 RECV = "recv (/usr/lib/python3/site-packages/torch/distributed/distributed_c10d.py:2600)"

@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.facts import WorkerEnded, ZygoteLearns
 from rdzv.node.agent.learned_imports import LearnedImports
-from rdzv.node.agent.model import PRELOAD, Cause, Failure, Waiting, WaitReason
+from rdzv.node.agent.model import Cause, Failure, Waiting
 from rdzv.node.agent.rules import WARM_UP_S
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.worker_env import STAGGER_MAX_S, zygote_plan
 from rdzv.node.processes.facts import ForkedLife
+from rendezvousd.common.model import PRELOAD, WaitReason
 from tests.job_sim import JobSim, failure
 from tests.unit.agent_node import GATHERING, AgentSim
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.events import NodeReported
 from rendezvousd.core.lookalikes import FRESH_S, Lookalikes
-from rendezvousd.core.model import Job, JobUid
+from rendezvousd.core.model import Job
 from rendezvousd.core.rules.admit import found
 from tests.job_sim import JobSim
 

@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 import yaml  # type: ignore[import-untyped]
 
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, USAGE
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, USAGE
 from tests import needs
 from tests.e2e.pods import MANIFESTS, manifest, pod_spec
 from tests.paths import ROOT

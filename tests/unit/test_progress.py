@@ -13,13 +13,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rdzv import reporting
-from rdzv.node.agent.model import Progress
-from rdzv.node.connection.convert import progress_pb as progress_message
 from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.page import mine
 from rdzv.page.layout import PATH, VERSION, Word
+from rendezvousd.common.model import Progress
+from rendezvousd.common.protos import progress_pb
 from rendezvousd.core import progress as core
-from rendezvousd.rpc.progress import progress_pb, read_end, read_progress
+from rendezvousd.rpc.convert import read_end, read_progress
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 
@@ -223,13 +223,13 @@ def test_the_greatest_numbers_are_shown() -> None:
 
 
 @pytest.fixture
-def of() -> Callable[..., core.Progress]:
-    return lambda step_s, slowest_s=0.0: core.Progress(
+def of() -> Callable[..., Progress]:
+    return lambda step_s, slowest_s=0.0: Progress(
         workers=8, step=1, idle_s=0.0, step_s=step_s, slowest=3, slowest_s=slowest_s or step_s
     )
 
 
-def test_a_straggler_is_much_slower_than_the_median(of: Callable[..., core.Progress]) -> None:
+def test_a_straggler_is_much_slower_than_the_median(of: Callable[..., Progress]) -> None:
     assert core.straggler({}) is None
     assert core.straggler({0: of(0.0)}) is None
     assert core.straggler({0: of(1.0), 1: of(1.1), 2: of(1.0)}) is None, "a small difference is noise"
@@ -244,7 +244,7 @@ def test_a_page_full_of_nonsense_does_no_harm(node: Node, seed: int) -> None:
             word = chance.choice([-1, 0, 1, -(2**63), 2**63 - 1, chance.randrange(-(2**63), 2**63)])
             page.words[index] = word
         page.words[Word.CHANGED_AT] = page.words[Word.CHANGED_AT] or 1
-    read_progress(progress_message(node.progress()))
+    read_progress(progress_pb(node.progress()))
 
 
 def test_a_worker_may_report_while_its_page_is_read(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -252,5 +252,5 @@ def test_a_worker_may_report_while_its_page_is_read(node: Node, monkeypatch: pyt
     reporting.progress(step=-3, seconds=-1.0)
     later = time.monotonic_ns() + 10**9
     node.pages._pages[0].words[Word.CHANGED_AT] = later
-    found = progress_message(node.progress())
+    found = progress_pb(node.progress())
     assert (found.idle_ms, found.step_us, found.HasField("step")) == (0, 0, False)

@@ -13,10 +13,19 @@ from hypothesis import strategies as st
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import (
+    Grow,
+    Health,
+    JobUid,
+    JobWatermark,
+    OnDaemonLoss,
+    Outcome,
+    RoundUid,
+    WorkerGroupPhase,
+)
 from rendezvousd.core.command import Command
 from rendezvousd.core.counts import membership_open, offer_state, recompute, recount
 from rendezvousd.core.events import NodeLost, NodeReported
-from rendezvousd.core.health import Health
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.machine import step
 from rendezvousd.core.model import (
@@ -29,13 +38,10 @@ from rendezvousd.core.model import (
     Domains,
     Ending,
     Failure,
-    Grow,
     GrowthBackoff,
     HangCheck,
     Job,
     JobSpec,
-    JobUid,
-    JobWatermark,
     MembershipEnd,
     Node,
     NodeCounts,
@@ -44,18 +50,14 @@ from rendezvousd.core.model import (
     NodeUid,
     Offer,
     OfferState,
-    OnDaemonLoss,
-    Outcome,
     PeerCheck,
     Recovery,
     Round,
-    RoundUid,
     Seat,
     SitOut,
     StopPlan,
     Suspect,
     UnreachableWait,
-    WorkerGroupPhase,
     WorkerGroupStatus,
 )
 from rendezvousd.core.record_reader import LATER_S, load

@@ -5,13 +5,14 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.exit_codes import RUN_AGAIN
+from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.model import Grow, OnDaemonLoss, Outcome, WaitReason
+from rendezvousd.core.assignment import Waiting
 from rendezvousd.core.explain import explain_spare
-from rendezvousd.core.model import Departure, Ending, Grow, JobSpec, OnDaemonLoss, Outcome
+from rendezvousd.core.model import Departure, Ending, JobSpec
 from rendezvousd.core.rules.admit import disagreement
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.rpc.convert import read_spec
+from rendezvousd.rpc.spec import read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import JobSim, failure, job_spec
 
@@ -66,7 +67,7 @@ def test_admit_a_surplus_node_becomes_a_spare_and_breaks_no_round() -> None:
     sim = JobSim("1:4")
     *_, e = sim.run("a", "b", "c", "d", "e")
     assert sim.roster() == ["a", "b", "c", "d"]
-    assert sim.desired_state(e) == Waiting(Wait.SPARE, None)
+    assert sim.desired_state(e) == Waiting(WaitReason.SPARE, None)
     assert sim.explanation == "round 1 runs: 4 nodes, 4 ranks; 1 spare"
     sim.wait(3600)
     assert explain_spare(sim.job, sim.now) == (

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.model import JobUid, Outcome
 from rendezvousd.core.events import NodeRemoved, NodeReported
-from rendezvousd.core.exit_codes import DRAINED
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import CauseKind, Departure, Drain, JobUid, Outcome
+from rendezvousd.core.model import CauseKind, Departure, Drain
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.rules.admit import found

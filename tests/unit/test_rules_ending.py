@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.model import Ending, Outcome
+from rendezvousd.core.model import Ending
 from tests.job_sim import JobSim, failure
 
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.model import CauseKind, Grow, Outcome
+from rendezvousd.common.model import Grow, Outcome, WaitReason
+from rendezvousd.core.assignment import Waiting
+from rendezvousd.core.model import CauseKind
 from tests.job_sim import FakeNode, JobSim, failure
 
 
@@ -12,7 +13,7 @@ def test_grow_a_waiting_node_is_let_in_after_the_growth_delay() -> None:
     sim.run("a")
     sim.wait(10)
     (b,) = sim.join("b")
-    assert sim.desired_state(b) == Waiting(Wait.GROWING, 5.0)
+    assert sim.desired_state(b) == Waiting(WaitReason.GROWING, 5.0)
     assert sim.explanation == "round 1 runs: 1 node, 1 rank; 1 more joins in 5 s"
     sim.wait(5)
     assert sim.round.cause is not None
@@ -68,7 +69,7 @@ def test_grow_never_lets_nodes_in_only_when_the_round_breaks_for_another_reason(
     (a,) = sim.run("a")
     (b,) = sim.join("b")
     sim.wait(3600)
-    assert sim.desired_state(b) == Waiting(Wait.SPARE, None)
+    assert sim.desired_state(b) == Waiting(WaitReason.SPARE, None)
     a.fail(sim.now, failure())
     sim.exchange()
     assert sim.roster() == ["a", "b"]

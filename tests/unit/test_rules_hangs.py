@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.core.events import StacksRequested
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.core.model import CauseKind
 from rendezvousd.core.rules.hangs import AGAIN_S, REPLIES_S, evidence
 from tests.job_sim import FakeNode, JobSim

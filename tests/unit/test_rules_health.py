@@ -3,10 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import Wait
-from rendezvousd.core.hang import Collective, Hang, WorkerEvidence
-from rendezvousd.core.health import Finding, Health
-from rendezvousd.core.model import CauseKind, Outcome
+from rendezvousd.common.model import Collective, Finding, Hang, Health, Outcome, WaitReason, WorkerEvidence
+from rendezvousd.core.model import CauseKind
 from tests.invariants import InvariantChecker
 from tests.job_sim import JobSim, failure
 
@@ -46,7 +44,7 @@ def test_a_spare_takes_the_seat_of_an_unfit_node_and_no_restart_is_used():
         "node b has a hardware fault: GPU 3 reported Xid 79, fell off the bus; GPU 3 is lost; "
         "rank 1 on b exited with code 1",
     )
-    assert sim.desired_state(b).reason is Wait.COOLDOWN
+    assert sim.desired_state(b).reason is WaitReason.COOLDOWN
     assert sim.explanation.endswith("b is unfit: GPU 3 is lost")
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.core.assignment import Wait, Waiting
+from rendezvousd.common.model import WaitReason
+from rendezvousd.core.assignment import Waiting
 from rendezvousd.core.settings import Timing
 from tests.job_sim import FakeNode, JobSim, failure, job_spec
 
@@ -38,7 +39,7 @@ def test_lost_nodes_a_newcomer_does_not_replace_a_job_whose_nodes_are_cut_off() 
         sim.explanation
         == "this job's nodes were lost 2 s ago; this node continues the job in 10 s unless they return, restart 0/0"
     )
-    assert sim.desired_state(d) == Waiting(Wait.GATHERING, TIMING.recovery_s)
+    assert sim.desired_state(d) == Waiting(WaitReason.GATHERING, TIMING.recovery_s)
     sim.wait(1)
     reconnect(sim, *members)
     sim.exchange()

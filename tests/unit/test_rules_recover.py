@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import JobUid, JobWatermark, Outcome, RoundUid, WorkerGroupPhase
 from rendezvousd.core.assignment import Assigned, Waiting, active_round_uid, desired_state
 from rendezvousd.core.counts import recount
 from rendezvousd.core.events import CloseRequested, Event, NodeLost, NodeReported, TimePassed
@@ -15,15 +16,10 @@ from rendezvousd.core.model import (
     Failure,
     Job,
     JobSpec,
-    JobUid,
-    JobWatermark,
     NodeReport,
     NodeSpec,
     NodeUid,
     Offer,
-    Outcome,
-    RoundUid,
-    WorkerGroupPhase,
     WorkerGroupStatus,
 )
 from rendezvousd.core.rules.admit import Instance, found, instance

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Outcome
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.command import Command
-from rendezvousd.core.model import CauseKind, Outcome
+from rendezvousd.core.model import CauseKind
 from tests.job_sim import JobSim, failure
 
 TRAIN = Command(script="train", arguments="lr=1", directory="here")

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.exit_codes import DO_NOT_RUN_AGAIN
-from rendezvousd.core.model import Cause, CauseKind, Outcome, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN
+from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
+from rendezvousd.core.assignment import Waiting
+from rendezvousd.core.model import Cause, CauseKind, WorkerGroupStatus
 from tests.job_sim import FakeNode, JobSim, failure
 
 
@@ -300,7 +301,7 @@ def test_success_is_kept_and_no_further_node_is_let_in() -> None:
     (c,) = sim.join("c")
     sim.wait(3600)
     assert sim.round.number == 1
-    assert sim.desired_state(c) == Waiting(Wait.SPARE, None)
+    assert sim.desired_state(c) == Waiting(WaitReason.SPARE, None)
 
 
 def test_success_is_kept_only_until_the_round_breaks_for_another_reason() -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.model import Offer, OfferState, RoundUid, WorkerGroupPhase, WorkerGroupStatus
+from rendezvousd.common.model import RoundUid, WaitReason, WorkerGroupPhase
+from rendezvousd.core.assignment import Waiting
+from rendezvousd.core.model import Offer, OfferState, WorkerGroupStatus
 from tests.job_sim import JobSim, failure
 
 
@@ -16,7 +17,7 @@ def test_last_call_a_first_round_waits_after_the_last_arrival() -> None:
     sim.wait(2)
     (b,) = sim.join("b")
     sim.wait(2)
-    assert sim.desired_state(b) == Waiting(Wait.GATHERING, 1.0)
+    assert sim.desired_state(b) == Waiting(WaitReason.GATHERING, 1.0)
     sim.wait(1)
     assert sim.roster() == ["a", "b"]
 

@@ -2,12 +2,10 @@
 
 import pytest
 
-from rendezvousd.core.assignment import Wait
+from rendezvousd.common.model import Grow, Health, WaitReason
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.explain import explain_spare
-from rendezvousd.core.health import Health
-from rendezvousd.core.model import Grow
-from rendezvousd.rpc.shape import check_shape
+from rendezvousd.rpc.spec import check_shape
 from tests.job_sim import JobSim, job_spec
 
 
@@ -39,7 +37,7 @@ def test_the_rest_of_a_multiple_are_spares_and_break_no_round():
     sim, nodes = running("2:8", "A1 A2 A3 A4 A5", node_multiple=2)
     sim.wait(100)
     assert (sim.roster(), sim.round.number) == (["A1", "A2", "A3", "A4"], 1)
-    assert sim.desired_state(nodes["A5"]).reason is Wait.SPARE
+    assert sim.desired_state(nodes["A5"]).reason is WaitReason.SPARE
     assert "a round needs a multiple of 2 nodes" in explain_spare(sim.job, sim.now)
     join(sim, "A6")
     assert settle(sim) == "A1 A2 A3 A4 A5 A6"
@@ -81,7 +79,7 @@ def test_a_segment_is_repaired_from_its_domain_or_given_up():
     assert lose(sim, nodes["A1"]) == "A2 A3 B1 B2 C1 C2", "rank 0 stays with a survivor"
     assert lose(sim, nodes["B1"]) == "A2 A3 B3 B2 C1 C2"
     assert lose(sim, nodes["B2"]) == "A2 A3 C1 C2"
-    assert sim.desired_state(nodes["B3"]).reason is Wait.SPARE
+    assert sim.desired_state(nodes["B3"]).reason is WaitReason.SPARE
 
 
 def test_two_broken_segments_of_one_domain_become_one():

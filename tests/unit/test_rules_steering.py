@@ -6,9 +6,10 @@ import random
 
 import pytest
 
-from rendezvousd.core.assignment import Assigned, Wait, Waiting
+from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.model import WaitReason
+from rendezvousd.core.assignment import Assigned, Waiting
 from rendezvousd.core.events import NodeRemoved, OptionsChanged
-from rendezvousd.core.exit_codes import DRAINED
 from rendezvousd.core.model import CauseKind, Departure
 from tests.job_sim import FakeNode, JobSim
 
@@ -42,7 +43,7 @@ def test_steer_a_smaller_job_keeps_its_first_nodes_and_the_others_are_spares() -
     assert seats(sim, *nodes) == [0, 1, None]
     waiting = sim.desired_state(nodes[2])
     assert isinstance(waiting, Waiting)
-    assert waiting.reason is Wait.SPARE
+    assert waiting.reason is WaitReason.SPARE
     assert sim.job.last_cause is not None
     assert sim.job.last_cause.kind is CauseKind.OPERATOR
     assert sim.job.watermark.restarts_used == 0

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.model import Grow, Outcome
+from rendezvousd.common.model import Grow, Outcome, WaitReason
+from rendezvousd.core.assignment import Waiting
 from tests.job_sim import FakeNode, JobSim, failure
 
 KEEPS_FAILING = "its workers keep failing while those of the other nodes do not"
@@ -37,7 +37,7 @@ def seated(sim: JobSim, node: FakeNode) -> None:
 def pause_of(sim: JobSim, node: FakeNode) -> float:
     desired_state = sim.desired_state(node)
     assert isinstance(desired_state, Waiting), sim.explanation
-    assert desired_state.reason is Wait.COOLDOWN, sim.explanation
+    assert desired_state.reason is WaitReason.COOLDOWN, sim.explanation
     assert desired_state.left_s is not None
     return desired_state.left_s
 

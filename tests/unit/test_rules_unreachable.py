@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from rendezvousd.core.assignment import Wait, Waiting
-from rendezvousd.core.model import CauseKind, Grow, Outcome
+from rendezvousd.common.model import Grow, Outcome, WaitReason
+from rendezvousd.core.assignment import Waiting
+from rendezvousd.core.model import CauseKind
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from tests.job_sim import FakeNode, JobSim, failure
@@ -46,11 +47,11 @@ def test_unreachable_peers_a_node_that_cannot_reach_the_bootstrap_store_sits_out
     )
     stop(sim, a, b, c)
     assert sim.roster() == ["a", "c"]
-    assert sim.desired_state(b) == Waiting(Wait.COOLDOWN, 5.0)
+    assert sim.desired_state(b) == Waiting(WaitReason.COOLDOWN, 5.0)
     sim.exchange()
     assert sim.job.counts.newcomers_ready == 0, "it causes no growth while it sits out"
     sim.wait(5)
-    assert sim.desired_state(b) == Waiting(Wait.GROWING, 5.0)
+    assert sim.desired_state(b) == Waiting(WaitReason.GROWING, 5.0)
     sim.wait(5)
     sim.exchange()
     assert sim.roster() == ["a", "c", "b"]
@@ -79,7 +80,7 @@ def test_unreachable_peers_the_host_of_the_store_sits_out_if_most_nodes_cannot_r
     unreachable(sim, b, c)
     stop(sim, a, b, c)
     assert sim.roster() == ["c", "b"]
-    assert sim.desired_state(a) == Waiting(Wait.COOLDOWN, 5.0)
+    assert sim.desired_state(a) == Waiting(WaitReason.COOLDOWN, 5.0)
 
 
 def test_unreachable_peers_the_host_of_the_store_sits_out_if_one_node_after_the_other_cannot_reach_it() -> None:
@@ -88,7 +89,7 @@ def test_unreachable_peers_the_host_of_the_store_sits_out_if_one_node_after_the_
     for victim in (c, b):
         unreachable(sim, victim)
         stop(sim, a, b, c)
-    assert sim.desired_state(a) == Waiting(Wait.COOLDOWN, 5.0)
+    assert sim.desired_state(a) == Waiting(WaitReason.COOLDOWN, 5.0)
     sim.exchange()
     sim.wait(10)
     assert sim.roster()[0] == "b"
@@ -182,7 +183,7 @@ def test_unreachable_peers_the_pause_stays_limited(times: int) -> None:
     sim.job_or_none = replace(sim.job, nodes=sim.job.nodes.set(b.uid, node))
     unreachable(sim, b)
     stop(sim, a, b, c)
-    assert sim.desired_state(b) == Waiting(Wait.COOLDOWN, 60.0)
+    assert sim.desired_state(b) == Waiting(WaitReason.COOLDOWN, 60.0)
     record = dump(sim.job)
     loaded = load(record.head, record.parts, seed="new", now=5.0)
     assert loaded.nodes[b.uid].cooling_until_at == 65.0

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from rendezvousd.common.model import Grow
 from rendezvousd.core.assignment import urgent
 from rendezvousd.core.events import NodeLost, OptionsChanged
 from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.history import JobEventKind, what_happened
-from rendezvousd.core.model import CauseKind, Grow
+from rendezvousd.core.model import CauseKind
 from rendezvousd.core.rules.resize import ANSWER_S
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.core.work import Reached, Work

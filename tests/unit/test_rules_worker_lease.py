@@ -5,16 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.common.model import OnDaemonLoss, WorkerGroupPhase
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import CLOCK_RATE, worker_bound_s, worker_lease_min_s
 from rendezvousd.core.machine import wakes_at
-from rendezvousd.core.model import CauseKind, OnDaemonLoss, WorkerGroupPhase
+from rendezvousd.core.model import CauseKind
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.leader.election import takeover_s
-from rendezvousd.rpc.convert import read_spec
+from rendezvousd.rpc.spec import read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.job_sim import FakeNode, JobSim, job_spec
 

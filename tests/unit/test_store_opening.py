@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rendezvousd.common import aio
-from rendezvousd.core.model import JobUid
+from rendezvousd.common.model import JobUid
 from rendezvousd.rpc.store import StoreService
 from rendezvousd.v1 import store_pb2 as pb
 

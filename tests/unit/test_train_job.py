@@ -12,9 +12,10 @@ import jsonschema
 import pytest
 from msgspec.structs import replace
 
-from rdzv.node.agent.model import Progress, WorkerGroup
+from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.launcher import train_job
 from rdzv.node.launcher.train_job import CA_FILE, TOKEN_FILE, URL, Pace, Reporter, status_of
+from rendezvousd.common.model import Progress
 from tests.paths import ROOT
 from tests.train_job_server import TrainJobServer, train_job_server
 from tests.unit.test_worker_env import ASSIGNED

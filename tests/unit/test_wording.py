@@ -9,9 +9,10 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested
-from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Outcome, Removed, Waiting, WaitReason
+from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.output.console import wrapped
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rendezvousd.common.model import Outcome, WaitReason
 from rendezvousd.core.explain import explain_spare
 from tests.job_sim import JobSim
 

@@ -10,19 +10,10 @@ from msgspec.structs import replace
 
 from rendezvousd.backends.etcd import EtcdBackend, LeaderKey
 from rendezvousd.backends.etcd_client import Access, EtcdClient, prefix_end
+from rendezvousd.common.model import JobUid, RoundUid
 from rendezvousd.core.events import NodeReported
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import (
-    Job,
-    JobSpec,
-    JobUid,
-    NodeReport,
-    NodeSpec,
-    NodeUid,
-    Offer,
-    RoundUid,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.core.rules.admit import found
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.etcd import connected

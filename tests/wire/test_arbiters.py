@@ -15,10 +15,11 @@ from rdzv.net.arbiters import parse_place
 from rdzv.net.resolver import Resolver
 from rendezvousd.common import aio
 from rendezvousd.common.hints import Hint, etcd_prefix
+from rendezvousd.common.model import Outcome
 from rendezvousd.config.load import load
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import TimePassed
-from rendezvousd.core.model import Ending, Outcome
+from rendezvousd.core.model import Ending
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.delivery import Envelope
 from rendezvousd.leader.etcd_arbiter import EtcdArbiter

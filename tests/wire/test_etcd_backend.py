@@ -16,16 +16,12 @@ from rendezvousd.backends.etcd import EtcdBackend
 from rendezvousd.backends.etcd_client import Access
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
 from rendezvousd.common import aio
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core import record_reader, record_writer
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.events import NodeReported
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import (
-    Failure,
-    Job,
-    WorkerGroupPhase,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import Failure, Job, WorkerGroupStatus
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
 from tests.etcd import EtcdCluster, binaries, connected, etcd, until

@@ -13,9 +13,9 @@ from rendezvousd.backends.etcd_client import EtcdClient
 from rendezvousd.backends.etcd_errors import EtcdUnknown, Trouble
 from rendezvousd.backends.etcd_store import EtcdStores
 from rendezvousd.common import aio
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader
 from rendezvousd.core.kv import Namespace
-from rendezvousd.core.model import JobUid
 from rendezvousd.rpc.durable import Durable
 from tests import needs
 from tests.etcd import connected, etcd, until

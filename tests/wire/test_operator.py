@@ -12,8 +12,9 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common import aio
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NoSuchNode
-from rendezvousd.core.model import Job, JobSpec, JobUid, Node, NodeSpec, NodeUid
+from rendezvousd.core.model import Job, JobSpec, Node, NodeSpec, NodeUid
 from rendezvousd.rpc.operator import _chosen
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon

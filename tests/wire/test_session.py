@@ -14,21 +14,12 @@ import grpc
 import pytest
 
 from rdzv.net.endpoints import Endpoint
-from rdzv.node.agent.model import (
-    Assignment,
-    DesiredState,
-    Failure,
-    JobWatermark,
-    NodeReport,
-    Offer,
-    Waiting,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
+from rdzv.node.agent.model import Assignment, DesiredState, Failure, NodeReport, Offer, Waiting, WorkerGroup
 from rdzv.node.connection import session
 from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.session import METHOD, Session
 from rendezvousd.common import aio
+from rendezvousd.common.model import JobWatermark, WorkerGroupPhase
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.in_thread import in_thread
 from tests.ports import free_port

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from rendezvousd.common.protos import OUTCOME_NAMES
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 CAUSES = {number: name.lower().replace("_", "-") for name, number in pb.CauseKind.items() if number}
@@ -21,12 +22,6 @@ ACTIVITIES = {
     pb.ACTIVITY_TRAINING: "training",
     pb.ACTIVITY_STOPPING: "stopping workers",
     pb.ACTIVITY_REPEATING: "repeating steps",
-}
-OUTCOMES = {
-    pb.OUTCOME_SUCCEEDED: "succeeded",
-    pb.OUTCOME_FAILED: "failed",
-    pb.OUTCOME_CLOSED: "closed",
-    pb.OUTCOME_DRAINED: "drained",
 }
 
 
@@ -248,7 +243,7 @@ def state(view: pb.JobView) -> str:
     if not view.job_uid:
         return "not-served"
     if view.phase == pb.JOB_ENDED:
-        return OUTCOMES.get(view.ended.outcome, "ended")
+        return OUTCOME_NAMES.get(view.ended.outcome, "ended")
     return "running" if view.phase == pb.JOB_RUNNING else "waiting"
 
 

@@ -15,11 +15,11 @@ from typing import Any
 from torch.distributed import DistStoreError, HashStore
 from torch.distributed.elastic.rendezvous import RendezvousStateError
 
-from rdzv.node.agent.exit_codes import USAGE
 from rdzv.node.agent.model import Assignment
 from rdzv.torch_agent.exits import failed
 from rdzv.torch_agent.settings import ROLE, SLOTS, Settings
 from rdzv.torch_agent.thread import Node
+from rendezvousd.common.exit_codes import USAGE
 
 ROLE_INFO = "torchelastic/role_info/"  # + group rank: information about a node's agent; written by each agent
 # + group rank: the ranks of its workers; computed by the agent of group rank 0

@@ -28,6 +28,7 @@ from rdzv.torch_agent.bootstrap import Stores
 from rdzv.torch_agent.session_process import SessionProcess
 from rdzv.torch_agent.settings import Settings
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.model import WorkerGroupPhase
 
 log = logging.getLogger("rdzv.torchrun")
 
@@ -182,7 +183,7 @@ class TorchNode(NodeDriver):
             return
         if worker_group.stop_at is not None:
             self._apply(facts.WorkersGone(round_uid=worker_group.round_uid))
-        elif worker_group.phase in (model.WorkerGroupPhase.STARTING, model.WorkerGroupPhase.RUNNING):
+        elif worker_group.phase in (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING):
             self._apply(facts.WorkersStopped(round_uid=worker_group.round_uid))
 
     def _over(self) -> JobOver:

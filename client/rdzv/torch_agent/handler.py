@@ -22,7 +22,7 @@ from torch.distributed.elastic.rendezvous.api import RendezvousStoreInfo
 from rdzv import worker
 from rdzv.net import credentials
 from rdzv.net.arbiters import format_place
-from rdzv.node.agent.model import Assignment, Ended, Outcome
+from rdzv.node.agent.model import Assignment, Ended
 from rdzv.node.processes.exits import describe_exit
 from rdzv.torch_agent import BACKEND
 from rdzv.torch_agent.agent_store import AgentStore
@@ -30,6 +30,7 @@ from rdzv.torch_agent.exits import failed, is_torchrun
 from rdzv.torch_agent.settings import NO_RUN_IDS, Settings
 from rdzv.torch_agent.thread import Node, NodeFailed
 from rdzv.torch_agent.torch_internals import Budget, run_failures
+from rendezvousd.common.model import Outcome
 
 if TYPE_CHECKING:
     from rdzv.torch_agent.driver import JobOver

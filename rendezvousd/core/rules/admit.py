@@ -7,10 +7,11 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
+from rendezvousd.common.model import JobUid, JobWatermark
 from rendezvousd.core.command import continues, is_same, or_entry
 from rendezvousd.core.counts import drop_node, recompute
-from rendezvousd.core.exit_codes import RUN_AGAIN, USAGE
-from rendezvousd.core.model import Departure, Job, JobSpec, JobUid, JobWatermark, Node, NodeReport, NodeUid
+from rendezvousd.core.model import Departure, Job, JobSpec, Node, NodeReport, NodeUid
 from rendezvousd.core.rules import lost, restored, worker_lease
 from rendezvousd.core.rules.recover import begin, is_sole_member
 from rendezvousd.core.settings import Limits

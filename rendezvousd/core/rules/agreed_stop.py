@@ -11,8 +11,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import DRAINED
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.exit_codes import DRAINED
 from rendezvousd.core.model import (
     Cause,
     CauseKind,
@@ -22,7 +23,6 @@ from rendezvousd.core.model import (
     MembershipEnd,
     Node,
     NodeUid,
-    Outcome,
     Round,
     StopPlan,
 )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Outcome
 from rendezvousd.core import shape
 from rendezvousd.core.command import summary
 from rendezvousd.core.lease_math import worker_bound_s
-from rendezvousd.core.model import Cause, CauseKind, Ending, Job, Outcome
+from rendezvousd.core.model import Cause, CauseKind, Ending, Job
 from rendezvousd.core.rules import health
 from rendezvousd.core.rules.root_cause import conclude, end_failed
 from rendezvousd.core.rules.worker_lease import longest_lease_s, stops

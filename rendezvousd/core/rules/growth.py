@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import Grow
 from rendezvousd.core import shape
-from rendezvousd.core.model import CauseKind, Grow, GrowthBackoff, Job, Round
+from rendezvousd.core.model import CauseKind, GrowthBackoff, Job, Round
 
 # Breaks that do not mean that a round was unhealthy.
 DELIBERATE = (CauseKind.GROWTH, CauseKind.OPERATOR, CauseKind.RESTART_REQUESTED)

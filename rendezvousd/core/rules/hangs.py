@@ -10,10 +10,11 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import HUNG, NO_PROGRESS, Hang, WorkerEvidence
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core import excuses
-from rendezvousd.core.exit_text import HUNG, NO_PROGRESS, OPTIONS
-from rendezvousd.core.hang import STOPPED, Culprit, Hang, WorkerEvidence, find_culprit, is_complete
+from rendezvousd.core.exit_text import OPTIONS
+from rendezvousd.core.hang import STOPPED, Culprit, find_culprit, is_complete
 from rendezvousd.core.model import (
     Cause,
     CauseKind,

@@ -12,9 +12,9 @@ from heapq import nsmallest
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import NO_RETRY
 from rendezvousd.common.text import NAMES_MAX, first_few
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.exit_text import NO_RETRY
 from rendezvousd.core.health import CONSEQUENCES
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, Round
 

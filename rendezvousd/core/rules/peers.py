@@ -13,9 +13,9 @@ from collections import Counter
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import COLLECTIVE
 from rendezvousd.common.text import first_few
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.exit_text import COLLECTIVE
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
 from rendezvousd.core.rules.root_cause import sit_out
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import JobWatermark, Outcome, WorkerGroupPhase
 from rendezvousd.core.counts import recompute
 from rendezvousd.core.model import (
     Assignment,
@@ -17,16 +18,13 @@ from rendezvousd.core.model import (
     CauseKind,
     Ending,
     Job,
-    JobWatermark,
     MembershipEnd,
     Node,
     NodeReport,
     NodeUid,
-    Outcome,
     Recovery,
     Round,
     Seat,
-    WorkerGroupPhase,
 )
 from rendezvousd.core.ranks import seat_index
 from rendezvousd.core.rules.root_cause import add_cause, conclude, end_membership, give_up_seat

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import ALONE, RoundUid, StopPromise, WorkerGroupPhase
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.exit_text import ALONE, describe_end
+from rendezvousd.core.exit_text import describe_end
 from rendezvousd.core.model import (
     NO_PROMISE,
     Cause,
@@ -18,9 +19,6 @@ from rendezvousd.core.model import (
     NodeReport,
     NodeUid,
     OfferState,
-    RoundUid,
-    StopPromise,
-    WorkerGroupPhase,
     WorkerGroupStatus,
 )
 from rendezvousd.core.rules import hangs, health, work, worker_lease

@@ -10,7 +10,8 @@ from __future__ import annotations
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.core.model import Cause, CauseKind, Grow, Job, Node, NodeUid, Round
+from rendezvousd.common.model import Grow
+from rendezvousd.core.model import Cause, CauseKind, Job, Node, NodeUid, Round
 from rendezvousd.core.rules import agreed_stop, growth
 from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
 from rendezvousd.core.rules.work import answered

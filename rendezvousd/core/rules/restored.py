@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 
-from rendezvousd.core.model import Job, JobUid, NodeReport
+from rendezvousd.common.model import JobUid
+from rendezvousd.core.model import Job, NodeReport
 
 
 def new_uid(random: str, revision: int, replaced: Job | None) -> JobUid:

@@ -8,25 +8,13 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
+from rendezvousd.common.model import HOPELESS, PRELOAD, SPAWN, Outcome, WorkerGroupPhase
 from rendezvousd.common.text import NAMES_MAX
-from rendezvousd.core import exit_codes
 from rendezvousd.core.counts import recompute, update_node
-from rendezvousd.core.exit_text import PRELOAD, timeout_in
+from rendezvousd.core.exit_text import timeout_in
 from rendezvousd.core.lease_math import pause_s
-from rendezvousd.core.model import (
-    Cause,
-    CauseKind,
-    Ending,
-    Job,
-    MembershipEnd,
-    Node,
-    NodeUid,
-    Outcome,
-    PeerCheck,
-    Round,
-    SitOut,
-    WorkerGroupPhase,
-)
+from rendezvousd.core.model import Cause, CauseKind, Ending, Job, MembershipEnd, Node, NodeUid, PeerCheck, Round, SitOut
 from rendezvousd.core.rules.growth import backoff_after
 from rendezvousd.core.rules.suspects import CAUSES_MAX, hopeless, weigh
 
@@ -153,7 +141,7 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
 
 def end_failed(job: Job, cause: Cause, now: float) -> Job:
     """Return the job, ended as failed with the exit code of its root cause."""
-    code = exit_codes.of_failed_job(cause)
+    code = exit_code_of(cause)
     return conclude(job, Ending(outcome=Outcome.FAILED, at=now, exit_code=code, cause=cause), now)
 
 
@@ -200,3 +188,14 @@ def sit_out(job: Job, node: Node, until_at: float, why: SitOut, now: float) -> J
     """Return the job in which this node gets no seat until that instant."""
     job = give_up_seat(job, node.uid, MembershipEnd.STOPPED)
     return update_node(job, replace(node, cooling_until_at=until_at, sits_out=why), now)
+
+
+def exit_code_of(cause: Cause) -> int:
+    """Return the exit code of a job that failed for this cause: that of the failed worker, or 128 + n for signal n.
+    Whether it helps to run the job again is then unknown."""
+    failure = cause.failure
+    if failure is None or failure.kind == SPAWN:
+        return RUN_AGAIN
+    if failure.kind in HOPELESS:
+        return DO_NOT_RUN_AGAIN
+    return 128 + failure.signal if failure.signal else failure.exit_code or 1

@@ -7,11 +7,12 @@ import hashlib
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import RoundUid
 from rendezvousd.core import segments, shape
 from rendezvousd.core.command import or_entry, to_continue
 from rendezvousd.core.counts import recompute
 from rendezvousd.core.differences import continuation, differences
-from rendezvousd.core.model import Job, Node, OfferState, Round, RoundUid
+from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
 from rendezvousd.core.rules import health
 

@@ -10,9 +10,10 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import SPAWN
 from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
-from rendezvousd.core.exit_text import OPTIONS, SPAWN
+from rendezvousd.core.exit_text import OPTIONS
 from rendezvousd.core.lease_math import pause_s
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, NodeUid, Round, SitOut, Suspect
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import WorkerEvidence
 from rendezvousd.core.exit_text import timeout_in
-from rendezvousd.core.hang import Culprit, WorkerEvidence
+from rendezvousd.core.hang import Culprit
 from rendezvousd.core.model import Job
 from rendezvousd.core.rules.hangs import hung
 

@@ -15,21 +15,12 @@ from __future__ import annotations
 from immutables import Map
 from msgspec.structs import replace
 
+from rendezvousd.common.model import NO_ROUND, OnDaemonLoss, RoundUid, WorkerGroupPhase
 from rendezvousd.core import lease_math
 from rendezvousd.core.counts import membership_open, resumes
 from rendezvousd.core.events import NodeLost
 from rendezvousd.core.lease_math import Pace, worker_bound_s
-from rendezvousd.core.model import (
-    NO_ROUND,
-    Job,
-    Node,
-    NodeReport,
-    NodeUid,
-    OnDaemonLoss,
-    RoundUid,
-    UnreachableWait,
-    WorkerGroupPhase,
-)
+from rendezvousd.core.model import Job, Node, NodeReport, NodeUid, UnreachableWait
 
 # Stands for workers that may have run before this daemon began, on a daemon without memory.
 UNKNOWN = NodeUid("")

@@ -9,17 +9,19 @@ from typing import TYPE_CHECKING
 from rdzv.node.agent import state
 from rdzv.node.agent.facts import DaemonAway, DesiredStateReceived
 from rdzv.node.connection import convert
+from rendezvousd.common.model import JobUid
 from rendezvousd.core.events import Event, NodeReported
 from rendezvousd.core.explain import explain
 from rendezvousd.core.lease_math import Pace
 from rendezvousd.core.machine import step
-from rendezvousd.core.model import Job, JobUid, NodeUid
+from rendezvousd.core.model import Job, NodeUid
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import dump
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Limits, Timing
-from rendezvousd.rpc.convert import Specs, read_report, read_spec
+from rendezvousd.rpc.convert import read_report
 from rendezvousd.rpc.render import SEQ_BYTES, Renderer
+from rendezvousd.rpc.spec import Specs, read_spec
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 if TYPE_CHECKING:

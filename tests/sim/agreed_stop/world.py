@@ -15,9 +15,9 @@ from greenlet import getcurrent
 
 from rdzv.node.agent.agreed_stop import GATE_S
 from rdzv.node.agent.facts import DrainRequested, TimePassed
-from rdzv.node.agent.model import WorkerGroupPhase
 from rdzv.node.agent.state import Agent
 from rdzv.node.agent.step import Config, begin
+from rendezvousd.common.model import WorkerGroupPhase
 from rendezvousd.core import events
 from rendezvousd.core.model import Job, NodeUid
 from tests.sim.agreed_stop.daemon import Daemon, Link, spec

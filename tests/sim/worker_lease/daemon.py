@@ -10,10 +10,11 @@ import grpc
 
 from rendezvousd.backends.base import Shared
 from rendezvousd.common import aio
+from rendezvousd.common.model import RoundUid
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.errors import NoSuchJob, NotLeader
 from rendezvousd.core.events import Event
-from rendezvousd.core.model import Job, NodeReport, RoundUid
+from rendezvousd.core.model import Job, NodeReport
 from rendezvousd.core.record_reader import load
 from rendezvousd.core.record_writer import Record, dump
 from rendezvousd.core.settings import Limits

@@ -5,18 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rdzv.node.agent.lease import SentHeartbeats, WorkerLease
-from rendezvousd.core.model import (
-    RoundUid,
-)
-from tests.sim.worker_lease.plan import (
-    HEARTBEAT_S,
-    LEASE_S,
-    NEVER,
-    ROUND,
-    STOP_GRACE_S,
-    Message,
-    over,
-)
+from rendezvousd.common.model import RoundUid
+from tests.sim.worker_lease.plan import HEARTBEAT_S, LEASE_S, NEVER, ROUND, STOP_GRACE_S, Message, over
 
 if TYPE_CHECKING:
     from tests.sim.worker_lease.world import LeaseWorld

@@ -6,19 +6,9 @@ import random
 from dataclasses import dataclass
 from functools import lru_cache
 
+from rendezvousd.common.model import OnDaemonLoss, RoundUid, WorkerGroupPhase
 from rendezvousd.core import lease_math
-from rendezvousd.core.model import (
-    Assignment,
-    Job,
-    NodeReport,
-    NodeSpec,
-    NodeUid,
-    Offer,
-    OnDaemonLoss,
-    RoundUid,
-    WorkerGroupPhase,
-    WorkerGroupStatus,
-)
+from rendezvousd.core.model import Assignment, Job, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.core.record_writer import dump
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG
 from rendezvousd.v1 import rendezvous_pb2 as pb

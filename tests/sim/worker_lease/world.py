@@ -17,10 +17,11 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
+from rendezvousd.common.model import JobWatermark
 from rendezvousd.core import lease_math
 from rendezvousd.core.assignment import active_round_uid
 from rendezvousd.core.events import RestartRequested
-from rendezvousd.core.model import JobWatermark, NodeUid
+from rendezvousd.core.model import NodeUid
 from rendezvousd.engine import actor as engine
 from tests.sim.worker_lease.daemon import DaemonTerm
 from tests.sim.worker_lease.node import LeasedNode

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from rendezvousd.core.exit_codes import DRAINED
+from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.sim.world.machines import Process
 from tests.sim.world.training import Worker

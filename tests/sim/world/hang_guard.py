@@ -8,6 +8,7 @@ from typing import Any
 
 from rdzv.node.agent import facts, model, orders
 from rdzv.node.cli.options import Options
+from rendezvousd.common.model import WorkerEvidence, WorkerGroupPhase
 from tests.sim.world.nodes import current_node
 
 WATCH_S = 0.5  # after which a hang is noticed
@@ -35,7 +36,7 @@ class HangGuard:
         while self._is_on:
             await asyncio.sleep(WATCH_S)
             group = self._worker_group()
-            if group is None or group.phase is not model.WorkerGroupPhase.RUNNING:
+            if group is None or group.phase is not WorkerGroupPhase.RUNNING:
                 continue
             if self._node.training.hangs(group.round_uid) and self._suspected != group.round_uid:
                 self._suspected = group.round_uid
@@ -47,7 +48,7 @@ class HangGuard:
     async def reply(self, order: orders.CollectEvidence) -> None:
         await asyncio.sleep(self._node.chance.uniform(*EVIDENCE_S))
         workers = tuple(
-            model.WorkerEvidence(
+            WorkerEvidence(
                 rank=it.rank,
                 local_rank=it.local_rank,
                 idle_s=WATCH_S,

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from rdzv import stopping
-from rdzv.node.agent import model
 from rdzv.node.launcher.watch import pages, work_watch
 from rdzv.page.layout import STEPS, Word
+from rendezvousd.common.model import Progress
 from tests.sim.world.nodes import current_node
 
 WORDS = Word.STEP_TIMES + STEPS
@@ -52,12 +52,12 @@ class SimPages(pages.Pages):
     def step(self) -> int | None:
         return None
 
-    def progress(self) -> model.Progress | None:
+    def progress(self) -> Progress | None:
         """Return a step of about a second, so that no two heartbeats are equal."""
         if not self._node.workers:
             return None
         now = self._node.world.now
-        return model.Progress(workers=1, step=int(now), idle_s=now % 1, step_s=1.0)
+        return Progress(workers=1, step=int(now), idle_s=now % 1, step_s=1.0)
 
 
 class _Waits(Exception):

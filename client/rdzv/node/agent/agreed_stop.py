@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, StopPromised
-from rdzv.node.agent.model import StopPromise, WorkerGroup, WorkerGroupPhase
+from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, OpenGate, Order, PrepareStop, SpareWorkers, StopAt, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import StopPromise, WorkerGroupPhase
 
 GATE_S = 30.0  # without a daemon; a killed one has restarted, or another one leads, long before
 SLACK_S = 5.0  # the daemon ends the grace first, and then this node

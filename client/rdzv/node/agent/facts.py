@@ -10,8 +10,9 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from rdzv.node.agent.hardware import Reading
-from rdzv.node.agent.model import DesiredState, LoopPhase, Watch, WorkerEvidence
+from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
+from rendezvousd.common.model import WorkerEvidence
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):

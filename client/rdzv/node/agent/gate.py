@@ -14,10 +14,11 @@ from msgspec.structs import replace
 from rdzv.node.agent import hardware
 from rdzv.node.agent.facts import CommandChecked, HardwareRead, Unreaped
 from rdzv.node.agent.gate_state import Gate, unreaped
-from rdzv.node.agent.hardware import COMMAND, Finding
+from rdzv.node.agent.hardware import COMMAND
 from rdzv.node.agent.model import LoopPhase
 from rdzv.node.agent.orders import EndChecks, LogLine, Order, ReadHardware, RunHealthCommand, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import Finding
 
 UNFIT_AGAIN_S = 10.0  # between two checks of an unfit node
 SPARE_AGAIN_S = 30.0  # and of a fit one that has no seat

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
-from rdzv.node.agent.hardware import Baseline, Finding
+from rdzv.node.agent.hardware import Baseline
+from rendezvousd.common.model import Finding
 
 EXIT = "exit"  # the check that all killed workers are reaped
 
@@ -30,19 +31,6 @@ class Gate(Struct, frozen=True, kw_only=True):
     again_at: float = 0.0
     freeing: tuple[float, int] | None = None  # since when it waits for memory of old workers, and the bytes left
     unreaped: int = 0  # processes that were killed, and have not ended
-
-
-class Health(Struct, frozen=True, kw_only=True):
-    """The part of a node's report, as in the protocol."""
-
-    findings: tuple[Finding, ...] = ()
-    warning: str = ""
-    is_checking: bool = False
-    limit_s: float = 0.0
-    event: str = ""  # what has happened to the hardware in the last round
-    is_fault: bool = False  # the event proves a fault of the hardware
-    domain: str = ""
-    is_degraded: bool = False
 
 
 def unreaped(count: int) -> Finding:

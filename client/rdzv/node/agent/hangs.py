@@ -5,9 +5,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
-from rdzv.node.agent.model import WORKER_HUNG, Hang, WorkerGroup
+from rdzv.node.agent.model import WORKER_HUNG, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence, Order
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import Hang
 
 # To stop workers that hang. A Python signal handler never runs inside a collective, so more time does not help.
 HUNG_GRACE_S = 1.0

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct, field
 
+from rendezvousd.common.model import Finding
 from rendezvousd.common.text import first_few
 
 # The built-in check that can make a node unfit, and the site's own, as the protocol spells them.
@@ -68,13 +69,6 @@ class Reading(Struct, frozen=True, kw_only=True):
     xids: tuple[tuple[str, int], ...] = ()  # since the last reading, each with the name of its GPU
     ports: Mapping[str, bool] = field(default_factory=dict)  # whether each is active; not listed: unknown
     unknown: str = ""  # why something could not be read, if users should know
-
-
-class Finding(Struct, frozen=True, kw_only=True):
-    """Why a node is unfit."""
-
-    check: str
-    text: str
 
 
 class Baseline(Struct, frozen=True, kw_only=True):

@@ -14,8 +14,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import WorkerEnded
-from rdzv.node.agent.model import PRELOAD, Cause, Failure
+from rdzv.node.agent.model import Cause, Failure
 from rdzv.node.agent.no_progress import later
+from rendezvousd.common.model import PRELOAD
 from rendezvousd.common.text import headline
 
 AS_FAR = 0.75  # of the time of earlier workers, which have also waited for the imports of their peers

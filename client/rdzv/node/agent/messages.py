@@ -6,20 +6,12 @@ import re
 import signal as signals
 from collections.abc import Mapping
 
-from rdzv.node.agent.exit_codes import RUN_AGAIN
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested
-from rdzv.node.agent.model import (
-    Assignment,
-    Cause,
-    Ended,
-    Failure,
-    Outcome,
-    Removed,
-    Waiting,
-    WorkerGroup,
-)
+from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
+from rendezvousd.common.exit_codes import RUN_AGAIN
+from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import headline
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node

@@ -12,7 +12,7 @@ from typing import TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rdzv.node.agent.gate_state import Health
+from rendezvousd.common.model import Hang, Health, JobWatermark, Outcome, StopPromise, WaitReason, WorkerGroupPhase
 
 # ------------------------------------------------------------------------------------------------ daemon to node
 
@@ -25,46 +25,6 @@ CHOSEN = ("GROWTH", "OPERATOR")  # a healthy round was broken to change its size
 
 # An offer id ends with this if no store is served at its port, which is then only free. Daemons pass ids on unchanged.
 UNSERVED = "-unserved"
-
-# Kinds of a Failure, as the protocol spells them.
-SPAWN = "spawn"  # the worker could not be started
-OOM = "oom"  # the kernel killed the worker for lack of memory
-ALONE = "alone"  # it lost its peers, because they had finished
-PRELOAD = "preload"  # see rdzv.node.agent.learned_imports
-# A restart would not help, so the job fails even if restarts are left.
-NO_RETRY = "no-retry"
-NO_PROGRESS = "no-progress"  # see rdzv.node.agent.no_progress
-WENT_BACK = "went-back"  # see rdzv.node.agent.work
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK)
-COLLECTIVE = "collective"  # the worker lives, but its collectives fail
-
-
-class WaitReason(enum.Enum):
-    GATHERING = "gathering"
-    SPARE = "spare"
-    GROWING = "growing"
-    RECOVERING = "recovering"
-    COOLDOWN = "cooldown"
-    UNKNOWN = "unknown"  # sent by a newer daemon
-
-
-class Outcome(enum.Enum):
-    SUCCEEDED = "succeeded"
-    FAILED = "failed"
-    CLOSED = "closed"  # by an operator
-    DRAINED = "drained"  # all its nodes were
-
-
-class JobWatermark(Struct, frozen=True, kw_only=True):
-    """The greatest values of the job that this node has received."""
-
-    job_uid: str = ""
-    round: int = 0
-    round_uid: str = ""
-    group_size: int = 0
-    restarts_used: int = 0
-    charged_round: int = 0
-    charged_round_uid: str = ""
 
 
 class Assignment(Struct, frozen=True, kw_only=True):
@@ -104,7 +64,7 @@ class Failure(Struct, frozen=True, kw_only=True):
     text: str
     ended_at: float
     victim: bool = False  # it probably failed because another worker did
-    kind: str = ""  # "hung", one of the kinds above, or empty
+    kind: str = ""  # one of the kinds in rendezvousd.common.model, or empty
     pid: int = 0  # on its node; 0: unknown
     ended_unix_s: float = 0.0  # by the clock of its node; 0: unknown
     preceding: str = ""  # the lines of its stderr before the traceback
@@ -197,19 +157,6 @@ class DesiredState(Struct, frozen=True, kw_only=True):
 # ------------------------------------------------------------------------------------------------ node to daemon
 
 
-class WorkerGroupPhase(enum.Enum):
-    """The phase of the workers of one round, as in the protocol's WorkerGroupPhase."""
-
-    STARTING = "starting"
-    RUNNING = "running"
-    SUCCEEDED = "succeeded"
-    FAILED = "failed"
-    STOPPING = "stopping"
-    STOPPED = "stopped"
-    LEASE_EXPIRED = "lease expired"
-    DRAINED = "drained"
-
-
 class LoopPhase(enum.Enum):
     """Where a worker is with respect to its loop over `rdzv.rounds()`. The values are those of its messages."""
 
@@ -238,49 +185,6 @@ class Work(Struct, frozen=True, kw_only=True):
     reached: tuple[int, int] | None = None  # round and step
     went_back: tuple[int, int] | None = None  # from which step, and to which
     world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
-
-
-class StopPromise(Struct, frozen=True, kw_only=True):
-    """No worker of this node gets past this call of should_stop() without the daemon's word."""
-
-    call: int = 0  # counted from 1; 0: no promise
-    refusal: str = ""  # why the workers cannot stop by themselves
-
-
-class Collective(Struct, frozen=True, kw_only=True):
-    """The last collective that a worker has called in a process group."""
-
-    group: str
-    number: int
-    name: str  # with the sizes of its data
-    pending: bool
-
-
-class WorkerEvidence(Struct, frozen=True, kw_only=True):
-    """What one worker does. Everything but its ranks may be unknown."""
-
-    rank: int
-    local_rank: int
-    pid: int = 0
-    idle_s: float = 0.0  # since its last progress
-    limit_s: float = 0.0  # how long it may make no progress; 0: no limit
-    process_state: str = ""  # as in /proc
-    moves_data: bool = False  # it reads or writes files
-    stack: tuple[str, ...] = ()  # Python frames of the main thread, innermost first
-    collectives: tuple[Collective, ...] = ()
-    answers: bool = False  # `collectives` is known
-    no_stack: str = ""  # why `stack` is empty
-    is_awaited: bool = False  # other workers may wait for it until its own limit
-    steps: int = 0  # grows with its steps
-
-
-class Hang(Struct, frozen=True, kw_only=True):
-    """What this node knows of workers that may hang."""
-
-    suspected: bool = False  # a worker has made no progress for longer than its limit
-    check: int = 0  # the last check that this node has replied to
-    workers: tuple[WorkerEvidence, ...] = ()
-    no_progress: bool = False  # if the round breaks, more restarts would not help
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -347,19 +251,6 @@ class Offer(Struct, frozen=True, kw_only=True):
     # The daemon that received this offer may have assigned it and then died. The offer is held back until it is known
     # which daemon answers: a new one without that knowledge would assign the same store again.
     unconfirmed: bool = False
-
-
-class Progress(Struct, frozen=True, kw_only=True):
-    """What the workers of this node have reported of their training, for people."""
-
-    workers: int  # that have reported anything
-    step: int | None  # the last finished one; of the worker that is behind the others
-    idle_s: float  # since the last report; of the worker that has been silent the longest
-    step_s: float  # median time of the last steps; 0: unknown
-    slowest: int = 0  # the local rank with the longest steps
-    slowest_s: float = 0.0  # its median time
-    phase: str = ""  # what a worker does instead of steps
-    facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
 
 
 class NodeReport(Struct, frozen=True, kw_only=True):

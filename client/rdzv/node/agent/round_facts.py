@@ -23,27 +23,13 @@ from rdzv.node.agent.facts import (
     WorkersStopped,
 )
 from rdzv.node.agent.hangs import with_hang
-from rdzv.node.agent.model import (
-    ALONE,
-    COLLECTIVE,
-    HOPELESS,
-    NO_PROGRESS,
-    PRELOAD,
-    SPAWN,
-    Failure,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
+from rdzv.node.agent.model import Failure, WorkerGroup
 from rdzv.node.agent.no_progress import later
-from rdzv.node.agent.orders import (
-    LogLine,
-    Topic,
-)
-from rdzv.node.agent.rules import (
-    Step,
-)
+from rdzv.node.agent.orders import LogLine, Topic
+from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.model import ALONE, COLLECTIVE, HOPELESS, NO_PROGRESS, PRELOAD, SPAWN, WorkerGroupPhase
 from rendezvousd.common.text import cut
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show

@@ -11,34 +11,14 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, survivors, work
-from rdzv.node.agent.exit_codes import DRAINED, RUN_AGAIN, USAGE
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
-from rdzv.node.agent.model import (
-    RESTART_REQUESTED,
-    UNSERVED,
-    Assignment,
-    Ended,
-    Offer,
-    Outcome,
-    Removed,
-    Waiting,
-    WaitReason,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
-from rdzv.node.agent.orders import (
-    DropStore,
-    Exit,
-    LogLine,
-    OpenStore,
-    Order,
-    ReachMaster,
-    Stop,
-    Topic,
-)
+from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
+from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.exit_codes import DRAINED, RUN_AGAIN, USAGE
+from rendezvousd.common.model import Outcome, WaitReason, WorkerGroupPhase
 
 WARM_UP_S = 60.0  # the longest time that a new node learns before it joins a running job
 STORE_GIVE_UP_S = 30.0  # after failing this long to open a bootstrap store, something is wrong with the host

@@ -8,25 +8,14 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested
-from rdzv.node.agent.gate_state import Gate, Health, unreaped
+from rdzv.node.agent.gate_state import Gate, unreaped
 from rdzv.node.agent.hardware import GPU
 from rdzv.node.agent.learned_imports import LearnedImports
 from rdzv.node.agent.lease import WorkerLease
-from rdzv.node.agent.model import (
-    DesiredState,
-    Ended,
-    JobWatermark,
-    LoopPhase,
-    NodeReport,
-    Offer,
-    Removed,
-    Watch,
-    Work,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
+from rdzv.node.agent.model import DesiredState, Ended, LoopPhase, NodeReport, Offer, Removed, Watch, Work, WorkerGroup
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
+from rendezvousd.common.model import Health, JobWatermark, WorkerGroupPhase
 
 
 class Config(Struct, frozen=True, kw_only=True):

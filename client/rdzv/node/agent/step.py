@@ -59,29 +59,8 @@ from rdzv.node.agent.facts import (
     WorkersStopped,
     ZygoteLearns,
 )
-from rdzv.node.agent.model import (
-    HOPELESS,
-    SPAWN,
-    Cause,
-    DesiredState,
-    Ended,
-    JobWatermark,
-    LoopPhase,
-    Removed,
-    Waiting,
-    WaitReason,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
-from rdzv.node.agent.orders import (
-    DropStore,
-    LogLine,
-    Order,
-    SendReport,
-    SignalWorkers,
-    Stop,
-    Topic,
-)
+from rdzv.node.agent.model import Cause, DesiredState, Ended, LoopPhase, Removed, Waiting, WorkerGroup
+from rdzv.node.agent.orders import DropStore, LogLine, Order, SendReport, SignalWorkers, Stop, Topic
 from rdzv.node.agent.rules import (
     Step,
     lease_ends,
@@ -94,6 +73,7 @@ from rdzv.node.agent.rules import (
 )
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, material, report
 from rendezvousd.common.backports import assert_never
+from rendezvousd.common.model import HOPELESS, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
 
 __all__ = [
     "Agent",

@@ -8,19 +8,10 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import WorkersBegan, WorkersSeen
-from rdzv.node.agent.model import (
-    CHOSEN,
-    WENT_BACK,
-    WORKER_HUNG,
-    Assignment,
-    Failure,
-    LoopPhase,
-    Watch,
-    WorkerGroup,
-    WorkerGroupPhase,
-)
+from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, Assignment, Failure, LoopPhase, Watch, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import WENT_BACK, WorkerGroupPhase
 
 REPEATED_STEPS = 1  # workers may be a step apart when their round breaks
 

@@ -13,7 +13,6 @@ from google.protobuf.message import Message
 from msgspec import Struct
 
 import rdzv
-from rdzv.node.agent.gate_state import Health
 from rdzv.node.agent.model import (
     AgreedStop,
     Assignment,
@@ -21,51 +20,22 @@ from rdzv.node.agent.model import (
     DesiredState,
     Ended,
     Failure,
-    Hang,
-    JobWatermark,
     JobWork,
     NodeReport,
     Offer,
-    Outcome,
-    Progress,
     Removed,
     Startup,
     Status,
     Waiting,
-    WaitReason,
     Work,
     WorkerGroup,
-    WorkerGroupPhase,
 )
 from rdzv.node.cli.options import Options, entry_digest
+from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, WaitReason
+from rendezvousd.common.protos import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 STARTUP_BYTES = 4096
-_PHASES = {
-    WorkerGroupPhase.STARTING: pb.STARTING,
-    WorkerGroupPhase.RUNNING: pb.RUNNING,
-    WorkerGroupPhase.SUCCEEDED: pb.SUCCEEDED,
-    WorkerGroupPhase.FAILED: pb.FAILED,
-    WorkerGroupPhase.STOPPING: pb.STOPPING,
-    WorkerGroupPhase.STOPPED: pb.STOPPED,
-    WorkerGroupPhase.LEASE_EXPIRED: pb.LEASE_EXPIRED,
-    WorkerGroupPhase.DRAINED: pb.DRAINED,
-}
-_WAITS = {
-    pb.GATHERING: WaitReason.GATHERING,
-    pb.SPARE: WaitReason.SPARE,
-    pb.GROWING: WaitReason.GROWING,
-    pb.RECOVERING: WaitReason.RECOVERING,
-    pb.COOLDOWN: WaitReason.COOLDOWN,
-}
-_GROWS = {"quiet": pb.GROW_QUIET, "polite": pb.GROW_POLITE, "now": pb.GROW_NOW, "never": pb.GROW_NEVER}
-_DAEMON_LOSSES = {"continue": pb.ON_DAEMON_LOSS_CONTINUE, "stop": pb.ON_DAEMON_LOSS_STOP}
-_OUTCOMES = {
-    pb.OUTCOME_SUCCEEDED: Outcome.SUCCEEDED,
-    pb.OUTCOME_FAILED: Outcome.FAILED,
-    pb.OUTCOME_CLOSED: Outcome.CLOSED,
-    pb.OUTCOME_DRAINED: Outcome.DRAINED,
-}
 
 
 def _shared(value: type[Struct], message: type[Message], *, without: str = "") -> Callable[[Any], dict[str, Any]]:
@@ -107,8 +77,8 @@ def identity(options: Options, node_uid: str) -> Identity:
         node_multiple=options.shape.node_multiple,
         segment_size=options.shape.segment_size,
         stop_grace_ms=round(options.shutdown_timeout_s * 1000),
-        on_daemon_loss=_DAEMON_LOSSES[options.on_daemon_loss],
-        grow=_GROWS[conf.grow],
+        on_daemon_loss=DAEMON_LOSS_NUMBERS[OnDaemonLoss(options.on_daemon_loss)],
+        grow=GROW_NUMBERS[Grow(conf.grow)],
         timeouts=pb.Timeouts(**conf.timeouts()),
         entry_digest=entry_digest(options),
         host=os.uname().nodename,
@@ -259,12 +229,12 @@ def _status(message: pb.DesiredState, now: float) -> Status | None:
         case "assigned":
             return Assignment(**_assignment_fields(message.assigned))
         case "waiting":
-            reason = _WAITS.get(message.waiting.reason, WaitReason.UNKNOWN)
+            reason = WAITS.get(message.waiting.reason, WaitReason.UNKNOWN)
             return Waiting(reason=reason, left_s=message.waiting.left_ms / 1000)
         case "ended":
             ended = message.ended
             return Ended(
-                outcome=_OUTCOMES.get(ended.outcome, Outcome.FAILED),
+                outcome=OUTCOMES.get(ended.outcome, Outcome.FAILED),
                 exit_code=ended.exit_code,
                 cause=_cause(ended.root_cause, now) if ended.HasField("root_cause") else None,
                 may_exit=ended.may_exit,
@@ -319,23 +289,10 @@ def startup_pb(startup: Startup) -> pb.Startup:
     return message
 
 
-def progress_pb(progress: Progress) -> pb.Progress:
-    return pb.Progress(
-        workers=progress.workers,
-        step=progress.step,
-        idle_ms=round(progress.idle_s * 1000),
-        step_us=round(progress.step_s * 1e6),
-        slowest_local_rank=progress.slowest,
-        slowest_step_us=round(progress.slowest_s * 1e6),
-        phase=progress.phase,
-        facts=progress.facts,
-    )
-
-
 def _worker_group_pb(worker_group: WorkerGroup, age_ms: Callable[[Failure], int]) -> pb.WorkerGroupStatus:
     return pb.WorkerGroupStatus(
         assignment=pb.Assigned(**_returned_fields(worker_group.assignment)),
-        phase=_PHASES[worker_group.phase],
+        phase=PHASE_NUMBERS[worker_group.phase],
         alive=worker_group.alive,
         master_unreachable=worker_group.master_unreachable,
         store_lost=worker_group.store_lost,
@@ -359,28 +316,5 @@ def _health_pb(health: Health) -> pb.Health:
 
 def _hang_pb(hang: Hang) -> pb.Hang:
     return pb.Hang(
-        suspected=hang.suspected,
-        check=hang.check,
-        no_progress=hang.no_progress,
-        workers=[
-            pb.WorkerEvidence(
-                rank=it.rank,
-                local_rank=it.local_rank,
-                pid=it.pid,
-                idle_ms=round(it.idle_s * 1000),
-                limit_ms=round(it.limit_s * 1000),
-                process_state=it.process_state,
-                moves_data=it.moves_data,
-                stack=it.stack,
-                collectives=[
-                    pb.Collective(group=call.group, number=call.number, name=call.name, pending=call.pending)
-                    for call in it.collectives
-                ],
-                answers=it.answers,
-                no_stack=it.no_stack,
-                is_awaited=it.is_awaited,
-                steps=it.steps,
-            )
-            for it in hang.workers
-        ],
+        suspected=hang.suspected, check=hang.check, no_progress=hang.no_progress, workers=map(evidence_pb, hang.workers)
     )

@@ -28,7 +28,7 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
-from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Progress, Startup
+from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Startup
 from rdzv.node.connection import convert
 from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.leader_watch import LeaderWatch
@@ -36,6 +36,8 @@ from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
+from rendezvousd.common.model import Progress
+from rendezvousd.common.protos import progress_pb
 from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
@@ -419,7 +421,7 @@ class Session:
         """Return the end of a heartbeat. See NodeReport in rendezvous.proto."""
         progress, startup, end = self._read_progress(), self._read_startup(), pb.NodeReport()
         if progress is not None:
-            end.progress.CopyFrom(convert.progress_pb(progress))
+            end.progress.CopyFrom(progress_pb(progress))
         if startup is not None and startup != self._sent_startup:
             self._sent_startup = startup
             end.startup.CopyFrom(convert.startup_pb(startup))

@@ -20,6 +20,7 @@ from rdzv.node.hosting.moving import Meeting, MovingHost, watch_leader
 from rdzv.node.hosting.own_daemon import Command, NotServing
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.node.processes.supervisor import Supervisor
+from rendezvousd.common.model import WaitReason
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
@@ -72,7 +73,7 @@ class HostingNode(NodeDriver):
         await asyncio.sleep(LONELY_S)
         desired_state = self._agent.desired_state
         status = desired_state.status if desired_state is not None else None
-        gathers = isinstance(status, model.Waiting) and status.reason is model.WaitReason.GATHERING
+        gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
         if gathers and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
             plan = host_plan(self._options)
             if plan is None or not plan.rule.is_open:

@@ -8,8 +8,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from rdzv.node.agent import facts, messages
-from rdzv.node.agent.model import Startup, Waiting, WaitReason, WorkerGroup
+from rdzv.node.agent.model import Startup, Waiting, WorkerGroup
 from rdzv.node.processes.facts import Learning, NotPreloaded, SlowImport, WorkerImports, ZygoteEnded
+from rendezvousd.common.model import WaitReason
 
 if TYPE_CHECKING:
     from rdzv.node.agent.state import Agent

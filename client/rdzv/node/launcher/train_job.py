@@ -21,8 +21,9 @@ from msgspec.structs import replace
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
-from rdzv.node.agent.model import Progress, WorkerGroup
+from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import Exit
+from rendezvousd.common.model import Progress
 
 URL = "KUBEFLOW_TRAINER_SERVER_URL"
 CA_FILE = "KUBEFLOW_TRAINER_SERVER_CA_CERT"

@@ -36,6 +36,7 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.model import NO_RETRY, OOM, SPAWN
 from rendezvousd.common.text import exception_at
 
 _WAS_CUT = " bytes cut] ...\n"
@@ -351,12 +352,12 @@ class Workers:
         """Return the kind of a failure. Blocks."""
         kind = self._kind_of_exit(fact)
         missing = not kind and not fact.signal and fact.exit_code == _NO_SCRIPT and script_missing(self._options)
-        return model.SPAWN if missing else kind
+        return SPAWN if missing else kind
 
     def _kind_of_exit(self, fact: WorkerExited) -> str:
         """Return the kind of a failure from its exit code alone, without disk access."""
         if fact.signal == signal.SIGKILL and moved(self._oom_kills, oom_kills()):
-            return model.OOM
+            return OOM
         if not fact.signal and fact.exit_code in self._options.no_retry_exit_codes:
-            return model.NO_RETRY
+            return NO_RETRY
         return ""

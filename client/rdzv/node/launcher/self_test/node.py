@@ -15,11 +15,12 @@ from msgspec import structs
 import rdzv
 from rdzv.bare.warm.preload.memory_file import memory_file
 from rdzv.node.agent import orders
-from rdzv.node.agent.model import Waiting, WaitReason
+from rdzv.node.agent.model import Waiting
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.launcher import Launcher
 from rdzv.node.launcher.self_test import report
 from rdzv.node.launcher.self_test.report import FILE_NAMES, FILES, FOUND_FAULT, STEP_S
+from rendezvousd.common.model import WaitReason
 from rendezvousd.common.text import headline
 
 KILLS = 2

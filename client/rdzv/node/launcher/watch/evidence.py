@@ -20,9 +20,9 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from rdzv.bare.proc_tree import descendants
-from rdzv.node.agent.model import Collective, WorkerEvidence
 from rdzv.page.evidence import STACK_SIGNAL
 from rdzv.page.layout import SOCKET, STACK
+from rendezvousd.common.model import Collective, WorkerEvidence
 
 WATCH_S = 0.3  # how long a worker's input and output are watched
 # Less is what a progress bar or a log writes meanwhile.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages
-from rdzv.node.agent.model import DesiredState, WorkerEvidence, WorkerGroup, WorkerGroupPhase
+from rdzv.node.agent.model import DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence
 from rdzv.node.agent.progress_watch import LEARNT_MIN_S, TICK_S, Idle, ProgressWatch
 from rdzv.node.cli.options import Options
@@ -22,6 +22,7 @@ from rdzv.node.output.failure_report import last_output
 from rdzv.node.processes.supervisor import Supervisor
 from rdzv.page.layout import Word
 from rdzv.secondary import looks_like_victim
+from rendezvousd.common.model import WorkerEvidence, WorkerGroupPhase
 
 if TYPE_CHECKING:
     from rdzv.node.launcher.workers import Workers  # it imports grpc, which takes long

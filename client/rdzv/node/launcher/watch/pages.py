@@ -10,7 +10,6 @@ import statistics
 import time
 from collections.abc import Collection, Mapping
 
-from rdzv.node.agent.model import Progress
 from rdzv.node.agent.progress_watch import Reading
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
@@ -29,6 +28,7 @@ from rdzv.page.layout import (
     Stage,
     Word,
 )
+from rendezvousd.common.model import Progress
 
 SETTLE_S = 0.02  # until a processor has read what another one wrote, with much to spare
 # Words that count from the start of a round, so they must be equal in a new worker and in one that goes on.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 
-from rdzv.node.agent.model import Collective
+from rendezvousd.common.model import Collective
 
 _TIMED_OUT = re.compile(r"Watchdog caught collective operation timeout: WorkNCCL\(SeqNum=(\d+), OpType=(\w+)")
 _NOTIFIED = re.compile(r"Last enqueued NCCL work: (-?\d+), last completed NCCL work: (-?\d+)")

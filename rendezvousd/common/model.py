@@ -1,0 +1,196 @@
+"""The values of the protocol that mean the same to a launcher and to the daemon.
+
+Values that differ between the two are in `rdzv.node.agent.model` and `rendezvousd.core.model`. Both pure cores import
+this module, and a launcher does so before it loads protobuf. So the conversion to messages is in protos.py.
+
+Records contain the fields of JobWatermark and the values of the enums. Durations are in seconds.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import NewType
+
+from msgspec import Struct, field
+
+RoundUid = NewType("RoundUid", str)
+JobUid = NewType("JobUid", str)
+
+NO_ROUND = RoundUid("")
+
+# Kinds of a Failure, as the protocol spells them.
+SPAWN = "spawn"  # the worker could not be started; the node is the reason
+OOM = "oom"  # the kernel killed the worker for lack of memory
+HUNG = "hung"  # the worker made no progress, and was killed
+COLLECTIVE = "collective"  # the worker lives, but cannot finish a collective
+ALONE = "alone"  # it lost its peers because they had finished; nothing is wrong with them or the network
+PRELOAD = "preload"  # learned imports may be the reason; the nodes do without them, and no restart is used
+NO_RETRY = "no-retry"  # another start would repeat it
+NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a greater step
+WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
+# A restart would not help, so the job fails even if restarts are left.
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK)
+
+# Python files whose functions wait for other workers.
+COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")
+# Places of files that a user has not written.
+LIBRARIES = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen ")
+# Innermost frames that are compared. The outer ones are mostly the same.
+FRAMES = 6
+
+
+class Grow(enum.Enum):
+    QUIET = "quiet"  # nodes that wait while a round runs are let in after the growth delay
+    POLITE = "polite"  # the same, but the workers save their state first (Agreed stop)
+    NOW = "now"
+    NEVER = "never"
+
+
+class OnDaemonLoss(enum.Enum):
+    CONTINUE = "continue"
+    STOP = "stop"
+
+
+class WaitReason(enum.Enum):
+    GATHERING = "gathering"
+    SPARE = "spare"
+    GROWING = "growing"
+    RECOVERING = "recovering"
+    COOLDOWN = "cooldown"
+    UNKNOWN = "unknown"  # sent by a newer daemon
+
+
+class WorkerGroupPhase(enum.Enum):
+    """What a node reports of its processes of one round."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    LEASE_EXPIRED = "lease expired"
+    DRAINED = "drained"
+
+
+class Outcome(enum.Enum):
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    CLOSED = "closed"  # by an operator
+    DRAINED = "drained"  # all its nodes were
+
+
+class JobWatermark(Struct, frozen=True, kw_only=True):
+    """The greatest values that a node ever received or that the daemon read from one."""
+
+    job_uid: JobUid = JobUid("")
+    round: int = 0
+    round_uid: RoundUid = NO_ROUND
+    group_size: int = 0
+    restarts_used: int = 0
+    charged_round: int = 0
+    charged_round_uid: RoundUid = NO_ROUND
+
+
+class StopPromise(Struct, frozen=True):
+    """None of a node's workers gets past this call of should_stop() without the daemon's word."""
+
+    call: int = 0  # counted from 1; 0: no promise
+    refusal: str = ""  # why its workers cannot stop by themselves
+
+
+class Collective(Struct, frozen=True, kw_only=True):
+    """The last collective that a worker has called in a process group."""
+
+    group: str
+    number: int
+    name: str  # with the sizes of its data
+    pending: bool = False
+
+
+class WorkerEvidence(Struct, frozen=True, kw_only=True):
+    """What one worker does. Everything but its ranks may be unknown."""
+
+    rank: int
+    local_rank: int = 0
+    pid: int = 0
+    idle_s: float = 0.0  # since its last progress; 0: it has never reported any
+    limit_s: float = 0.0  # how long it may make no progress; 0: no limit
+    process_state: str = ""  # as in /proc; empty: unknown
+    moves_data: bool = False  # it reads or writes files
+    stack: tuple[str, ...] = ()  # Python frames of the main thread, innermost first; empty: unknown
+    collectives: tuple[Collective, ...] = ()
+    answers: bool = False  # `collectives` is known
+    no_stack: str = ""  # why `stack` is empty
+    is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
+    steps: int = 0  # grows with its steps
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether it has called a collective that has not finished."""
+        return any(it.pending for it in self.collectives)
+
+    @property
+    def waits(self) -> bool:
+        """Whether it waits for other workers."""
+        return self.has_pending or any(file in frame for frame in self.stack[:FRAMES] for file in COLLECTIVE_FILES)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether it is known what it does."""
+        return self.answers or bool(self.stack)
+
+    @property
+    def place(self) -> str:
+        """The innermost frame in the user's own code; empty: unknown."""
+        own = (frame for frame in self.stack if not any(path in frame for path in LIBRARIES))
+        return _short(next(own, self.stack[0] if self.stack else ""))
+
+
+def _short(frame: str) -> str:
+    """Return a frame with the name of its file instead of the whole path."""
+    name, _, file = frame.partition(" (")
+    return f"{name} ({file.rpartition('/')[2]}" if file else frame
+
+
+class Hang(Struct, frozen=True, kw_only=True):
+    """What a node reports of workers that may hang."""
+
+    suspected: bool = False  # a worker has made no progress for longer than its limit
+    check: int = 0  # the last check that it has replied to
+    workers: tuple[WorkerEvidence, ...] = ()
+    no_progress: bool = False  # if the round breaks, more restarts would not help
+
+
+class Progress(Struct, frozen=True, kw_only=True):
+    """What the workers of one node have reported of their training. It decides nothing: people see it."""
+
+    workers: int  # that have reported anything
+    step: int | None  # the last finished one; of the worker that is behind the others
+    idle_s: float  # since the last report; of the worker that has been silent the longest
+    step_s: float  # median time of the last steps; 0: unknown
+    slowest: int = 0  # the local rank with the longest steps
+    slowest_s: float = 0.0  # its median time
+    phase: str = ""  # what a worker does instead of steps
+    facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
+
+
+class Finding(Struct, frozen=True):
+    """A check that a node has failed."""
+
+    check: str
+    text: str  # for people
+
+
+class Health(Struct, frozen=True, kw_only=True):
+    """The result of a node's last checks."""
+
+    findings: tuple[Finding, ...] = ()  # at most one for each check
+    warning: str = ""  # for people
+    is_checking: bool = False  # its workers have ended, and the result is not known yet
+    limit_s: float = 0.0  # the longest time that this takes
+    event: str = ""  # what has happened to its hardware in the round of its worker group, for people
+    is_fault: bool = False  # the event proves a fault of the hardware
+    domain: str = ""  # its NVLink domain, if the user has given it no label
+    is_degraded: bool = False  # it can train, and a spare that is not degraded is preferred

@@ -1,0 +1,83 @@
+"""Convert the values of model.py to messages, and its enums to their numbers in the protocol and back.
+
+Launchers report with these functions, and the daemon passes the same values on to operators. The daemon reads messages
+in `rendezvousd.rpc.convert`, because it must bound every field.
+"""
+
+from __future__ import annotations
+
+from rendezvousd.common.model import Grow, OnDaemonLoss, Outcome, Progress, WaitReason, WorkerEvidence, WorkerGroupPhase
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+PHASE_NUMBERS = {
+    WorkerGroupPhase.STARTING: pb.STARTING,
+    WorkerGroupPhase.RUNNING: pb.RUNNING,
+    WorkerGroupPhase.SUCCEEDED: pb.SUCCEEDED,
+    WorkerGroupPhase.FAILED: pb.FAILED,
+    WorkerGroupPhase.STOPPING: pb.STOPPING,
+    WorkerGroupPhase.STOPPED: pb.STOPPED,
+    WorkerGroupPhase.LEASE_EXPIRED: pb.LEASE_EXPIRED,
+    WorkerGroupPhase.DRAINED: pb.DRAINED,
+}
+WAIT_NUMBERS = {
+    WaitReason.GATHERING: pb.GATHERING,
+    WaitReason.SPARE: pb.SPARE,
+    WaitReason.RECOVERING: pb.RECOVERING,
+    WaitReason.GROWING: pb.GROWING,
+    WaitReason.COOLDOWN: pb.COOLDOWN,
+}
+OUTCOME_NUMBERS = {
+    Outcome.SUCCEEDED: pb.OUTCOME_SUCCEEDED,
+    Outcome.FAILED: pb.OUTCOME_FAILED,
+    Outcome.CLOSED: pb.OUTCOME_CLOSED,
+    Outcome.DRAINED: pb.OUTCOME_DRAINED,
+}
+GROW_NUMBERS = {
+    Grow.QUIET: pb.GROW_QUIET,
+    Grow.POLITE: pb.GROW_POLITE,
+    Grow.NOW: pb.GROW_NOW,
+    Grow.NEVER: pb.GROW_NEVER,
+}
+DAEMON_LOSS_NUMBERS = {OnDaemonLoss.CONTINUE: pb.ON_DAEMON_LOSS_CONTINUE, OnDaemonLoss.STOP: pb.ON_DAEMON_LOSS_STOP}
+
+PHASES: dict[int, WorkerGroupPhase] = {number: it for it, number in PHASE_NUMBERS.items()}
+WAITS: dict[int, WaitReason] = {number: it for it, number in WAIT_NUMBERS.items()}
+OUTCOMES: dict[int, Outcome] = {number: it for it, number in OUTCOME_NUMBERS.items()}
+GROWS: dict[int, Grow] = {number: it for it, number in GROW_NUMBERS.items()}
+DAEMON_LOSSES: dict[int, OnDaemonLoss] = {number: it for it, number in DAEMON_LOSS_NUMBERS.items()}
+OUTCOME_NAMES = {number: it.value for number, it in OUTCOMES.items()}  # as rdzvctl and the page show them
+
+
+def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
+    """Return the message for a progress that was received `age_s` ago."""
+    return pb.Progress(
+        workers=it.workers,
+        step=it.step,
+        idle_ms=round((it.idle_s + age_s) * 1000),
+        step_us=round(it.step_s * 1e6),
+        slowest_local_rank=it.slowest,
+        slowest_step_us=round(it.slowest_s * 1e6),
+        phase=it.phase,
+        facts=it.facts,
+    )
+
+
+def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
+    return pb.WorkerEvidence(
+        rank=it.rank,
+        local_rank=it.local_rank,
+        pid=it.pid,
+        idle_ms=round(it.idle_s * 1000),
+        limit_ms=round(it.limit_s * 1000),
+        process_state=it.process_state,
+        moves_data=it.moves_data,
+        stack=it.stack,
+        collectives=[
+            pb.Collective(group=call.group, number=call.number, name=call.name, pending=call.pending)
+            for call in it.collectives
+        ],
+        answers=it.answers,
+        no_stack=it.no_stack,
+        is_awaited=it.is_awaited,
+        steps=it.steps,
+    )

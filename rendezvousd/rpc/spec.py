@@ -1,0 +1,177 @@
+"""Check the Spec in the first message of a node's stream, and convert it to the options of the node and its job."""
+
+from __future__ import annotations
+
+import functools
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from rendezvousd.common.model import OnDaemonLoss
+from rendezvousd.common.protos import DAEMON_LOSSES, GROWS
+from rendezvousd.core import model
+from rendezvousd.core.command import Command
+from rendezvousd.core.errors import BadRequest
+from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
+from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.rpc.bounds import COUNT_MAX, DURATION_MAX_S, SLOTS_MAX, check_name, check_number, choice
+from rendezvousd.rpc.version_skew import check_options
+from rendezvousd.v1 import rendezvous_pb2 as pb
+
+# More frequent reports would be a load, and a single late message would make a node lost.
+HEARTBEAT_MIN_S = 0.05
+LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
+DIGEST_BYTES = 64
+ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
+COMMAND_MAX = 512  # characters of each field of a command
+# Fields of a Spec that differ between the nodes of a job, or have no bounded size.
+_OF_NODE: Final = ("slots", "role", "node_rank", "topology", "entry_digest", "host", "version", "options", "command")
+
+
+class Specs(Struct, frozen=True):
+    """The options of a node, from the first message of its stream."""
+
+    job: model.JobSpec
+    node: model.NodeSpec
+    entry: str = ""  # digest of the script and its arguments; empty: unknown
+    host: str = ""  # the host's own name; empty: unknown
+    unfit: str = ""  # why no job with these options may begin on this daemon
+    command: Command | None = None
+
+
+def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
+    """Return the options in the first message of a stream. `takeover_s`: the longest time without a leader. Raises
+    BadRequest if a value is invalid.
+
+    Options that only this daemon's own configuration forbids do not refuse the node, because its job may have begun on
+    a daemon with another configuration and may continue here. They are in `unfit`.
+    """
+    check_options(spec)
+    if not 1 <= spec.min_nodes <= spec.max_nodes:
+        raise BadRequest(f"spec: need 1 <= min_nodes <= max_nodes, got {spec.min_nodes} and {spec.max_nodes}")
+    check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
+    check_number("spec.max_restarts", spec.max_restarts, COUNT_MAX)
+    check_number("spec.node_rank", spec.node_rank, COUNT_MAX)
+    if len(spec.entry_digest) > DIGEST_BYTES:
+        raise BadRequest(f"spec.entry_digest has {len(spec.entry_digest)} bytes, more than {DIGEST_BYTES}")
+    if not 1 <= spec.slots <= SLOTS_MAX:
+        raise BadRequest(f"spec.slots: need 1 to {SLOTS_MAX}, got {spec.slots}")
+    check_name("spec.role", spec.role, limits.name_bytes)
+    check_name("spec.topology", spec.topology, limits.name_bytes)
+    check_name("spec.host", spec.host, limits.name_bytes)
+    of_job = pb.Spec()
+    of_job.CopyFrom(spec)
+    for name in _OF_NODE:
+        of_job.ClearField(name)
+    of_job.DiscardUnknownFields()
+    job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
+    node = model.NodeSpec(
+        slots=spec.slots,
+        role=spec.role,
+        node_rank=spec.node_rank if spec.HasField("node_rank") else None,
+        topology=spec.topology,
+        stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
+    )
+    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, unfit, _command(spec))
+
+
+def _command(spec: pb.Spec) -> Command | None:
+    """Return the command. None: the node has sent none. Raises BadRequest."""
+    if not spec.HasField("command"):
+        return None
+    texts = {name: getattr(spec.command, name) for name in Command.__struct_fields__}
+    for name, text in texts.items():
+        if len(text) > COMMAND_MAX:
+            raise BadRequest(f"spec.command.{name} has {len(text)} characters, more than {COMMAND_MAX}")
+    return Command(**texts)
+
+
+@functools.lru_cache(maxsize=64)
+def _job_spec(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> tuple[model.JobSpec, str]:
+    """Return the job's options in a serialised Spec, and why they are unfit. Its nodes share the result, which saves
+    time and memory. Raises BadRequest."""
+    spec = pb.Spec.FromString(data)
+    unfit = []
+    if spec.max_nodes > limits.nodes_per_job:
+        unfit.append(
+            f"--nnodes: {spec.max_nodes} nodes are more than this daemon accepts in one job "
+            f"(--max-nodes-per-job={limits.nodes_per_job})"
+        )
+    on_daemon_loss = choice("spec.on_daemon_loss", DAEMON_LOSSES, spec.on_daemon_loss)
+    timing, given = job_timing(spec.timeouts, timing)
+    if timing.lease_intervals < LEASE_INTERVALS_MIN:
+        unfit.append(
+            f"spec.timeouts: a lease of {timing.lease_s:g} s is less than two heartbeats of {timing.heartbeat_s:g} s"
+        )
+    if on_daemon_loss is OnDaemonLoss.STOP:
+        if "lease_s" not in given:
+            timing = timing_with_worker_lease(timing, takeover_s)
+        elif timing.lease_s <= worker_lease_min_s(timing, takeover_s):
+            unfit.append(_lease_too_short(timing, takeover_s))
+    job = model.JobSpec(
+        min_nodes=spec.min_nodes,
+        max_nodes=spec.max_nodes,
+        max_restarts=spec.max_restarts,
+        on_daemon_loss=on_daemon_loss,
+        grow=choice("spec.grow", GROWS, spec.grow),
+        node_multiple=spec.node_multiple or 1,
+        segment_size=spec.segment_size,
+        timing=timing,
+        given=given,
+    )
+    check_shape(job)
+    return job, "; ".join(unfit)
+
+
+def check_shape(spec: model.JobSpec) -> None:
+    """Raises BadRequest if no round could have one of the job's sizes."""
+    sizes = {"min_nodes": spec.min_nodes, "max_nodes": spec.max_nodes, "target_nodes": spec.target_nodes}
+    for name, size in sizes.items():
+        if size % spec.unit:
+            raise BadRequest(f"{name}={size}: expected a multiple of {spec.unit} (node_multiple, segment_size)")
+
+
+def job_timing(timeouts: pb.Timeouts, timing: Timing) -> tuple[Timing, tuple[str, ...]]:
+    """Return the daemon's timeouts with those that the node sets itself, and the names of these. Raises BadRequest."""
+    seconds = {
+        "join_s": timeouts.join_ms,
+        "last_call_s": timeouts.last_call_ms,
+        "last_call_max_s": timeouts.last_call_max_ms,
+        "growth_delay_s": timeouts.growth_delay_ms,
+        "growth_delay_max_s": timeouts.growth_delay_max_ms,
+        "heartbeat_s": timeouts.heartbeat_ms,
+        "short_round_s": timeouts.short_round_ms,
+    }
+    wanted = {name: ms / 1000 for name, ms in seconds.items() if ms}
+    for name, value in (*wanted.items(), ("lease_s", timeouts.lease_ms / 1000)):
+        if value > DURATION_MAX_S:
+            raise BadRequest(f"spec.timeouts.{name.removesuffix('s')}ms: {value:g} s are more than a week")
+    if 0 < timeouts.heartbeat_ms < HEARTBEAT_MIN_S * 1000:
+        raise BadRequest(
+            f"spec.timeouts.heartbeat_ms: a heartbeat every {timeouts.heartbeat_ms} ms is too often; need at least "
+            f"{HEARTBEAT_MIN_S * 1000:g} ms"
+        )
+    if wanted:
+        timing = replace(timing, **wanted)
+    check_number("spec.timeouts.short_rounds_max", timeouts.short_rounds_max, COUNT_MAX)
+    if timeouts.short_rounds_max:
+        timing = replace(timing, short_rounds_max=timeouts.short_rounds_max)
+    if timeouts.lease_ms:
+        timing = replace(timing, lease_intervals=timeouts.lease_ms / 1000 / timing.heartbeat_s)
+    if timing.lease_s > LEASE_MAX_S:
+        raise BadRequest(
+            f"spec.timeouts: a lease of {timing.lease_s:g} s ({timing.lease_intervals:g} heartbeats of "
+            f"{timing.heartbeat_s:g} s) is more than a week"
+        )
+    more = {"short_rounds_max": timeouts.short_rounds_max, "lease_s": timeouts.lease_ms}
+    return timing, (*wanted, *(name for name, value in more.items() if value))
+
+
+def _lease_too_short(timing: Timing, takeover_s: float) -> str:
+    """Return why this lease is too short for a job whose workers end with it."""
+    least_s = worker_lease_min_s(timing, takeover_s)
+    return (
+        f"--on-daemon-loss=stop needs a lease of more than {least_s:.3g} s, not {timing.lease_s:g} s: set --rdzv-conf "
+        f"lease={int(least_s) + 1}" + (", or lower the daemons' --leader-ttl" if takeover_s else "")
+    )
