@@ -77,6 +77,7 @@ def test_only_listed_packages_and_their_own_imports_are_learned(tmp_path):
     config = "import glob, os, yaml, vouched; FILES = glob.glob(os.environ['TMPDIR'] + '/step-*')"
     listed = "import importlib, needed\ndef use(name):\n    import late.part\n    return importlib.import_module(name)"
     install(tmp_path, yaml=listed, needed="", late="", late__part="", vouched="", config=config)
+    (tmp_path / "site-packages/PyYAML-6.0.dist-info").mkdir()
     install(tmp_path, target="import os, yaml; yaml.use.pid = os.readlink('/proc/self')")
 
     async def story(node):
@@ -89,6 +90,28 @@ def test_only_listed_packages_and_their_own_imports_are_learned(tmp_path):
 
     text = "import config, yaml; yaml.use('target'); print(len(config.FILES), yaml.use.pid == str(os.getpid()))"
     play(story, tmp_path, text, vouched=("vouched",))
+
+
+def test_the_name_of_a_tested_package_is_not_enough(tmp_path):
+    install(tmp_path, datasets="", datasets__part="", timm="", trl="", einops="", tyro="")
+    for name, installer, source in (
+        ("datasets_of_mine-1.0", "pip", None),
+        ("timm-1.0", "pip", "dir_info"),
+        ("trl-1.0", "uv", "vcs_info"),
+        ("einops-1.0", "conda", "dir_info"),
+        ("tyro-1.0", "pip", "archive_info"),
+    ):
+        (info := tmp_path / f"site-packages/{name}.dist-info").mkdir()
+        (info / "INSTALLER").write_text(f"{installer}\n")
+        if source:
+            (info / "direct_url.json").write_text(json.dumps({"url": "file:///source", source: {}}))
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == dict.fromkeys(("datasets", "timm", "trl"), f"it {UNTESTED}")
+        assert (await node.run()).ran == ["datasets/__init__.py", "datasets/part.py", "timm.py", "trl.py"]
+
+    play(story, tmp_path, "import datasets.part, timm, trl, einops, tyro", vouched=())
 
 
 @pytest.mark.slow

@@ -42,16 +42,52 @@ def is_installed_file(path: str) -> bool:
 
 def is_users(package: str) -> bool:
     """Return whether this top-level name leads to the user's own files. Nothing is imported."""
+    folders = _folders(package)
+    return bool(folders) and not any(map(is_installed, folders))
+
+
+def is_release(package: str, distributions: tuple[str, ...]) -> bool:
+    """Return whether this top-level name leads to one of these distributions, and it was not installed from a
+    checkout. True if there is no such package. Nothing is imported."""
+    folders = _folders(package)
+    return not folders or any(_has_release(folder, package, distributions) for folder in folders)
+
+
+def _folders(package: str) -> list[str]:
+    """Return the folder of a top-level module, or the folders of a package."""
     try:
         spec = importlib.util.find_spec(package)
     except (ImportError, ValueError):
-        return False
+        return []
     if spec is None:
-        return False
+        return []
     if spec.has_location and spec.origin is not None:
-        return not is_installed_file(spec.origin)
-    folders = list(spec.submodule_search_locations or ())
-    return bool(folders) and not any(map(is_installed, folders))
+        return [os.path.dirname(spec.origin)]
+    return list(spec.submodule_search_locations or ())
+
+
+@cache
+def _has_release(folder: str, package: str, distributions: tuple[str, ...]) -> bool:
+    site = os.path.dirname(folder) if os.path.basename(folder) == package else folder
+    with contextlib.suppress(OSError):
+        for name in os.listdir(site):
+            stem, suffix = os.path.splitext(name)
+            is_named = suffix in (".dist-info", ".egg-info") and stem.partition("-")[0].lower() in distributions
+            if is_named and not _is_of_checkout(os.path.join(site, name)):
+                return True
+    return False
+
+
+def _is_of_checkout(info: str) -> bool:
+    """Installers record a folder or a repository as the source (PEP 610). Conda's packages keep that of their build."""
+    source = _text(info, "direct_url.json")
+    return ('"dir_info"' in source or '"vcs_info"' in source) and _text(info, "INSTALLER").strip() != "conda"
+
+
+def _text(info: str, name: str) -> str:
+    with contextlib.suppress(OSError), open(os.path.join(info, name), errors="replace") as file:
+        return file.read()
+    return ""
 
 
 class Stamps:

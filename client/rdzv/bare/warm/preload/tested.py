@@ -1,4 +1,4 @@
-"""The packages that a zygote learns by default. Pure.
+"""The packages that a zygote learns by default.
 
 No observer sees all that an import reads and does. So a package is learned only if `make test-packages` compares it in
 a forked worker and in a new Python, or if the user vouches for it.
@@ -6,7 +6,8 @@ a forked worker and in a new Python, or if the user vouches for it.
 
 from __future__ import annotations
 
-from .hooks import is_standard, lineage
+from .hooks import is_standard, lineage, package_of
+from .installed import is_release
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -18,11 +19,25 @@ _PACKAGES = """
     sklearn tensorboard tiktoken timm tokenizers torch torchdata torchmetrics torchtitan torchvision tqdm transformers
     trl tyro wandb yaml rdzv"""
 TESTED = frozenset(_PACKAGES.split())
+# The distributions that have another name than their package.
+_DISTRIBUTIONS = {
+    "PIL": ("pillow", "pillow_simd"),
+    "hydra": ("hydra_core",),
+    "opentelemetry": ("opentelemetry_api",),
+    "sklearn": ("scikit_learn",),
+    "yaml": ("pyyaml",),
+}
+_ANY_BUILD = ("torch", "rdzv")  # the first zygote has them
 # `rdzvctl startup` knows this reason by the name of the option.
 UNTESTED = "is neither tested nor in --learn-packages"
 
 
 def is_listed(module: str, vouched: Iterable[str]) -> bool:
     """Return whether a module may be learned whatever imports it. `vouched`: the names that the user has given."""
-    names = set(lineage(module))
-    return is_standard(module) or not names.isdisjoint(TESTED) or not names.isdisjoint(vouched)
+    return is_standard(module) or _is_tested(package_of(module)) or not set(lineage(module)).isdisjoint(vouched)
+
+
+def _is_tested(package: str) -> bool:
+    """A user's own package may have a name like `datasets`, and a fork of a tested one may have any change."""
+    distributions = _DISTRIBUTIONS.get(package, (package,))
+    return package in _ANY_BUILD or (package in TESTED and is_release(package, distributions))
