@@ -121,6 +121,11 @@ def test_a_gpu_that_the_job_may_not_use_proves_nothing(node):
         ("os.environ['CUDA_VISIBLE_DEVICES'] = args.gpus", "0,1", ("0,1", False)),
         ("os.environ['CUDA_VISIBLE_DEVICES'] = ','.join(free)", None, (None, False)),
         ("model.to('cuda:2')", None, (None, False)),
+        ("torch.device('cuda', 2)", None, (None, False)),
+        ("torch.cuda.set_device(int(os.environ['LOCAL_RANK']) + 2)", None, (None, False)),
+        ("model.to(f'cuda:{args.gpus[local_rank]}')", None, (None, False)),
+        ("torch.cuda.set_device(int(os.environ['LOCAL_RANK']))\ny = x.cuda(rank) + 1", None, (None, True)),
+        ("x.to(f'cuda:{os.environ[name]}') + 1\ntorch.device('cuda', local_rank)", None, (None, True)),
         ("#!/bin/sh\nexport CUDA_VISIBLE_DEVICES=2,3\nexec python train.py", None, ("2,3", False)),
         ('#!/bin/sh\nCUDA_VISIBLE_DEVICES="$((LOCAL_RANK + 2))" python train.py', None, (None, False)),
     ],
@@ -129,6 +134,14 @@ def test_a_script_may_choose_its_gpus(tmp_path, text, visible, expected):
     (tmp_path / "train").write_text(text)
     argv = ["--no-python", "sh"] if text.startswith("#!") else []
     assert script_choice(parse([*argv, str(tmp_path / "train")], {})).gpus(visible) == expected
+
+
+@pytest.mark.parametrize("command", [["python", "-u", "train.py"], ["sh", "run.sh"], ["./train.py"]])
+def test_a_script_behind_another_program_may_choose_its_gpus(tmp_path, monkeypatch, command):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("os.environ['CUDA_VISIBLE_DEVICES'] = '2,3'")
+    (tmp_path / "run.sh").write_text('exec python train.py "$@"')
+    assert script_choice(parse(["--no-python", *command], {})).gpus(None) == ("2,3", False)
 
 
 @needs_nvml

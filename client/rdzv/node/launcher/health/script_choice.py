@@ -21,14 +21,20 @@ VISIBLE = "CUDA_VISIBLE_DEVICES"
 PROGRAM_BYTES = 256 << 10  # of a shell script
 
 _SHELL_SETS = re.compile(r"""^[^#\n]*?\b(CUDA_VISIBLE_DEVICES|NCCL_IB_\w+)=["']?([^\s"';]*)""", re.MULTILINE)
-_NAMES_A_GPU = re.compile(r"""^[^#\n]*(?:["']cuda:|set_device\(\s*|\.cuda\(\s*)[1-9]""", re.MULTILINE)
+# The index of a device, if it is a number other than 0, a sum, or an item of a list.
+_NAMES_A_GPU = re.compile(
+    r"""^[^#\n]*(?:["']cuda:\{?|["']cuda["'],|set_device(?:_index)?\(|\.cuda\()\s*"""
+    r"""(?:[1-9]|(?:[\w. ]|\([^()\n]*\))*\+|[\w.]+(?<!environ)\[)""",
+    re.MULTILINE,
+)
+_PYTHON_FILE = re.compile(r"(?<![\w./-])[\w./-]+\.py\b")
 _GPU_LIST = re.compile(r"(?:\d+|GPU-[0-9a-f-]+)(?:, ?(?:\d+|GPU-[0-9a-f-]+))*")
 
 
 @dataclass(frozen=True, slots=True)
 class ScriptChoice:
     variables: dict[str, str] = field(default_factory=dict)  # that it seems to set; an empty value is unknown
-    names_a_gpu: bool = False  # by a number other than 0, as in "cuda:2"
+    names_a_gpu: bool = False  # other than by its local rank, as in "cuda:2"
 
     def gpus(self, visible: str | None) -> tuple[str | None, bool]:
         """Return the GPUs that the workers probably see (None: all), and whether each local rank is known to use the
@@ -41,14 +47,18 @@ class ScriptChoice:
 
 def script_choice(options: Options) -> ScriptChoice:
     """Return what the script of a launcher chooses. Blocks."""
+    variables, scripts = dict[str, str](), [[*(["-m"] if options.module else []), options.training_script]]
     if options.no_python:
-        found = (match for text in _shell_texts(options) for match in _SHELL_SETS.findall(text))
-        return ScriptChoice({name: "" if "$" in value else value for name, value in found})
-    try:
-        command = Command([sys.executable, *(["-m"] if options.module else []), options.training_script])
-        return ScriptChoice(variables_set_by(command, {}), any(map(_NAMES_A_GPU.search, sources(command))))
-    except OSError:  # the working directory was removed
-        return ScriptChoice()
+        texts = list(_shell_texts(options))
+        variables = {name: "" if "$" in value else value for it in texts for name, value in _SHELL_SETS.findall(it)}
+        paths = dict.fromkeys(path for it in texts for path in _PYTHON_FILE.findall(it))
+        scripts = [[path] for path in paths if os.path.isfile(path)]
+    names_a_gpu = False
+    with contextlib.suppress(OSError):  # the working directory was removed
+        for command in (Command([sys.executable, *it]) for it in scripts):
+            variables |= variables_set_by(command, {})
+            names_a_gpu |= any(map(_NAMES_A_GPU.search, sources(command)))
+    return ScriptChoice(variables, names_a_gpu)
 
 
 def _shell_texts(options: Options) -> Iterator[str]:
