@@ -248,6 +248,8 @@ def check_owner(tree: str) -> os.stat_result:
 def close_tree(tree: str) -> None:
     """Keep other users out of a tree of this user. Raises FolderError."""
     status = check_owner(tree)
+    if not _is_ours(tree, status):  # any process of that user may have made it
+        raise StaysOpen(f"{tree} is open to other users (its owner is {status.st_uid})")
     if not _close(tree, status):
         mode = stat.S_IMODE(status.st_mode)
         raise StaysOpen(f"{tree} is open to other users (mode {mode:o}), and chmod does not close it")

@@ -330,6 +330,16 @@ def enter(folder, **environ):
     return meet(Folder(folder), RdzvConf(), **options, environ=environ), environ["RENDEZVOUSD_TOKEN"]
 
 
+def test_root_needs_a_token_for_a_tree_of_nobody(folders, trees, monkeypatch):
+    lstat = os.lstat
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setattr(folder_tree, "NOBODY", 54321)  # on NFS, new files get the real one
+    monkeypatch.setattr(os, "lstat", lambda path: os.stat_result((*lstat(path)[:4], 54321, *lstat(path)[5:])))
+    with pytest.raises(CannotHost, match=r"its owner is 54321.*RENDEZVOUSD_TOKEN"):
+        enter(folders[0])
+    assert "its owner is 54321" in enter(folders[0], RENDEZVOUSD_TOKEN="own")[0].warnings[0]
+
+
 def test_a_file_server_may_map_the_owner(folders, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 54321)  # new files get another one
     (first, token), (second, same) = enter(folders[0]), enter(folders[1])
