@@ -35,6 +35,14 @@ def test_the_first_node_at_the_endpoint_hosts_the_daemon_and_ends_last(jobs: Job
     assert host.summary() == guest.summary() == ["job succeeded"]
 
 
+@pytest.mark.slow
+def test_a_closed_host_that_trains_alone_prints_the_remedy(jobs: JobHarness) -> None:
+    options = ("--no-python", "--rdzv-conf=last_call_timeout=0.1")
+    host = jobs.launch("a", "1:2", run_id="", endpoint=f"localhost:{free_port()}", options=options, worker=("true",))
+    assert host.ends() == 0
+    assert host.printed("^warning: only this machine can reach localhost")
+
+
 def test_a_host_that_was_killed_returns_with_its_rank(jobs: JobHarness) -> None:
     port = free_port()
     host = launch(jobs, "host", port)

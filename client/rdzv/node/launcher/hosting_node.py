@@ -42,6 +42,7 @@ class HostingNode(NodeDriver):
         self._options = options
         self._early: list[facts.Fact] | None = []  # facts from before the agent existed
         self._endpoints: tuple[Endpoint, ...] = options.endpoints
+        self._may_be_closed = options.max_nodes > 1 and bool(options.endpoints)  # until it is checked
         self._daemon_log = DaemonLog(options.log_dir, self._warn)
         self._meeting, self._watch = meeting, watch_leader(meeting, self._left_out)
         self._host = self._daemon_host()
@@ -74,10 +75,23 @@ class HostingNode(NodeDriver):
         desired_state = self._agent.desired_state
         status = desired_state.status if desired_state is not None else None
         gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
-        if gathers and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
+        if gathers:
+            self._warn_if_closed()
+
+    def _apply(self, fact: facts.Fact) -> None:
+        super()._apply(fact)
+        if isinstance(fact, facts.DesiredStateReceived) and isinstance(fact.desired_state.status, model.Assignment):
+            hosts = fact.desired_state.hosted_by == self._options.node_name
+            if hosts and fact.desired_state.status.group_size == 1 and self._options.local_addr is None:
+                self._warn_if_closed()  # with --nnodes=1:N it does not wait for the others
+            self._may_be_closed = False
+
+    def _warn_if_closed(self) -> None:
+        if self._may_be_closed and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
             plan = host_plan(self._options)
             if plan is None or not plan.rule.is_open:
                 self._warn(messages.only_local(str(self._endpoints[0])))
+        self._may_be_closed = False
 
     def _retry(self) -> None:
         if self._early is None:
