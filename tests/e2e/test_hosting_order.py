@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
+from rdzv.node.cli.options import parse
+from rdzv.node.hosting.host_plan import host_hint
 from tests.chaos import sandbox
 from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess
 from tests.e2e.named_hosts import NamedHost, named_hosts
@@ -43,6 +45,11 @@ def test_the_others_wait_for_the_host(jobs: JobHarness, hosts: Sequence[NamedHos
     time.sleep(late_s)  # the length of this pause is the point
     host = launch_short(jobs, hosts[0])
     assert [guest.ends(), host.ends()] == [0, 0]
+
+
+def test_a_node_that_never_hosts_names_the_remedy_for_a_closed_host() -> None:
+    options = parse(["--nnodes=2", "--rdzv-endpoint=head", "--rdzv-conf=is_host=0", __file__], {})
+    assert host_hint(options).endswith("give it --local-addr=head")
 
 
 @pytest.mark.slow

@@ -122,7 +122,7 @@ def host_hint(options: Options) -> str:
     if not options.endpoints:
         return ""
     host = options.endpoints[0].host
-    if options.host_daemon == "never" or len(options.endpoints) > 1:
+    if len(options.endpoints) > 1 or (options.host_daemon == "never" and is_loopback(host)):
         return f"start rendezvousd on {host}"
     hint = f"{host} hosts it when rdzvrun or rendezvousd runs there"
     hint = "node 0 hosts it when rdzvrun runs there" if options.is_master_addr else hint
