@@ -46,7 +46,7 @@ def main() -> int:
 
         from rdzv.node.agent.messages import nested
 
-        options = replace(options, notes=(nested(outer), *options.notes))
+        options = replace(options, warnings=(nested(outer), *options.warnings))
     # Some schedulers send a warning to all processes of a node. Workers inherit that they ignore it.
     for warning in {signal.Signals[name] for name in options.drain_signals} - set(STOPPED_BY):
         signal.signal(warning, signal.SIG_IGN)
@@ -112,12 +112,10 @@ async def run_node(
 ) -> NoReturn:
     """Run a node until it has left the job, and exit. `make`: the class of its launcher. `terminal`: for the status
     line; None: without one."""
-    from dataclasses import replace
-
     from rdzv.net import credentials
-    from rdzv.net.node_name import host_name
     from rdzv.node.agent import messages
     from rdzv.node.agent.orders import LogLine, Topic
+    from rdzv.node.cli.node_options import with_node_name
     from rdzv.node.connection.driver import CallbackFailed
     from rdzv.node.hosting.host_plan import find_meeting
     from rdzv.node.hosting.host_rule import CannotHost
@@ -126,11 +124,10 @@ async def run_node(
     from rdzv.node.output.writer import Writer
     from rdzv.node.processes.spawner_process import SpawnError
 
-    job = options.run_id or str(options.arbiter or options.endpoints[0])
     credentials.use(options.rdzv_conf.credentials)
     if options.standalone:
         credentials.use_own()
-    options = replace(options, node_name=options.node_name or host_name(job))
+    options = with_node_name(options)
     name = "rdzvrun" if options.standalone else options.node_name
     console = Console(name, Writer(2, name), log_time=options.log_time, terminal=terminal)
     try:

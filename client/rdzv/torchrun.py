@@ -10,6 +10,7 @@ first.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -26,16 +27,19 @@ def create_handler(params: Any) -> Any:
 
     The handler connects to a daemon at its first rendezvous.
     """
+    from rdzv.node.cli.arguments import UsageError
+    from rdzv.node.hosting.host_rule import CannotHost
+    from rdzv.node.hosting.own_daemon import NotServing
     from rdzv.torch_agent.exits import failed
     from rdzv.torch_agent.handler import Handler
-    from rdzv.torch_agent.settings import settings
-    from rdzv.torch_agent.torch_internals import entry_digest, launch_config
+    from rdzv.torch_agent.parameters import node_options, prepare
+    from rdzv.torch_agent.torch_internals import launch_config, launch_entry
     from rendezvousd.common.exit_codes import USAGE
 
     try:
-        return Handler(settings(params, launch_config(), entry_digest()))
-    except ValueError as error:
-        raise failed(error, USAGE) from None
+        return Handler(*prepare(node_options(params, launch_config(), launch_entry(), os.environ)))
+    except (UsageError, CannotHost, NotServing, ValueError) as error:
+        raise failed(ValueError(str(error)), USAGE) from None
 
 
 def register() -> None:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
+from rendezvousd.common.values import COUNT_MAX, boolean, choice, seconds, whole
 from rendezvousd.core.command import Command
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.settings import Limits, Timing
@@ -43,11 +44,9 @@ SERVICE_VARIABLE = re.compile(
     PREFIX + r"([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_[A-Z]+(_(PROTO|PORT|ADDR))?)?)"
 )
 
-_SECONDS_MAX = (2**32 - 1) // 1000  # durations are sent as 32 bits of milliseconds
 # With a shorter interval, the pauses of a busy interpreter look like lost heartbeats.
 _HEARTBEAT_MIN_S = 0.05
 _LEASE_INTERVALS_MIN = 2  # with one, a single late message makes a node lost
-_COUNT_MAX = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,15 +179,6 @@ def _address(text: str) -> Address:
     return Address(host, port)
 
 
-def _choice(*choices: str) -> Callable[[str], str]:
-    def read(text: str) -> str:
-        if text not in choices:
-            raise ValueError(f"expected {', '.join(choices[:-1])} or {choices[-1]}")
-        return text
-
-    return read
-
-
 def _etcd_endpoint(text: str) -> str:
     found = re.fullmatch(r"(\[[0-9A-Fa-f:]+\]|[A-Za-z0-9_.-]+):([0-9]{1,5})", text)
     if found is None or not 0 < int(found[2]) <= 65535:
@@ -209,12 +199,6 @@ def _http(text: str) -> Address:
     return _address(text)
 
 
-def _yes(text: str) -> bool:
-    if text not in ("yes", "no"):
-        raise ValueError("expected yes or no")
-    return text == "yes"
-
-
 def _prefix(text: str) -> str:
     if not re.fullmatch(r"/[A-Za-z0-9_./-]*[A-Za-z0-9_-]", text):
         raise ValueError("expected a path, as /rendezvousd")
@@ -228,12 +212,8 @@ def _command(text: str) -> Command:
         raise ValueError("expected a Command of the protocol as JSON") from None
 
 
-def _text(text: str) -> str:
-    return text
-
-
 def _descriptor(text: str) -> int:
-    descriptor = _whole(0, _COUNT_MAX)(text)
+    descriptor = whole(0)(text)
     try:
         os.fstat(descriptor)
     except OSError:
@@ -241,38 +221,16 @@ def _descriptor(text: str) -> int:
     return descriptor
 
 
-def _seconds(low: float) -> Callable[[str], float]:
-    def read(text: str) -> float:
-        try:
-            value = float(text)
-        except ValueError:
-            value = -1.0
-        if not low <= value <= _SECONDS_MAX:
-            raise ValueError(f"expected seconds from {low:g} to {_SECONDS_MAX}")
-        return value
-
-    return read
-
-
-def _whole(low: int, high: int) -> Callable[[str], int]:
-    def read(text: str) -> int:
-        if not (text.isascii() and text.isdigit() and len(text) <= 12 and low <= int(text) <= high):
-            raise ValueError(f"expected a whole number from {low} to {high}")
-        return int(text)
-
-    return read
-
-
 def _timing(name: str, field: str, help: str, low: float = 0.0) -> Option:  # noqa: A002
-    return Option(name, field, "SECONDS", help, _seconds(low), part="timing", number=True)
+    return Option(name, field, "SECONDS", help, seconds(low), part="timing", number=True)
 
 
 def _times(name: str, field: str, help: str, low: int) -> Option:  # noqa: A002
-    return Option(name, field, "N", help, _whole(low, _COUNT_MAX), part="timing", number=True)
+    return Option(name, field, "N", help, whole(low), part="timing", number=True)
 
 
 def _limit(name: str, field: str, help: str, low: int, high: int, unit: str = "N") -> Option:  # noqa: A002
-    return Option(name, field, unit, help, _whole(low, high), part="limits", number=True)
+    return Option(name, field, unit, help, whole(low, high), part="limits", number=True)
 
 
 # ------------------------------------------------------------------------------------------------ all options
@@ -290,34 +248,34 @@ OPTIONS: tuple[Option, ...] = (
         True,
     ),
     Option(
-        "log-level", "log_level", "LEVEL", "debug, info, warning or error", _choice("debug", "info", "warning", "error")
+        "log-level", "log_level", "LEVEL", "debug, info, warning or error", choice("debug", "info", "warning", "error")
     ),
-    Option("log-format", "log_format", "FORMAT", "text or json", _choice("text", "json")),
+    Option("log-format", "log_format", "FORMAT", "text or json", choice("text", "json")),
     Option(
         "backend",
         "backend",
         "NAME",
         "where the state of jobs is stored: memory, etcd or folder",
-        _choice("memory", "etcd", "folder"),
+        choice("memory", "etcd", "folder"),
     ),
-    Option("folder", "folder", "PATH", "the folder of --backend=folder; shared, if several daemons use it", _text),
+    Option("folder", "folder", "PATH", "the folder of --backend=folder; shared, if several daemons use it", str),
     Option(
         "folder-ttl",
         "folder_ttl_s",
         "SECONDS",
         "time until another daemon takes over from a dead leader in the folder (5; on Lustre 20)",
-        _seconds(0.5),
+        seconds(0.5),
         number=True,
     ),
-    Option("trust-folder", "trust_folder", "", "accept a folder whose file system is not known to be safe", _yes),
+    Option("trust-folder", "trust_folder", "", "accept a folder whose file system is not known to be safe", boolean),
     Option("http", "http", "HOST:PORT", "serve a page, metrics and health checks here (off)", _http),
-    Option("event-log", "event_log", "FILE", "append what happens to jobs to this file, as lines of JSON (off)", _text),
-    Option("secure", "secure", "", "let other machines connect, with a token; make one if there is none", _yes),
-    Option("insecure", "insecure", "", "accept every client, also from other machines", _yes),
-    Option("token-file", "token_file", "FILE", "tokens that clients must have, name:roles:jobs:secret", _text),
-    Option("tls-cert", "tls_cert", "FILE", "certificate of this daemon; turns on TLS", _text),
-    Option("tls-key", "tls_key", "FILE", "private key of --tls-cert", _text),
-    Option("tls-client-ca", "tls_client_ca", "FILE", "accept only clients with a certificate of this CA", _text),
+    Option("event-log", "event_log", "FILE", "append what happens to jobs to this file, as lines of JSON (off)", str),
+    Option("secure", "secure", "", "let other machines connect, with a token; make one if there is none", boolean),
+    Option("insecure", "insecure", "", "accept every client, also from other machines", boolean),
+    Option("token-file", "token_file", "FILE", "tokens that clients must have, name:roles:jobs:secret", str),
+    Option("tls-cert", "tls_cert", "FILE", "certificate of this daemon; turns on TLS", str),
+    Option("tls-key", "tls_key", "FILE", "private key of --tls-cert", str),
+    Option("tls-client-ca", "tls_client_ca", "FILE", "accept only clients with a certificate of this CA", str),
     Option(
         "advertise",
         "advertise",
@@ -339,7 +297,7 @@ OPTIONS: tuple[Option, ...] = (
         "only_job",
         "ID",
         "serve only this job, and let nodes without --rdzv-id join it",
-        _text,
+        str,
         in_file=False,
     ),
     Option(
@@ -347,7 +305,7 @@ OPTIONS: tuple[Option, ...] = (
         "hosted_by",
         "NODE",
         "name of the node whose launcher started this daemon",
-        _text,
+        str,
         in_file=False,
     ),
     Option(
@@ -355,7 +313,7 @@ OPTIONS: tuple[Option, ...] = (
         "first_round_delay_s",
         "SECONDS",
         "without etcd, form no first round that lacks nodes for this long after the start",
-        _whole(0, 3600),
+        whole(0, 3600),
         part="limits",
         number=True,
         in_file=False,
@@ -366,7 +324,7 @@ OPTIONS: tuple[Option, ...] = (
         "share_port",
         "",
         "with --only-job, forward clients of torch's TCPStore to the round's store",
-        _yes,
+        boolean,
         in_file=False,
     ),
     Option(
@@ -388,17 +346,17 @@ OPTIONS: tuple[Option, ...] = (
         repeatable=True,
     ),
     Option("etcd-prefix", "prefix", "PATH", "prefix of all keys in etcd", _prefix, "etcd"),
-    Option("etcd-ca", "ca", "FILE", "CA certificate of etcd; turns on TLS", _text, "etcd"),
-    Option("etcd-cert", "cert", "FILE", "client certificate of this daemon", _text, "etcd"),
-    Option("etcd-key", "key", "FILE", "private key of --etcd-cert", _text, "etcd"),
-    Option("etcd-user", "user", "NAME", "etcd user", _text, "etcd"),
-    Option("etcd-password-file", "password_file", "FILE", "file with the password of --etcd-user", _text, "etcd"),
+    Option("etcd-ca", "ca", "FILE", "CA certificate of etcd; turns on TLS", str, "etcd"),
+    Option("etcd-cert", "cert", "FILE", "client certificate of this daemon", str, "etcd"),
+    Option("etcd-key", "key", "FILE", "private key of --etcd-cert", str, "etcd"),
+    Option("etcd-user", "user", "NAME", "etcd user", str, "etcd"),
+    Option("etcd-password-file", "password_file", "FILE", "file with the password of --etcd-user", str, "etcd"),
     Option(
         "leader-ttl",
         "leader_ttl_s",
         "SECONDS",
         "time until another daemon takes over from a dead leader",
-        _whole(1, 3600),
+        whole(1, 3600),
         "etcd",
         number=True,
     ),
@@ -444,6 +402,6 @@ OPTIONS: tuple[Option, ...] = (
     _limit("max-store-keys", "store_keys", "keys of one store namespace", 1, 1 << 24),
     _limit("max-store-key-bytes", "store_key_bytes", "length of a store key", 16, 64 << 10, "BYTES"),
     _limit("max-store-value-bytes", "store_value_bytes", "size of a store value", 1, 64 * _MIB, "BYTES"),
-    _limit("max-store-bytes", "store_bytes", "size of one store namespace", 1, _COUNT_MAX, "BYTES"),
-    _limit("max-store-write-rate", "store_write_rate", "bytes a second from one store to etcd", 1, _COUNT_MAX, "BYTES"),
+    _limit("max-store-bytes", "store_bytes", "size of one store namespace", 1, COUNT_MAX, "BYTES"),
+    _limit("max-store-write-rate", "store_write_rate", "bytes a second from one store to etcd", 1, COUNT_MAX, "BYTES"),
 )

@@ -74,7 +74,7 @@ def is_default(name, value):
 
 def launcher(*options):
     # --drain-grace also turns SIGTERM into a drain
-    return replace(parse([*LINE, *options, __file__], {}), notes=(), drain_signals=())
+    return replace(parse([*LINE, *options, __file__], {}), warnings=(), drain_signals=())
 
 
 @pytest.mark.parametrize("page", PAGES)

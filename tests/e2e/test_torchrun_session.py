@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import signal
 import sys
 
 import psutil
 import pytest
 
-from tests.e2e.harness import JobHarness, LauncherProcess, until
-from tests.e2e.test_torchrun_plugin import PROGRAMS, finish, start, torchrun
+from tests.e2e.harness import STAND_IN, JobHarness, LauncherProcess, until
+from tests.e2e.test_torchrun_plugin import PROGRAMS, TORCHRUN, finish, start, torchrun
 from tests.slow import slow
 
 
@@ -89,3 +90,23 @@ def test_a_signal_to_all_processes_does_not_end_it(jobs: JobHarness) -> None:
         speaker.send_signal(signal.SIGINT)
     jobs.until(lambda: speaker.is_running(), "it is still there")
     finish(jobs, node)
+
+
+@pytest.mark.slow
+def test_a_second_command_of_an_allocation_runs_under_its_own_run_id(jobs: JobHarness) -> None:
+    """Its workers get that id, also after the process with the connection was replaced."""
+    line = [*TORCHRUN, "--rdzv-backend=rendezvousd", f"--rdzv-endpoint={jobs.daemon().endpoint}", "--max-restarts=1"]
+    first = start(jobs, "a", *line, *STAND_IN, SLURM_JOB_ID="7")
+    jobs.world(1, run="7")
+    script = (
+        'echo "ran as $TORCHELASTIC_RUN_ID and $RENDEZVOUSD_RUN_ID, time $((TORCHELASTIC_RESTART_COUNT + 1))"; '
+        'until [ -e go ]; do sleep 0.1; done; [ "$TORCHELASTIC_RESTART_COUNT" = 1 ]'
+    )
+    second = start(jobs, "b", *line, "--no-python", "sh", "-c", script, SLURM_JOB_ID="7")
+    run_id = jobs.until(lambda: re.findall(r"ran as (7-\w+) and \1, time 1", second.text()), "its worker runs")[0]
+    jobs.order("finish")
+    assert first.ends() == 0, first.text()
+    speaker_of(jobs, second).kill()
+    (jobs.directory / "go").touch()
+    assert second.ends() == 0, second.text()
+    assert f"ran as {run_id} and {run_id}, time 2" in second.text()

@@ -7,7 +7,7 @@ from rdzv.node.agent.facts import CommandChecked, HardwareRead, TimePassed, Unre
 from rdzv.node.agent.hardware import GpuReading, Reading
 from rdzv.node.agent.orders import EndChecks, LogLine, OpenStore, ReadHardware, RunHealthCommand
 from rdzv.node.agent.step import report, wakes_at
-from rdzv.node.cli.health import HealthOptions
+from rdzv.node.cli.options import Options
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 
@@ -17,7 +17,8 @@ def gpu(xids=(), **state):
 
 class Node(AgentSim):
     def __init__(self, mode="on", **more):
-        super().__init__(reads_hardware=True, enforced_checks=HealthOptions(mode=mode).enforced, **more)
+        options = Options(training_script="", training_script_args=(), health_checks=mode)
+        super().__init__(reads_hardware=True, enforced_checks=options.enforced_checks, **more)
 
     def read(self, reading):
         number = [order for order in self.orders if isinstance(order, ReadHardware)][-1].number

@@ -19,7 +19,7 @@ from rdzv.node.cli import numa
 from rdzv.node.cli.arguments import read
 from rdzv.node.cli.devices import DeviceError, count_devices
 from rdzv.node.cli.option_table import ARGUMENTS
-from rdzv.node.cli.options import Options, UsageError, entry_digest, parse
+from rdzv.node.cli.options import Options, UsageError, parse
 from rdzv.node.cli.rdzv_conf import KEYS, known_keys
 
 SCRIPT = __file__
@@ -265,7 +265,7 @@ def test_the_script_must_exist(tmp_path: Path) -> None:
 
 def test_the_digest_differs_between_programs() -> None:
     def digest(*argv: str) -> bytes:
-        return entry_digest(parse(argv, {}))
+        return parse(argv, {}).entry_digest
 
     assert digest(SCRIPT, "a") == digest("--nproc-per-node=2", os.path.relpath(SCRIPT), "a")
     different = [digest(SCRIPT, "ab"), digest(SCRIPT, "a", "b"), digest("-m", "ab"), digest("--no-python", "ab")]
@@ -338,7 +338,7 @@ def test_a_bad_endpoint_is_named(flag: str, text: str) -> None:
     [
         (["--nproc-per-nodes=2"], "unknown option --nproc-per-nodes: did you mean --nproc-per-node?"),
         (["--nproc_per_nodes", "2"], "did you mean --nproc-per-node?"),
-        (["--rdzv", "2"], "--rdzv may be --rdzv-endpoint or --rdzv-id or --rdzv-conf or --rdzv-backend: write it out"),
+        (["--rdzv", "2"], "--rdzv may be --rdzv-endpoint or --rdzv-id or --rdzv-backend or --rdzv-conf: write it out"),
         (["--preloa=x"], "unknown option --preloa: did you mean --preload?"),
         (["--settle=3"], "unknown option --settle: see --help"),
         (["-nnodes=2"], "unknown option -nnodes: did you mean --nnodes?"),
@@ -537,8 +537,8 @@ def test_torch_is_queried_in_another_process() -> None:
 
 def test_ranks_follow_the_order_of_slurms_nodes_unless_there_is_a_label() -> None:
     slurm = {"SLURM_NODEID": "3"}
-    assert parse(["--rdzv-endpoint=a", SCRIPT], slurm).rdzv_conf.topology == "3"
-    assert parse(["--rdzv-endpoint=a", "--rdzv-conf=topology=rack-7", SCRIPT], slurm).rdzv_conf.topology == "rack-7"
+    assert parse(["--rdzv-endpoint=a", SCRIPT], slurm).topology == "3"
+    assert parse(["--rdzv-endpoint=a", "--rdzv-conf=topology=rack-7", SCRIPT], slurm).topology == "rack-7"
 
 
 def test_slurm_is_asked_only_where_its_program_is(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

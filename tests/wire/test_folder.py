@@ -21,7 +21,7 @@ from rdzv import ctl
 from rdzv.net.arbiters import Folder
 from rdzv.net.resolver import Resolver
 from rdzv.node.agent.candidacy import Role
-from rdzv.node.cli.rdzv_conf import RdzvConf
+from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.hosting import moving
 from rdzv.node.hosting.host_rule import CannotHost
 from rdzv.node.hosting.meeting import meet
@@ -326,8 +326,8 @@ def test_files_that_others_can_read_or_have_made_are_refused(folders, trees, mon
 
 def enter(folder, **environ):
     """Return the meeting of a launcher, and its token."""
-    options = {"run_id": "job", "node_name": "a", "max_nodes": 1, "local_addr": None, "may_host": True}
-    return meet(Folder(folder), RdzvConf(), **options, environ=environ), environ["RENDEZVOUSD_TOKEN"]
+    options = NodeOptions(arbiter=Folder(folder), run_id="job", node_name="a")
+    return meet(options, environ), environ["RENDEZVOUSD_TOKEN"]
 
 
 def test_root_needs_a_token_for_a_tree_of_nobody(folders, trees, monkeypatch):

@@ -8,7 +8,7 @@ from pathlib import Path
 from torch.distributed.elastic.rendezvous import RendezvousParameters
 
 from rdzv.torch_agent.driver import TorchNode
-from rdzv.torch_agent.settings import settings
+from rdzv.torch_agent.parameters import node_options, prepare
 from rendezvousd.common import aio
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.daemon import daemon
@@ -20,7 +20,7 @@ def test_a_finished_node_is_in_no_further_round(tmp_path: Path) -> None:
 
     async def story(endpoint: str) -> None:
         params = RendezvousParameters("rendezvousd", endpoint, "job", 1, 2, last_call_timeout=30)
-        node = TorchNode(settings(params, None))
+        node = TorchNode(*prepare(node_options(params, None, None, {})))
         async with aio.TaskGroup() as group, cast(endpoint) as make:
             group.create_task(node.run())
             # the round waits for both in any order, and its store is the real one

@@ -8,7 +8,7 @@ thread.py           calls from the agent's thread into the thread with the daemo
 driver.py           the node: executes the orders of rdzv.node.agent, without its own workers
 session_process.py  the daemon connection, in a separate process without torch
 bootstrap.py        the bootstrap stores
-settings.py         torch's parameters and our keys, parsed
+parameters.py       describes the node by torch's parameters and our keys
 torch_internals.py  values that torch's launcher does not pass to a handler
 exits.py            how the node's end is reported to torch or to the user
 """

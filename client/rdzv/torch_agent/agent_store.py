@@ -17,7 +17,6 @@ from torch.distributed.elastic.rendezvous import RendezvousStateError
 
 from rdzv.node.agent.model import Assignment
 from rdzv.torch_agent.exits import failed
-from rdzv.torch_agent.settings import ROLE, SLOTS, Settings
 from rdzv.torch_agent.thread import Node
 from rendezvousd.common.exit_codes import USAGE
 
@@ -31,9 +30,9 @@ ALL_DONE = "torchelastic/agent/terminal_state/last_member"  # each of these agen
 class AgentStore(HashStore):  # type: ignore[misc]  # torch is not typed here
     """The store of one round on one node."""
 
-    def __init__(self, node: Node, seat: Assignment, settings: Settings) -> None:
+    def __init__(self, node: Node, seat: Assignment, role: str) -> None:
         super().__init__()
-        self._node, self._seat, self._settings = node, seat, settings
+        self._node, self._seat, self._role = node, seat, role
 
     def set(self, key: str, value: str | bytes) -> None:
         """Set a value. Raises RendezvousStateError if the agent's workers differ from what was reported to the
@@ -77,20 +76,20 @@ class AgentStore(HashStore):  # type: ignore[misc]  # torch is not typed here
             raise DistStoreError(f"other nodes of the job still run after {limit.total_seconds():g} s")
 
     def _check(self, info: Any) -> None:
-        reported, settings = self._seat.slots, self._settings
+        reported = self._seat.slots
         if info["local_world_size"] != reported:
             raise failed(
                 RendezvousStateError(
                     f"this node reported {reported} workers, but has {info['local_world_size']}: "
-                    f"give --rdzv-conf {SLOTS}={info['local_world_size']}"
+                    f"give --rdzv-conf slots={info['local_world_size']}"
                 ),
                 USAGE,
             )
-        if info["role"] != settings.role:
+        if info["role"] != self._role:
             raise failed(
                 RendezvousStateError(
-                    f"this node reported the role {settings.role}, but has {info['role']}: "
-                    f"give --rdzv-conf {ROLE}={info['role']}"
+                    f"this node reported the role {self._role}, but has {info['role']}: "
+                    f"give --rdzv-conf role={info['role']}"
                 ),
                 USAGE,
             )

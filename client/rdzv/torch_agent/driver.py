@@ -11,22 +11,25 @@ import asyncio
 import logging
 import os
 import time
+import uuid
 from collections.abc import Callable
 from functools import partial
 
 from rdzv.net import credentials
 from rdzv.net.address import store_address
-from rdzv.net.arbiters import format_place
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, model, orders
-from rdzv.node.agent import step as agents
+from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.connection.agent_config import agent_config
+from rdzv.node.connection.convert import identity
 from rdzv.node.connection.driver import NodeDriver, WorkerOrder
 from rdzv.node.connection.worker_token import WorkerTokenFile
+from rdzv.node.hosting.host_plan import host_plan
+from rdzv.node.hosting.moving import Meeting
 from rdzv.node.processes.ports import StoreError
 from rdzv.node.processes.scratch import Scratch
 from rdzv.torch_agent.bootstrap import Stores
 from rdzv.torch_agent.session_process import SessionProcess
-from rdzv.torch_agent.settings import Settings
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import WorkerGroupPhase
 
@@ -47,11 +50,12 @@ class JobOver(Exception):
 class TorchNode(NodeDriver):
     """The torchrun counterpart of rdzvrun's Launcher. `run` returns after `close`."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, options: NodeOptions, meeting: Meeting | None) -> None:
         super().__init__()
         self.stop_requested = False  # for the workers of the last assignment
+        self.run_id = ""  # that the daemon has chosen: of its only job, or this command's own; empty: as in the options
         self.waits_for = ""  # why there is no assignment yet, to print
-        self._stores = Stores(settings.conf.master_port_range)
+        self._stores = Stores(options.rdzv_conf.master_port_range)
         self._running = ""  # the round whose workers torch's agent runs, or is about to start
         self._finished = False  # all workers have succeeded; torch's agent will start no more
         self._environ = dict(os.environ)  # before the variables of workers are set, which have another token
@@ -60,19 +64,21 @@ class TorchNode(NodeDriver):
         self._following: asyncio.Task[None] | None = None  # keeps that file up to date
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
+        node_uid = uuid.uuid4().hex
         connect = partial(
             SessionProcess,
-            settings.endpoints,
-            settings.identity,
+            options.endpoints,
+            identity(options, node_uid),
             began_at=time.monotonic(),
-            local_addr=settings.local_addr,
-            retry_max_s=settings.conf.retry_max_s,
-            host=settings.host,
-            meeting=settings.meeting,
+            local_addr=options.local_addr,
+            retry_max_s=options.rdzv_conf.retry_max_s,
+            host=host_plan(options),
+            meeting=meeting,
             on_later_round=self._left_out,
             on_host=self._host_reported,
         )
-        self._begin(_config(settings), connect, partial(store_address, settings.local_addr, settings.endpoints))
+        config = agent_config(options, node_uid, options.endpoints)
+        self._begin(config, connect, partial(store_address, options.local_addr, options.endpoints))
 
     async def run(self) -> None:
         """Keep the session until the node has left the job, then wait for `close`."""
@@ -102,11 +108,6 @@ class TorchNode(NodeDriver):
         self._running, self.stop_requested = seat.round_uid, False
         desired_state = self._agent.desired_state
         return seat, desired_state.cause if desired_state is not None else None
-
-    @property
-    def run_id(self) -> str:
-        """Return the run id that a daemon with only one job has sent; empty: none."""
-        return self._agent.desired_state.run_id if self._agent.desired_state is not None else ""
 
     @property
     def job_uid(self) -> str:
@@ -199,6 +200,8 @@ class TorchNode(NodeDriver):
             log.log(logging.WARNING if what == "warning" else logging.INFO, "rendezvousd: %s", text)
 
     def _after_step(self) -> None:
+        if self._agent.desired_state is not None:
+            self.run_id = self._agent.desired_state.run_id or self.run_id
         self._leave_when_finished()
         self._changed.set()
 
@@ -248,16 +251,3 @@ class TorchNode(NodeDriver):
 
     async def _close_store(self, offer_id: str) -> None:
         self._stores.drop(offer_id)
-
-
-def _config(settings: Settings) -> agents.Config:
-    return agents.Config(
-        node_uid=settings.identity.node_uid,
-        endpoints=format_place(settings.place, ", "),
-        daemon_moves=settings.meeting is not None,
-        node_name=settings.identity.node_name,
-        run_id=settings.identity.run_id,
-        stop_grace_s=settings.stop_grace_s,
-        join_timeout_s=settings.join_timeout_s,
-        spare_timeout_s=settings.conf.spare_timeout_s,
-    )

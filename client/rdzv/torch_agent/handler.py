@@ -23,11 +23,13 @@ from rdzv import worker
 from rdzv.net import credentials
 from rdzv.net.arbiters import format_place
 from rdzv.node.agent.model import Assignment, Ended
+from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.cli.rendezvous import NO_RUN_ID
+from rdzv.node.hosting.moving import Meeting
 from rdzv.node.processes.exits import describe_exit
 from rdzv.torch_agent import BACKEND
 from rdzv.torch_agent.agent_store import AgentStore
 from rdzv.torch_agent.exits import failed, is_torchrun
-from rdzv.torch_agent.settings import NO_RUN_IDS, Settings
 from rdzv.torch_agent.thread import Node, NodeFailed
 from rdzv.torch_agent.torch_internals import Budget, run_failures
 from rendezvousd.common.model import Outcome
@@ -44,9 +46,9 @@ TOO_FEW = "JOIN_TIMEOUT"
 class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed here
     """The rendezvous of one node, while torch's agent runs."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
-        self._node = Node(settings)
+    def __init__(self, options: NodeOptions, meeting: Meeting | None) -> None:
+        self._options = options
+        self._node = Node(options, meeting)
         self._budget = Budget()
         self._closed = False
         self._start_unreported = False  # workers were started and not reported yet
@@ -57,7 +59,8 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
         return BACKEND
 
     def get_run_id(self) -> str:
-        return self._settings.identity.run_id or self._node.run_id or NO_RUN_IDS[-1]
+        """Return the run id. It changes before the first round if another command has the first one."""
+        return self._node.run_id or self._options.run_id or NO_RUN_ID
 
     @property
     def use_agent_store(self) -> bool:
@@ -86,7 +89,7 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
         self._budget.settle(seat, cause, charged=charged)
         self._start_unreported = True
         self._set_worker_variables(seat)
-        store = AgentStore(self._node, seat, self._settings)
+        store = AgentStore(self._node, seat, self._options.role)
         where = RendezvousStoreInfo(seat.master_addr, seat.master_port)
         return RendezvousInfo(store, seat.group_rank, seat.group_size, where)
 
@@ -120,7 +123,7 @@ class Handler(RendezvousHandler):  # type: ignore[misc]  # torch is not typed he
         os.environ.update(
             {
                 **{name: found[name] for name in (credentials.TOKEN, credentials.TOKEN_FILE) if name in found},
-                worker.ENDPOINT: format_place(self._settings.place),
+                worker.ENDPOINT: format_place(self._options.place),
                 worker.RUN_ID: self.get_run_id(),
                 worker.JOB_UID: self._node.job_uid,
                 worker.ROUND: str(seat.round),

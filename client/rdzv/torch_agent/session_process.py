@@ -28,14 +28,15 @@ from rdzv.net.channels import RESOLVER
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import DesiredState, NodeReport
+from rdzv.node.connection.convert import Identity, with_own_run_id
+from rdzv.node.hosting.host import Host, make_host
 from rdzv.node.hosting.host_rule import CannotHost
-from rdzv.node.hosting.hosting import DaemonHost, HostPlan
-from rdzv.node.hosting.moving import Meeting, MovingHost, watch_leader
+from rdzv.node.hosting.hosting import HostPlan
+from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import END_S, Command, NotServing, Warnings
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
-    from rdzv.node.connection.convert import Identity
     from rdzv.node.connection.session import Session
 
 _LENGTH = struct.Struct("!I")
@@ -134,6 +135,7 @@ class SessionProcess:
             while (message := await _read(reader)) is not None:
                 match message:
                     case ("desired_state", desired_state):
+                        self._keep_run_id(desired_state.run_id)
                         self._on_desired_state(desired_state)
                     case ("away", text):
                         self._on_away(text)
@@ -152,6 +154,11 @@ class SessionProcess:
             return True
         finally:
             await self._end(process)
+
+    def _keep_run_id(self, run_id: str) -> None:
+        """Let the next process continue under the command's own run id, if this one has changed to it."""
+        if run_id and run_id == self._start.identity.spec.command.own_run_id:
+            self._start = replace(self._start, identity=with_own_run_id(self._start.identity))
 
     async def _end(self, process: subprocess.Popen[bytes]) -> None:
         """End the process. If it hosts the daemon, the other nodes receive their last messages before."""
@@ -241,11 +248,8 @@ async def _serve_parent(sock: socket.socket) -> None:
     if first is None:
         return
     start: _Start = first[1]
-    host: DaemonHost | MovingHost | None = None
     log, news = Warnings(partial(post, "warning")).put, partial(post, "news")
     watch = watch_leader(start.meeting, partial(post, "later_round"))
-    if start.meeting is not None and watch is not None and start.meeting.may_host:
-        host = MovingHost(start.meeting, watch, _start_daemon, log=log, news=news)
 
     def answered(desired_state: DesiredState) -> None:
         if host is not None:
@@ -266,8 +270,7 @@ async def _serve_parent(sock: socket.socket) -> None:
         watch=watch,
     )
     running = [asyncio.create_task(session.run())]
-    if start.host is not None:
-        host = DaemonHost(start.host, _start_daemon, log=log, news=news, serves=session.retry)
+    host = make_host(start.host, start.meeting, watch, _start_daemon, log=log, news=news, serves=session.retry)
     if host is not None:
         running.append(asyncio.create_task(_host(host, post)))
     await _execute(reader, session, running, post)
@@ -305,7 +308,7 @@ async def _execute(
                 task.result()  # raises if there is a bug
 
 
-async def _host(host: DaemonHost | MovingHost, post: Callable[..., None]) -> None:
+async def _host(host: Host, post: Callable[..., None]) -> None:
     try:
         await host.run()
     except CannotHost as error:

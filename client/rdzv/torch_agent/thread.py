@@ -12,9 +12,10 @@ from concurrent.futures import TimeoutError as FutureTimeoutError
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.node.agent.model import Assignment, Cause
+from rdzv.node.cli.node_options import NodeOptions
+from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import END_S
 from rdzv.node.output.wait import substance
-from rdzv.torch_agent.settings import Settings
 from rendezvousd.common import aio
 
 if TYPE_CHECKING:
@@ -41,8 +42,8 @@ class Node:
     The thread starts with the first `next_assignment`, and ends with `leave`.
     """
 
-    def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+    def __init__(self, options: NodeOptions, meeting: Meeting | None) -> None:
+        self._options, self._meeting = options, meeting
         self._node: TorchNode | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -65,7 +66,7 @@ class Node:
 
     @property
     def run_id(self) -> str:
-        """Return the run id that a daemon with only one job has sent; empty: none."""
+        """Return the run id that the daemon has chosen; empty: it is as in the options."""
         return "" if self._node is None else self._node.run_id
 
     @property
@@ -131,7 +132,7 @@ class Node:
         self._loop = asyncio.get_running_loop()
         from rdzv.torch_agent.driver import TorchNode
 
-        node = TorchNode(self._settings)
+        node = TorchNode(self._options, self._meeting)
         ready.set_result(node)
         await node.run()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib
 import logging
+import os
 import sys
 from collections.abc import Iterator, Sequence
 from types import FrameType
@@ -18,7 +19,7 @@ from torch.distributed.elastic.agent.server.api import RunResult, SimpleElasticA
 from torch.distributed.launcher.api import LaunchConfig
 
 from rdzv.node.agent.model import Assignment, Cause
-from rdzv.node.cli.options import digest_entry
+from rdzv.node.cli.command import Entry
 
 log = logging.getLogger("rdzv.torchrun")
 
@@ -36,24 +37,27 @@ def launch_config() -> Any | None:
     return None
 
 
-def entry_digest() -> bytes:
-    """Return the digest of the workers' command, computed like in rdzvrun; empty: it is unknown, or a function."""
+def launch_entry() -> Entry | None:
+    """Return what the workers run, as rdzvrun would describe it. None: it is unknown, or a function."""
     for frame in _callers():
-        if frame.f_code.co_name == "launch_agent":
-            entrypoint, args = frame.f_locals.get("entrypoint"), frame.f_locals.get("args")
-            if isinstance(entrypoint, str) and isinstance(args, list | tuple):
-                return _digest(entrypoint, [str(arg) for arg in args])
-    return b""
+        if frame.f_code.co_name == "launch_agent" and isinstance(args := frame.f_locals.get("args"), list | tuple):
+            return entry_of(frame.f_locals.get("entrypoint"), args)
+    return None
 
 
-def _digest(program: str, args: Sequence[str]) -> bytes:
-    """Return the script or module and its arguments. torchrun runs `python -u SCRIPT ...` or `python -u -m MODULE
-    ...`."""
-    if args[:2] == ["-u", "-m"] and len(args) > 2:
-        return digest_entry("module", args[2], args[3:])
-    if args[:1] == ["-u"] and len(args) > 1:
-        return digest_entry("script", args[1], args[2:])
-    return digest_entry("program", program, args)
+def entry_of(entrypoint: object, arguments: Sequence[object]) -> Entry | None:
+    """Undo what torchrun makes of its command line: `python -u SCRIPT ...`, `python -u -m MODULE ...`, a program, or
+    for --run-path a function that gets the script."""
+    runs_path = getattr(entrypoint, "__name__", "") == "run_script_path"
+    if not runs_path and not isinstance(entrypoint, str):
+        return None
+    args = tuple(map(str, arguments))
+    if runs_path:
+        return Entry("script", args[0], args[1:]) if args else None
+    if entrypoint == os.environ.get("PYTHON_EXEC", sys.executable) and args[:1] == ("-u",) and len(args) > 1:
+        is_module = args[1] == "-m" and len(args) > 2
+        return Entry("module", args[2], args[3:]) if is_module else Entry("script", args[1], args[2:])
+    return Entry("program", str(entrypoint), args)
 
 
 def run_failures() -> dict[int, Any]:

@@ -6,13 +6,17 @@ import argparse
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from rdzv.node.cli.option_table import ARGUMENTS, EPILOG, GROUPS, Argument
 from rdzv.node.cli.rdzv_conf import KEYS
+from rdzv.node.cli.values import QuotedValueError
 from rendezvousd.common.command_line import ArgumentParser, OneLineError, closest
+from rendezvousd.common.values import boolean
+
+T = TypeVar("T")
 
 
 class UsageError(OneLineError):
@@ -32,12 +36,39 @@ class Given:
     def refuse(self, why: str) -> NoReturn:
         raise UsageError(f"{self.source}={self.text}: {why}")
 
+    def read(self, reader: Callable[[str], T]) -> T:
+        """Return the value. Raises UsageError."""
+        try:
+            return reader(self.text)
+        except QuotedValueError as error:
+            raise UsageError(f"{self.source}: {error}") from None
+        except ValueError as error:
+            self.refuse(str(error))
+
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
     given: Mapping[str, Given]  # by dest; a flag has "1" or "0"
     script: str
     script_args: tuple[str, ...]
+
+    def fields(self) -> dict[str, Any]:
+        """Return the values of all given options whose row has a reader, by their field in `Options`."""
+        rows = ((ARGUMENTS[dest], given) for dest, given in self.given.items())
+        return {row.field: given.read(row.read) for row, given in rows if row.read is not None}
+
+    def take(self, dest: str, default: T, reader: Callable[[str], T]) -> T:
+        """Return the value of an option whose row has no reader."""
+        found = self.given.get(dest)
+        return default if found is None else found.read(reader)
+
+    def flag(self, dest: str) -> bool:
+        return self.take(dest, False, boolean)
+
+    def text(self, dest: str) -> str:
+        """Return the text without surrounding space, or "" if none was given."""
+        found = self.given.get(dest)
+        return "" if found is None else found.text.strip()
 
 
 def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
@@ -153,7 +184,7 @@ class _Parser(ArgumentParser):
 
 def _keys() -> str:
     """Return the keys of --rdzv-conf, one per line."""
-    return "\n".join(f"  {name:<19} {meaning}" for name, meaning in KEYS.items())
+    return "\n".join(f"  {key.name:<19} {key.help}" for key in KEYS.values() if key.help)
 
 
 def parser() -> argparse.ArgumentParser:

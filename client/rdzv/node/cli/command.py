@@ -7,9 +7,27 @@ import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 # A script's argument whose value differs between the nodes of one job.
 _OF_NODE = re.compile(r"-*(?:\w+\.)*(?:node|machine|group|host)[-_](?:rank|id|index|idx)")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """What the workers of a node run, as the user has named it."""
+
+    kind: Literal["script", "module", "program"]
+    name: str
+    args: Sequence[str]
+
+    def digest(self) -> bytes:
+        """Return the SHA-256 of the kind, the base name and the arguments. It shows whether nodes differ."""
+        digest = hashlib.sha256()
+        for part in (self.kind, self.name if self.kind == "module" else os.path.basename(self.name), *self.args):
+            data = os.fsencode(part)
+            digest.update(b"%d:" % len(data) + data)  # lengths, so that no two lists have the same bytes
+        return digest.digest()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,6 +58,14 @@ def describe(
         user=f"{os.getuid()}@{os.uname().nodename}",
         own_run_id="" if shared_run_id is None else f"{shared_run_id}-{suffix[:8]}",
     )
+
+
+def working_directory() -> str:
+    """Return the working directory, or an empty text if it was removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return ""
 
 
 def scheduler_step(environ: Mapping[str, str]) -> str:

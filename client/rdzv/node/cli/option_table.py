@@ -2,20 +2,46 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+
+from rdzv.node.cli.chaos import parse_chaos
+from rdzv.node.cli.rdzv_conf import parse_rdzv_conf
+from rdzv.node.cli.values import (
+    as_address,
+    as_drain_notices,
+    as_exit_codes,
+    as_filters,
+    as_logs_specs,
+    as_modules,
+    as_name,
+    as_ranks,
+    as_signals,
+    as_streams,
+    as_text,
+    as_timeout,
+    quoting,
+)
+from rendezvousd.common.values import boolean, choice, seconds, whole
 
 
 @dataclass(frozen=True, slots=True)
 class Argument:
-    """One option. `value` is its placeholder in the help; None: a flag. `variable`: PET_NAME sets its default. `ours`:
-    torchrun does not have it."""
+    """One option of rdzvrun. Its flags, its variable, its line in --help and its completion are derived from this."""
 
     name: str
-    value: str | None
+    value: str | None  # its placeholder in the help; None: a flag
     help: str
+    # Returns the value of `field`. None: the meaning depends on other options, so `options.parse` reads the text.
+    read: Callable[[str], object] | None = None
     short: str | None = None
-    variable: bool = True
-    ours: bool = False
+    variable: bool = True  # PET_NAME sets its default
+    ours: bool = False  # torchrun does not have it
+
+    @property
+    def field(self) -> str:
+        """Return the name of the field of `Options` that has its type and its default."""
+        return f"{self.dest}_s" if self.value == "SECONDS" else self.dest
 
     @property
     def dest(self) -> str:
@@ -36,7 +62,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "nproc-per-node", "N|auto|cpu|gpu|xpu", "workers on this node; auto: one for each GPU, or else each CPU (1)"
         ),
-        Argument("max-restarts", "N", "worker failures that the whole job survives (0)"),
+        Argument("max-restarts", "N", "worker failures that the whole job survives (0)", whole(0)),
         Argument(
             "rdzv-endpoint",
             "HOST[:PORT],...",
@@ -46,30 +72,48 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
         Argument("standalone", None, "run one node with its own daemon; the default for one node without an endpoint"),
         Argument("module", None, "run a module, like python -m", short="-m"),
-        Argument("log-dir", "DIR", "directory for log files of the workers"),
-        Argument("tee", "STREAMS", "write output to log files and to the console: 1 stdout, 2 stderr, 3 both", "-t"),
-        Argument("redirects", "STREAMS", "write output to log files only", "-r"),
+        Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
+        Argument(
+            "tee",
+            "STREAMS",
+            "write output to log files and to the console: 1 stdout, 2 stderr, 3 both",
+            as_streams,
+            short="-t",
+        ),
+        Argument("redirects", "STREAMS", "write output to log files only", as_streams, short="-r"),
     ),
     "job": (
-        Argument("node-rank", "N", "preferred rank of this node in the first round"),
+        Argument("node-rank", "N", "preferred rank of this node in the first round", whole(0)),
         Argument(
             "node-name",
             "NAME",
             "name of this node; a restarted node with this name keeps its ranks (host name)",
+            as_name,
             ours=True,
         ),
         Argument(
-            "node-multiple", "N", "the number of nodes is always a multiple of N; the rest are spares (1)", ours=True
+            "node-multiple",
+            "N",
+            "the number of nodes is always a multiple of N; the rest are spares (1)",
+            whole(1),
+            ours=True,
         ),
         Argument(
             "segment-size",
             "N",
             "take whole groups of N nodes from one domain, with consecutive ranks; a domain is a topology label or an "
             "NVLink clique (no groups)",
+            whole(1),
             ours=True,
         ),
-        Argument("role", "NAME", "role of this node's workers (default)"),
-        Argument("rdzv-conf", "KEY=VALUE,...", "settings of the job, see below"),
+        Argument("role", "NAME", "role of this node's workers (default)", as_name),
+        Argument(
+            "rdzv-backend",
+            "NAME",
+            "etcd, etcd-v2: if an etcd answers at --rdzv-endpoint, use it as with etcd://; "
+            "c10d, static: use the daemon (rendezvousd)",
+        ),
+        Argument("rdzv-conf", "KEY=VALUE,...", "settings of the job, see below", quoting(parse_rdzv_conf)),
         Argument("master-addr", "HOST", "host of node 0, if --rdzv-endpoint is not given (127.0.0.1)"),
         Argument(
             "master-port",
@@ -80,18 +124,21 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "host-daemon",
             "auto|always|never",
             "start a daemon on this node if none answers; auto: if the endpoint is this host (auto)",
+            choice("auto", "always", "never"),
             ours=True,
         ),
         Argument(
             "exit-barrier-timeout",
             "SECONDS",
             "exit with 0 this long after the workers of this node have succeeded, even if others still run (never)",
+            seconds(),
         ),
-        Argument("local-addr", "HOST", "address at which other nodes reach this node (detected)"),
+        Argument("local-addr", "HOST", "address at which other nodes reach this node (detected)", as_address),
         Argument(
             "on-daemon-loss",
             "continue|stop",
             "stop: end the workers if no daemon answers within their lease (continue)",
+            choice("continue", "stop"),
             ours=True,
         ),
     ),
@@ -99,44 +146,59 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("no-python", None, "run a program that is not a Python script"),
         Argument("run-path", None, "run the script with Python, even if --no-python is given"),
         Argument(
-            "shutdown-timeout", "SECONDS", "how long workers have to exit after SIGTERM before they are killed (30)"
+            "shutdown-timeout",
+            "SECONDS",
+            "how long workers have to exit after SIGTERM before they are killed (30)",
+            seconds(),
         ),
         Argument(
             "recovery",
             "process|inprocess",
             "inprocess: workers that call rdzv.rounds() survive the failure of others (process)",
+            choice("process", "inprocess"),
             ours=True,
         ),
         Argument(
             "inprocess-timeout",
             "SECONDS",
             "kill such a worker if it has not left a broken round after this long, and another has the state (10)",
+            seconds(),
             ours=True,
         ),
         Argument(
             "on-step-loss",
             "warn|fail",
             "fail: end the job if a round begins at an earlier step than the job had reached (warn)",
+            choice("warn", "fail"),
             ours=True,
         ),
         Argument(
             "drain-grace",
             "SECONDS",
             "how long workers may save their state in a drain (300); if given, SIGTERM starts a drain",
+            seconds(),
             ours=True,
         ),
-        Argument("drain-signals", "NAME,...", "signals that do this (SIGTERM, if --drain-grace is given)", ours=True),
-        Argument("drain-file", "PATH", "do this when the file appears", ours=True),
+        Argument(
+            "drain-signals",
+            "NAME,...",
+            "signals that do this (SIGTERM, if --drain-grace is given)",
+            as_signals,
+            ours=True,
+        ),
+        Argument("drain-file", "PATH", "do this when the file appears", as_text, ours=True),
         Argument(
             "drain-notices",
             "aws|gcp|slurm",
             "do this when the cloud provider takes this host away, or Slurm drains it",
+            as_drain_notices,
             ours=True,
         ),
         Argument(
             "no-retry-exit-codes",
             "CODE,FIRST-LAST,...",
             "end the job if a worker exits with one of these codes",
+            as_exit_codes,
             ours=True,
         ),
         Argument(
@@ -161,14 +223,24 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "no-progress-restarts",
             "N",
             "end the job if workers fail or hang in N rounds in a row without a greater step; 0: never (3)",
+            whole(0),
             ours=True,
         ),
-        Argument("exit-codes", "rdzvrun|torchrun", "torchrun: exit with 0 or 1 only (rdzvrun)", ours=True),
-        Argument("outcome-file", "PATH", "write the job's exit code to this file when the job has ended", ours=True),
+        Argument(
+            "exit-codes",
+            "rdzvrun|torchrun",
+            "torchrun: exit with 0 or 1 only (rdzvrun)",
+            choice("rdzvrun", "torchrun"),
+            ours=True,
+        ),
+        Argument(
+            "outcome-file", "PATH", "write the job's exit code to this file when the job has ended", as_text, ours=True
+        ),
         Argument(
             "signals-to-handle",
             "NAME,...",
             "signals that stop this node; USR1 and USR2 are passed to the workers (SIGTERM,SIGINT,SIGHUP,SIGQUIT)",
+            as_signals,
         ),
         Argument(
             "start-method",
@@ -180,13 +252,15 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "learn-packages",
             "PACKAGE,...",
             "also learn these installed packages; you vouch that their import is the same in each worker and round",
+            as_modules,
             ours=True,
         ),
-        Argument("preload", "MODULE,...", "modules that the zygote imports besides torch", ours=True),
+        Argument("preload", "MODULE,...", "modules that the zygote imports besides torch", as_modules, ours=True),
         Argument(
             "preload-later",
             "MODULE,...",
             "modules that are imported during the first round, for later rounds (torch._dynamo)",
+            as_modules,
             ours=True,
         ),
         Argument(
@@ -195,12 +269,21 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "run each worker on the CPUs near its GPU, as torch.numa selects them (all CPUs)",
             variable=False,
         ),
-        Argument("isolate", "pid", "run the workers in a PID namespace, so that no process outlives them", ours=True),
-        Argument("virtual-local-rank", None, "show each worker its own GPU as device 0, and set LOCAL_RANK to 0"),
+        Argument(
+            "isolate",
+            "pid",
+            "run the workers in a PID namespace, so that no process outlives them",
+            choice("pid"),
+            ours=True,
+        ),
+        Argument(
+            "virtual-local-rank", None, "show each worker its own GPU as device 0, and set LOCAL_RANK to 0", boolean
+        ),
         Argument(
             "chaos",
             "KIND=TIME,...",
             "cause faults at random: kill-worker, stop-worker or kill-node, each TIME apart on average",
+            quoting(parse_chaos),
             ours=True,
         ),
     ),
@@ -209,19 +292,22 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "health-checks",
             "on|warn|off",
             "check GPUs and InfiniBand ports before each round; on: a node with a broken GPU sits out (on)",
+            choice("on", "warn", "off"),
             ours=True,
         ),
         Argument(
             "health-command",
             "COMMAND",
             "run this shell command before each round; the node sits out until it exits with 0",
+            as_text,
             ours=True,
         ),
-        Argument("health-timeout", "SECONDS", "the command fails if it takes longer (60)", ours=True),
+        Argument("health-timeout", "SECONDS", "the command fails if it takes longer (60)", as_timeout, ours=True),
         Argument(
             "self-test",
             None,
             "in place of a script: check the nodes and their network, recover from two kills, and print a table",
+            boolean,
             variable=False,
             ours=True,
         ),
@@ -232,31 +318,37 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             "auto|all|rank0",
             "auto: hide tracebacks of workers that fail because another one failed; all: show everything; "
             "rank0: show stdout of rank 0 only (auto)",
+            choice("auto", "all", "rank0"),
             ours=True,
         ),
         Argument(
             "log-line-prefix-template",
             "TEXT",
             "prefix of the workers' lines, with ${rank}, ${local_rank}, ${role_name} and ${hostname} ([NODE:RANK])",
+            str,
         ),
-        Argument("log-time", None, "begin each line of rdzvrun with the date and time", ours=True),
+        Argument("log-time", None, "begin each line of rdzvrun with the date and time", boolean, ours=True),
         Argument(
             "logs-specs",
             "NAME",
             "plug-in that places the log files (entry point in torchrun.logs_specs)",
+            as_logs_specs,
             variable=False,
         ),
-        Argument("event-log-handler", "NAME", "torch's handler for events, such as console (null)"),
-        Argument("local-ranks-filter", "RANK,...", "show the output of these local ranks only (all)"),
-        Argument("duplicate-stdout-filters", "TEXT,...", "copy lines of stdout that contain TEXT to one file"),
-        Argument("duplicate-stderr-filters", "TEXT,...", "copy lines of stderr that contain TEXT to one file"),
+        Argument("event-log-handler", "NAME", "torch's handler for events, such as console (null)", as_text),
+        Argument("local-ranks-filter", "RANK,...", "show the output of these local ranks only (all)", as_ranks),
+        Argument(
+            "duplicate-stdout-filters", "TEXT,...", "copy lines of stdout that contain TEXT to one file", as_filters
+        ),
+        Argument(
+            "duplicate-stderr-filters", "TEXT,...", "copy lines of stderr that contain TEXT to one file", as_filters
+        ),
         Argument(
             "print-completion", "SHELL", "print the completion script for bash, zsh or tcsh, and exit", variable=False
         ),
     ),
     "accepted for torchrun, without effect": (
-        Argument("rdzv-backend", "NAME", "the backend is always rendezvousd"),
-        Argument("monitor-interval", "SECONDS", "rdzvrun notices the end of a worker at once"),
+        Argument("monitor-interval", "SECONDS", "rdzvrun notices the end of a worker at once", seconds()),
     ),
 }
 

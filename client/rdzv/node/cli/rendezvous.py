@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from rdzv.net.arbiters import ETCD_PORT, Arbiter, Etcd, Folder, etcd, parse_place
 from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint
-from rdzv.node.cli.arguments import Given, UsageError
-from rdzv.node.cli.rdzv_conf import ETCD_FILES, RdzvConf, scheduler_job
-from rdzv.node.cli.values import Values, as_whole, reading
+from rdzv.node.cli.arguments import CommandLine, Given, UsageError
+from rdzv.node.cli.rdzv_conf import ETCD_FILES, RdzvConf
+from rdzv.node.cli.scheduler import scheduler_job
+from rdzv.node.cli.values import quoting
+from rendezvousd.common.values import whole
 
 ETCD_BACKENDS = ("etcd", "etcd-v2")
 NO_RUN_ID = "none"  # torchrun's default, for its lines that name an arbiter
@@ -33,43 +35,36 @@ class Rendezvous:
 
 
 def find_rendezvous(
-    values: Values, environ: Mapping[str, str], nodes: tuple[int, int], conf: RdzvConf, notes: list[str]
+    line: CommandLine, environ: Mapping[str, str], nodes: tuple[int, int], conf: RdzvConf, notes: list[str]
 ) -> Rendezvous:
     """Return the daemon's endpoints, and how many nodes meet there."""
-    endpoints = values.text("rdzv_endpoint")
-    if values.flag("standalone"):
+    endpoints = line.text("rdzv_endpoint")
+    if line.flag("standalone"):
         if nodes[0] > 1:
-            values.given["nnodes"].refuse("--standalone is for one node; leave it out, and give --rdzv-endpoint")
+            line.given["nnodes"].refuse("--standalone is for one node; leave it out, and give --rdzv-endpoint")
         if nodes[1] > 1:
             notes.append(f"--standalone is for one node: the maximum of --nnodes={nodes[0]}:{nodes[1]} has no effect")
         if endpoints:
-            notes.append(f"{values.given['rdzv_endpoint'].source} has no effect: --standalone uses its own daemon")
+            notes.append(f"{line.given['rdzv_endpoint'].source} has no effect: --standalone uses its own daemon")
         return Rendezvous((1, 1), ())
     if endpoints:
         notes += [
-            f"{values.given[dest].source} has no effect: --rdzv-endpoint is given"
+            f"{line.given[dest].source} has no effect: --rdzv-endpoint is given"
             for dest in ("master_addr", "master_port")
-            if dest in values.given
+            if dest in line.given
         ]
-        given = values.given["rdzv_endpoint"]
+        given = line.given["rdzv_endpoint"]
         if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
-            notes[:] = without_notes(notes, ("store_type",))
             path = os.path.abspath(endpoints)
             # torchrun may have left its file there
             return Rendezvous(nodes, (), arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
         found = _at_endpoints(given, nodes)
-        if found.arbiter is not None and not values.text("rdzv_id") and not scheduler_job(environ):
+        if found.arbiter is not None and not line.text("rdzv_id") and not scheduler_job(environ):
             given.refuse("many jobs may meet there: name this one with --rdzv-id, the same on all of its nodes")
-        if found.endpoints and values.text("rdzv_backend") in ETCD_BACKENDS:
-            return replace(found, maybe_etcd=reading(lambda text: _torchs_etcd(text, conf.torch_store))(given))
+        if found.endpoints and line.text("rdzv_backend") in ETCD_BACKENDS:
+            return replace(found, maybe_etcd=given.read(quoting(lambda text: _torchs_etcd(text, conf.torch_store))))
         return found
-    return _at_master(values, environ, nodes, notes)
-
-
-def without_notes(notes: Iterable[str], keys: Iterable[str]) -> list[str]:
-    """Return the notes, except that these keys of --rdzv-conf have no effect."""
-    starts = tuple(f"--rdzv-conf: {key} has no effect" for key in keys)
-    return [note for note in notes if not note.startswith(starts)]
+    return _at_master(line, environ, nodes, notes)
 
 
 def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
@@ -89,7 +84,7 @@ def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
 
 
 def _at_endpoints(given: Given, nodes: tuple[int, int]) -> Rendezvous:
-    found = reading(lambda text: parse_place(text, port_min=0))(given)
+    found = given.read(quoting(lambda text: parse_place(text, port_min=0)))
     if not isinstance(found, tuple):
         return Rendezvous(nodes, (), arbiter=found)
     if all(endpoint.port for endpoint in found):
@@ -100,22 +95,22 @@ def _at_endpoints(given: Given, nodes: tuple[int, int]) -> Rendezvous:
     given.refuse("port 0 is not the port of a daemon; expected the port of rendezvousd")
 
 
-def _at_master(values: Values, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> Rendezvous:
-    port = values.take("master_port", 0, as_whole(0, 65535))
-    address = values.given.get("master_addr")
-    if nodes[1] > 1 and not values.text("master_addr"):
+def _at_master(line: CommandLine, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> Rendezvous:
+    port = line.take("master_port", 0, whole(0, 65535))
+    address = line.given.get("master_addr")
+    if nodes[1] > 1 and not line.text("master_addr"):
         # Schedulers set these for scripts that do not use torchrun.
         address = Given(environ.get("MASTER_ADDR", ""), "MASTER_ADDR")
-        if "master_port" not in values.given and environ.get("MASTER_PORT"):
-            port = as_whole(1, 65535)(Given(environ["MASTER_PORT"], "MASTER_PORT"))
+        if "master_port" not in line.given and environ.get("MASTER_PORT"):
+            port = Given(environ["MASTER_PORT"], "MASTER_PORT").read(whole(1, 65535))
     if address is None or not address.text:
-        is_c10d = values.text("rdzv_backend") == "c10d"
+        is_c10d = line.text("rdzv_backend") == "c10d"
         here = Endpoint(MASTER.host, port or (DEFAULT_PORT if is_c10d else MASTER.port))
         if nodes[1] == 1:
             return Rendezvous(nodes, (), master=here if port else None)
         _check_one_host(environ)
         return Rendezvous(nodes, (here,), is_master_addr=True, is_default=True)
-    endpoint = reading(lambda text: parse_endpoint(text, port or DEFAULT_PORT))(address)
+    endpoint = address.read(quoting(lambda text: parse_endpoint(text, port or DEFAULT_PORT)))
     # Scripts for one node often name this host as the master, although no daemon runs there.
     if nodes[1] > 1 or not _is_this_host(endpoint.host):
         return Rendezvous(nodes, (endpoint,), is_master_addr=True)

@@ -30,7 +30,7 @@ from rdzv.node.agent.model import (
     Work,
     WorkerGroup,
 )
-from rdzv.node.cli.options import Options, entry_digest
+from rdzv.node.cli.node_options import NodeOptions
 from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, WaitReason
 from rendezvousd.common.protos import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -63,8 +63,8 @@ class Identity:
     exclusive: bool = False  # do not join a job of another submission while it is live
 
 
-def identity(options: Options, node_uid: str) -> Identity:
-    """Return the identity of a launcher with these options."""
+def identity(options: NodeOptions, node_uid: str) -> Identity:
+    """Return the identity of a node with these options. Both launchers call this once, before they connect."""
     conf = options.rdzv_conf
     spec = pb.Spec(
         min_nodes=options.min_nodes,
@@ -73,18 +73,18 @@ def identity(options: Options, node_uid: str) -> Identity:
         slots=options.nproc_per_node,
         role=options.role,
         node_rank=options.node_rank,
-        topology=conf.topology,
-        node_multiple=options.shape.node_multiple,
-        segment_size=options.shape.segment_size,
+        topology=options.topology,
+        node_multiple=options.node_multiple,
+        segment_size=options.segment_size,
         stop_grace_ms=round(options.shutdown_timeout_s * 1000),
         on_daemon_loss=DAEMON_LOSS_NUMBERS[OnDaemonLoss(options.on_daemon_loss)],
         grow=GROW_NUMBERS[Grow(conf.grow)],
         timeouts=pb.Timeouts(**conf.timeouts()),
-        entry_digest=entry_digest(options),
+        entry_digest=options.entry_digest,
         host=os.uname().nodename,
         version=rdzv.__version__,
         options=_needs_daemon(options),
-        command=pb.Command(**asdict(options.command)),
+        command=None if options.command is None else pb.Command(**asdict(options.command)),
     )
     return Identity(
         run_id=options.run_id,
@@ -104,14 +104,14 @@ def with_own_run_id(identity: Identity) -> Identity:
     return replace(identity, run_id=identity.spec.command.own_run_id, spec=spec)
 
 
-def _needs_daemon(options: Options) -> list[str]:
+def _needs_daemon(options: NodeOptions) -> list[str]:
     """Return the options that an older daemon may not know, and that do less without it."""
     found = {
         "--drain-grace": bool(options.drain_signals),
         "--hang-timeout": options.hang_limits.exist,
-        "--health-command": bool(options.health.command),
-        "--node-multiple": options.shape.node_multiple > 1,
-        "--segment-size": options.shape.segment_size > 0,
+        "--health-command": bool(options.health_command),
+        "--node-multiple": options.node_multiple > 1,
+        "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",
     }

@@ -2,7 +2,8 @@
 
 host_plan.py    derives from the options when this node hosts the daemon
 host_rule.py    decides whether it has to
-hosting.py      hosts it
+host.py         the interface that both launchers call, and its factory
+hosting.py      hosts a daemon at a fixed endpoint
 meeting.py      prepares a node for a job whose daemon moves
 moving.py       hosts such a daemon when it is this node's turn
 own_daemon.py   the daemon's process

@@ -14,9 +14,9 @@ from rdzv.net.endpoints import DEFAULT_PORT, is_loopback
 from rdzv.net.interfaces import host_address
 from rdzv.net.run_blocking import SLOW_AGAIN_S, run_blocking, run_slow
 from rdzv.node.agent import messages
-from rdzv.node.cli.options import Options
-from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, TORCH_STORE
-from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID, without_notes
+from rdzv.node.cli.node_options import Described, NodeOptions
+from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, QUIET_BOUND_S
+from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID
 from rdzv.node.hosting.host_rule import HostRule, is_host
 from rdzv.node.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
 from rdzv.node.hosting.loopback import opens
@@ -26,48 +26,34 @@ from rdzv.node.hosting.own_daemon import NotServing
 from rendezvousd.common import aio
 from rendezvousd.common.folder_tree import hangs
 
-_USUAL_S = 30.0  # the default of last_call_max
 ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
 LOOK_UP_S = 5.0
 ASK_S = 0.2  # between two attempts; later the pause grows to five times this
 
 
-async def find_meeting(options: Options, warn: Callable[[str], None]) -> tuple[Options, Meeting | None]:
+async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple[Described, Meeting | None]:
     """Return the options with their arbiter, and how this node takes part there. None: they name no arbiter. Raises
     CannotHost and NotServing."""
     if (etcd := options.maybe_etcd) is not None and await _names_etcd(options, etcd, warn):
-        notes = (
-            it for it in without_notes(options.notes, TORCH_STORE[1:]) if not it.endswith("daemon is used instead")
-        )
-        options = replace(options, arbiter=etcd, endpoints=(), notes=tuple(notes))
+        options = replace(options, arbiter=etcd, endpoints=())
     if (arbiter := options.arbiter) is None:
-        if options.local_addr is None and (plan := host_plan(options)) is not None and plan.rule.is_open:
-            with contextlib.suppress(TimeoutError):  # the route to a daemon at localhost does not show the address
+        if needs_host_address(options):
+            with contextlib.suppress(TimeoutError):
                 options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
         return options, None
     options = replace(
         options, run_id=options.run_id or NO_RUN_ID, run_id_given=options.run_id_given or not options.run_id
     )
-    call = partial(
-        meet,
-        arbiter,
-        options.rdzv_conf,
-        run_id=options.run_id,
-        node_name=options.node_name,
-        max_nodes=options.max_nodes,
-        local_addr=options.local_addr,
-        may_host=options.host_daemon != "never",
-    )
     slow = hangs(arbiter.path) if isinstance(arbiter, Folder) else f"looking up {arbiter} takes long"
     try:
         async with aio.timeout(options.rdzv_conf.join_s or DEFAULT_JOIN_S):
-            meeting = await run_slow(call, slow=lambda: warn(slow))
+            meeting = await run_slow(partial(meet, options), slow=lambda: warn(slow))
     except TimeoutError:
         raise NotServing(slow) from None
-    return replace(options, notes=(*options.notes, *meeting.warnings)), meeting
+    return replace(options, warnings=(*options.warnings, *meeting.warnings)), meeting
 
 
-async def _names_etcd(options: Options, etcd: Etcd, warn: Callable[[str], None]) -> bool:
+async def _names_etcd(options: NodeOptions, etcd: Etcd, warn: Callable[[str], None]) -> bool:
     """Return whether the endpoint names an etcd, once a server answers there or this node has to host a daemon. Raises
     NotServing after the join timeout."""
     from rdzv.node.hosting.etcd_or_daemon import is_etcd  # few launchers need its imports
@@ -89,7 +75,7 @@ async def _names_etcd(options: Options, etcd: Etcd, warn: Callable[[str], None])
     return found
 
 
-def host_plan(options: Options) -> HostPlan | None:
+def host_plan(options: NodeOptions) -> HostPlan | None:
     """Return when this node hosts the daemon. None: never."""
     if not options.endpoints or options.host_daemon == "never":
         return None
@@ -110,12 +96,19 @@ def host_plan(options: Options) -> HostPlan | None:
         run_id=options.run_id,
         node_name=options.node_name,
         command=options.command,
-        expects_survivors=options.rdzv_conf.last_call_max_s is None or options.rdzv_conf.last_call_max_s >= _USUAL_S,
+        expects_survivors=options.rdzv_conf.last_call_max_s is None
+        or options.rdzv_conf.last_call_max_s >= QUIET_BOUND_S,
         shares_port=options.is_master_addr or options.node_rank is not None,  # torchrun's static rendezvous
     )
 
 
-def host_hint(options: Options) -> str:
+def needs_host_address(options: NodeOptions) -> bool:
+    """Return whether this node hosts a daemon at localhost for other hosts, and was given no address. The route to such
+    a daemon does not show the address."""
+    return options.local_addr is None and (plan := host_plan(options)) is not None and plan.rule.is_open
+
+
+def host_hint(options: NodeOptions) -> str:
     """Return how to get a daemon at the endpoint, for the line of a node that finds none; empty: it has its own."""
     if options.arbiter is not None and lacks_certificate():
         return f"with TLS, only a node that has {SERVER_CERT} hosts it"

@@ -42,7 +42,7 @@ class HostPlan:
 
 
 class DaemonHost:
-    """Starts a daemon on this node if none answers at the endpoint. The node joins it like any other daemon."""
+    """The `Host` that starts a daemon if none answers at the endpoint. The node joins it like any other daemon."""
 
     def __init__(
         self,
@@ -53,8 +53,6 @@ class DaemonHost:
         news: Callable[[str], None],
         serves: Callable[[], None],
     ) -> None:
-        """`log` is called with each line of the daemon's log, `news` with lines for users, and `serves` when the daemon
-        serves."""
         self._plan = plan
         self._start, self._log, self._news, self._serves = start, log, news, serves
         self._own: OwnDaemon | None = None
@@ -63,7 +61,6 @@ class DaemonHost:
         self._hurried = asyncio.Event()
 
     async def run(self) -> None:
-        """Host the daemon if this node has to, until cancelled. Raises CannotHost."""
         if lacks_certificate():
             return  # its own daemon would have no TLS
         self._running = asyncio.current_task()
@@ -112,17 +109,14 @@ class DaemonHost:
 
     @property
     def may_start(self) -> bool:
-        """Return whether a daemon may be about to start here."""
         return asyncio.get_running_loop().time() < self._quiet_until
 
     @property
     def hosts(self) -> bool:
-        """Return whether the daemon runs on this node."""
         return self._own is not None
 
     def served_by(self, node_name: str) -> None:
-        """Note who hosts the daemon that serves this node; empty: it is a standing daemon. If that is not this node,
-        this node never hosts one, and its own daemon ends."""
+        """If another node serves this one, or a standing daemon does, never host one, and end the own daemon."""
         if node_name == self._plan.node_name:
             return
         if self._running is not None:
@@ -132,12 +126,10 @@ class DaemonHost:
             self._own = None
 
     async def end(self) -> None:
-        """End the daemon, after the other nodes have received their last messages, or at once after `hurry`."""
         if self._running is not None:
             self._running.cancel()
         if self._own is not None:
             await self._own.end(self._hurried)
 
     def hurry(self) -> None:
-        """Do not wait for other nodes."""
         self._hurried.set()

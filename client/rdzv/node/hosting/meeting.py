@@ -13,7 +13,7 @@ from rdzv.net.address import given_address_problem, local_address
 from rdzv.net.arbiters import Arbiter, Etcd, Folder
 from rdzv.net.endpoints import is_loopback
 from rdzv.net.interfaces import host_address
-from rdzv.node.cli.rdzv_conf import RdzvConf
+from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.hosting.host_rule import CannotHost
 from rdzv.node.hosting.hosting import SERVER_CERT, SERVER_KEY, lacks_certificate
 from rdzv.node.hosting.moving import Meeting
@@ -24,26 +24,18 @@ ETCD_TTL_S = 2  # etcd's minimum
 LOOPBACK = "127.0.0.1"
 
 
-def meet(
-    arbiter: Arbiter,
-    conf: RdzvConf,
-    *,
-    run_id: str,
-    node_name: str,
-    max_nodes: int,
-    local_addr: str | None,
-    may_host: bool,
-    environ: MutableMapping[str, str] = os.environ,
-) -> Meeting:
+def meet(options: NodeOptions, environ: MutableMapping[str, str] = os.environ) -> Meeting:
     """Check the arbiter's files. With a folder, make the job's tree, and use its secret unless there is a token.
     Blocks. Raises CannotHost, or NotServing if the same command may work later."""
+    arbiter, conf, may_host = options.arbiter, options.rdzv_conf, options.host_daemon != "never"
+    assert arbiter is not None
     tree_id, warnings = "", list[str]()
     if isinstance(arbiter, Folder):
         ttl_s = conf.leader_ttl_s or folder_tree.default_ttl_s(arbiter.path)
         try:
             vouch = "" if conf.trusts_folder else "--rdzv-conf=trust_folder=1"
-            folder_tree.prepare(arbiter.path, shared=max_nodes > 1, vouch=vouch)
-            tree_id = _enter(arbiter.path, run_id, environ, warnings.append)
+            folder_tree.prepare(arbiter.path, shared=options.max_nodes > 1, vouch=vouch)
+            tree_id = _enter(arbiter.path, options.run_id, environ, warnings.append)
         except folder_tree.FolderError as error:
             raise (NotServing if error.is_passing else CannotHost)(str(error)) from None
     else:
@@ -51,12 +43,12 @@ def meet(
         for key, path in arbiter.access.items():
             if key != "user" and not os.access(path, os.R_OK):
                 raise CannotHost(f"{key} of etcd, {path}: no such file, or it cannot be read")
-    address = _address(arbiter, local_addr)
+    address = _address(arbiter, options.local_addr)
     return Meeting(
         arbiter=arbiter,
-        run_id=run_id,
-        node_name=node_name,
-        max_nodes=max_nodes,
+        run_id=options.run_id,
+        node_name=options.node_name,
+        max_nodes=options.max_nodes,
         ttl_s=ttl_s,
         address=address,
         certified_name=_certified_name(address, environ) if may_host and environ.get(SERVER_CERT) else "",

@@ -56,7 +56,7 @@ def watch_leader(meeting: Meeting | None, on_later_round: Callable[[int], None])
 
 
 class MovingHost:
-    """Starts and ends the daemon of this node. The node joins it like any other daemon."""
+    """The `Host` that takes its turn as leader or successor. The node joins it like any other daemon."""
 
     hosts = False  # the job does not depend on this node
 
@@ -69,7 +69,6 @@ class MovingHost:
         log: Callable[[str], None],
         news: Callable[[str], None],
     ) -> None:
-        """`log` is called with each line of the daemon's log, and `news` with lines for users."""
         self._meeting, self._watch = meeting, watch
         self._start, self._log, self._news = start, log, news
         self._node = Candidate(
@@ -213,7 +212,6 @@ class MovingHost:
         return [*found, *(f"--etcd-{key.replace('_', '-')}={value}" for key, value in arbiter.access.items())]
 
     async def end(self) -> None:
-        """End the daemon, after the other nodes have received their last messages, or at once after `hurry`."""
         if self._running is not None:
             self._running.cancel()
         if self._own is not None and self._watch.is_candidate:
@@ -221,5 +219,4 @@ class MovingHost:
         self._let_go()
 
     def hurry(self) -> None:
-        """Do not wait for other nodes."""
         self._hurried.set()

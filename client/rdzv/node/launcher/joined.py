@@ -22,7 +22,7 @@ class JoinedNode(Launcher):
 
     def __init__(self, options: Options, environ: Mapping[str, str], *more: Any, sock: socket.socket, pid: int) -> None:
         if "," in environ.get("CUDA_VISIBLE_DEVICES", ","):  # it is unknown which of these GPUs the process uses
-            options = replace(options, health=replace(options.health, mode="off"))
+            options = replace(options, health_checks="off")
         super().__init__(options, environ, *more)
         self._sock, self._pid = sock, pid
         self._has_begun = asyncio.Event()

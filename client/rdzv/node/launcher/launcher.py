@@ -16,25 +16,30 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from rdzv.bare import proc_tree
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
 from rdzv.net.channels import RESOLVER
-from rdzv.net.endpoints import Endpoint
+from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.run_blocking import run_blocking
-from rdzv.node.agent import facts, messages, orders
+from rdzv.node.agent import facts, messages, model, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.chaos import run_chaos
 from rdzv.node.cli.options import Options
-from rdzv.node.connection.driver import CallbackFailed, WorkerOrder
-from rdzv.node.hosting.moving import Meeting
-from rdzv.node.hosting.own_daemon import NotServing, OwnDaemon, alone
+from rdzv.node.connection.agent_config import agent_config
+from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
+from rdzv.node.hosting.daemon_log import DaemonLog
+from rdzv.node.hosting.host import Host, make_host
+from rdzv.node.hosting.host_plan import host_hint, host_plan
+from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.moving import Meeting, watch_leader
+from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.node.launcher import draining, file_timer
-from rdzv.node.launcher.agent_config import agent_config
 from rdzv.node.launcher.cpu_wait import CpuWait
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
-from rdzv.node.launcher.hosting_node import HostingNode
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.train_job import report_progress
@@ -53,11 +58,16 @@ from rdzv.node.processes.stores import StoreServer, StoresUnavailable
 from rdzv.page.layout import Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
+from rendezvousd.common.model import WaitReason
 
 if TYPE_CHECKING:
+    from rdzv.node.connection.session import Session
     from rdzv.node.launcher.workers import Workers
 
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
+LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
+LOG_S = 2.0  # to open the daemon's log; the file system may hang
+OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
@@ -66,10 +76,12 @@ class _Finished(Exception):
     """Cancels all tasks of the node."""
 
 
-class Launcher(HostingNode):
+class Launcher(NodeDriver):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
     _work_watch: WorkWatch
+    _session: Session
+    _supervisor: processes.Supervisor
     _never_replaced = False  # see the agent's Config
 
     def __init__(
@@ -80,7 +92,18 @@ class Launcher(HostingNode):
         began_at: float,
         meeting: Meeting | None = None,
     ) -> None:
-        super().__init__(options, meeting)
+        """`meeting`: how this node takes part if the daemon moves."""
+        super().__init__()
+        self._options = options
+        self._early: list[facts.Fact] | None = []  # facts from before the agent existed
+        self._endpoints = options.endpoints
+        self._may_be_closed = options.max_nodes > 1 and bool(options.endpoints)  # until it is checked
+        self._daemon_log = DaemonLog(options.log_dir, self._warn)
+        self._meeting, self._watch = meeting, watch_leader(meeting, self._left_out)
+        plan, log = host_plan(options), self._daemon_log.put
+        self._host = make_host(
+            plan, meeting, self._watch, self._start_daemon, log=log, news=self._inform, serves=self._retry
+        )
         self._environ = dict(environ)  # for the workers; later changes to this process's environment do not count
         self._console = console
         self._timers = file_timer.timers(self._environ, self._warn)
@@ -173,15 +196,6 @@ class Launcher(HostingNode):
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
-        serves = isinstance(self._stores, StoreServer)
-        config = agent_config(
-            options,
-            self._node_uid,
-            self._endpoints,
-            self._health,
-            serves_stores=serves,
-            never_replaced=self._never_replaced,
-        )
         local_addr = await take_master_port(options, self._stores, self._warn)
         local_addr = local_addr or await given_address(options, self._endpoints, self._warn)
         local_addr = local_addr if self._meeting is None else self._meeting.address
@@ -196,7 +210,7 @@ class Launcher(HostingNode):
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
+        self._begin(self._agent_config(), connect, partial(store_address, local_addr, self._endpoints))
         self._hang_guard = HangGuard(
             options, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply, self._warn
         )
@@ -207,6 +221,23 @@ class Launcher(HostingNode):
         early, self._early = self._early or [], None
         for fact in early:
             self._apply(fact)
+
+    def _agent_config(self) -> agents.Config:
+        """Return the settings of a node, with what only a launcher that has its own workers can do."""
+        options = self._options
+        return replace(
+            agent_config(options, self._node_uid, self._endpoints),
+            serves_stores=isinstance(self._stores, StoreServer),
+            host_hint=host_hint(options),
+            in_process=options.recovery == "inprocess",
+            waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
+            leave_round_s=options.inprocess_timeout_s,
+            never_replaced=self._never_replaced,
+            reads_hardware=self._health.reads_hardware,
+            enforced_checks=options.enforced_checks,
+            check_limit_s=self._health.limit_s,
+            watches_work=True,
+        )
 
     def _start_watching(self, workers: Workers, hang_guard: HangGuard) -> None:
         """Start the tasks that run beside the agent."""
@@ -237,7 +268,65 @@ class Launcher(HostingNode):
         with contextlib.suppress(TimeoutError):
             await run_blocking(lambda: (remove_stale(), remove_stale(BASE)), within_s=TIDY_S)
 
+    # -------------------------------------------------------------------------------------------- the hosted daemon
+
+    async def _warn_of_loopback(self) -> None:
+        """Warn if this node waits for others that cannot reach the daemon."""
+        await asyncio.sleep(LONELY_S)
+        desired_state = self._agent.desired_state
+        status = desired_state.status if desired_state is not None else None
+        gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
+        if gathers:
+            self._warn_if_closed()
+
+    def _apply(self, fact: facts.Fact) -> None:
+        super()._apply(fact)
+        if isinstance(fact, facts.DesiredStateReceived) and isinstance(fact.desired_state.status, model.Assignment):
+            hosts = fact.desired_state.hosted_by == self._options.node_name
+            if hosts and fact.desired_state.status.group_size == 1 and self._options.local_addr is None:
+                self._warn_if_closed()  # with --nnodes=1:N it does not wait for the others
+            self._may_be_closed = False
+
+    def _warn_if_closed(self) -> None:
+        if self._may_be_closed and all(is_loopback(endpoint.host) for endpoint in self._endpoints):
+            plan = host_plan(self._options)
+            if plan is None or not plan.rule.is_open:
+                self._warn(messages.only_local(str(self._endpoints[0])))
+        self._may_be_closed = False
+
+    def _retry(self) -> None:
+        if self._early is None:
+            self._session.retry()
+
+    async def _start_daemon(self, command: Command, stderr: int, pass_fds: tuple[int, int]) -> None:
+        await self._supervisor.stop_helper(OWN_DAEMON)  # its end may not be known yet
+        try:
+            await self._supervisor.start_helper(OWN_DAEMON, command(3, 4), os.environ, pass_fds, stderr=stderr)
+        except SpawnError as error:
+            raise NotServing(str(error)) from error
+
+    async def _host_daemon(self, host: Host) -> None:
+        with contextlib.suppress(TimeoutError):
+            await run_blocking(self._daemon_log.open, within_s=LOG_S)
+        try:
+            await host.run()
+        except CannotHost as error:
+            self._apply_soon(facts.CannotHost(text=str(error)))
+
     # -------------------------------------------------------------------------------------------- facts
+
+    def _apply_soon(self, fact: facts.Fact) -> None:
+        """Apply a fact, or keep it until there is an agent."""
+        if self._early is not None:
+            self._early.append(fact)
+        else:
+            self._apply(fact)
+
+    def _warn(self, text: str) -> None:
+        self._log(orders.LogLine(orders.Topic.WARN, text))
+
+    def _inform(self, text: str) -> None:
+        self._log(orders.LogLine(orders.Topic.NEWS, text))
 
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)

@@ -37,10 +37,9 @@ class HealthChecks:
         apply: Callable[[facts.Fact], None],
     ) -> None:
         self._supervisor, self._tasks, self._apply = supervisor, tasks, apply
-        health = options.health
-        has_gpus = health.mode != "off" and environ.get(VISIBLE) != "" and has_nvidia_driver(environ)
+        has_gpus = options.health_checks != "off" and environ.get(VISIBLE) != "" and has_nvidia_driver(environ)
         # One node alone does not use its network.
-        has_ports = health.mode != "off" and options.max_nodes > 1 and os.path.isdir(ROOT)
+        has_ports = options.health_checks != "off" and options.max_nodes > 1 and os.path.isdir(ROOT)
         choice = script_choice(options) if has_gpus or has_ports else ScriptChoice()
         visible, are_used = choice.gpus(environ.get(VISIBLE))
         count = options.nproc_per_node if are_used else None
@@ -48,13 +47,17 @@ class HealthChecks:
         chosen = {name: value for name, value in choice.variables.items() if value}
         ports = Ports({**environ, **chosen}) if has_ports else None
         self._ports = ports if ports is not None and ports.exist else None
-        self._command = HealthCommand(health.command, health.command_s, environ, supervisor) if health.command else None
+        self._command = (
+            HealthCommand(options.health_command, options.health_timeout_s, environ, supervisor)
+            if options.health_command
+            else None
+        )
         self._running_command: asyncio.Task[None] | None = None
         self._last = Reading()
         self.reads_hardware = self._gpus is not None or self._ports is not None
         # The longest time until a check has a result.
         self.limit_s = (START_S + QUERY_S + MEMORY_WAIT_S) * self.reads_hardware
-        self.limit_s += health.command_s + END_S if health.command else 0.0
+        self.limit_s += options.health_timeout_s + END_S if options.health_command else 0.0
 
     def execute(self, order: orders.HealthOrder) -> None:
         match order:

@@ -47,7 +47,6 @@ def for_self_test(options: Options) -> Options:
         no_retry_exit_codes=frozenset({FOUND_FAULT}),
         no_progress_restarts=0,
         shutdown_timeout_s=min(options.shutdown_timeout_s, STEP_S),
-        health=replace(options.health, only_records=True),
         learns_imports=False,
         preload_later=(),
         isolate="",  # the workers open files of the launcher through /proc

@@ -1,0 +1,59 @@
+"""What the variables of a scheduler say about the job. Both launchers take their defaults from here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+
+def scheduler_submission(environ: Mapping[str, str]) -> str:
+    """Return the token that all nodes of one submission to a scheduler share, or "".
+
+    It separates live jobs that have the same run id. It includes the attempt number if the scheduler counts attempts of
+    the whole job. Numbers of a step, a task or a pod differ within one job and are left out.
+    """
+    job, attempt = _scheduler(environ)
+    return f"{job}+{attempt}" if job and attempt not in ("", "0") else job
+
+
+def scheduler_job(environ: Mapping[str, str]) -> str:
+    """Return the scheduler's job id, which is the same in all attempts, or ""."""
+    return _scheduler(environ)[0]
+
+
+def scheduler_place(environ: Mapping[str, str]) -> str:
+    """Return the label that sorts the nodes of a first round as the scheduler does, or "". Slurm numbers neighbours in
+    its network one after the other."""
+    return environ.get("SLURM_NODEID", "")
+
+
+def _scheduler(environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the job id and the attempt, if they are set."""
+    for scheduler in (_slurm, _lsf, _jobset):
+        if (found := scheduler(environ))[0]:
+            return found
+    return next((environ[name] for name in _SCHEDULERS if environ.get(name)), ""), ""
+
+
+# PBS and Torque (without an attempt number), Flux, Cobalt, OAR. TorchX sets this for jobs that it submits elsewhere.
+_SCHEDULERS = ("PBS_JOBID", "FLUX_JOB_ID", "COBALT_JOBID", "OAR_JOB_ID", "TORCHX_JOB_ID")
+
+
+def _slurm(environ: Mapping[str, str]) -> tuple[str, str]:
+    """A requeued job keeps its id. Each part of a heterogeneous job has its own id, and the id of the first part."""
+    job = environ.get("SLURM_JOB_ID_HET_GROUP_0") or environ.get("SLURM_JOB_ID", "")
+    return job, environ.get("SLURM_RESTART_COUNT", "")
+
+
+def _lsf(environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the ids for a job array. Its tasks share the job id; index 0 means no array. LSF reports a restart, but no
+    number."""
+    job, index = environ.get("LSB_JOBID", ""), environ.get("LSB_JOBINDEX", "0")
+    return job if not job or index == "0" else f"{job}[{index}]", environ.get("LSB_RESTART", "")
+
+
+def _jobset(environ: Mapping[str, str]) -> tuple[str, str]:
+    """Return the restart count of Kubernetes' JobSet. It is in an annotation, and manifests pass it on under this
+    name."""
+    names = (environ.get("POD_NAMESPACE", ""), environ.get("JOBSET_NAME", ""))
+    job = "/".join(name for name in names if name) if names[1] else ""
+    return job, environ.get("JOBSET_RESTART_ATTEMPT", "")
