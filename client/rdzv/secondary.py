@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 from rendezvousd.common.text import TRACEBACK, cut
+from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_PEER_FAILED, NCCL2_TIMEOUT, NCCL_TIMEOUT
 
 ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\-_])")
 RANK_PREFIX = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback
@@ -17,7 +18,7 @@ _VICTIM = re.compile(
             # gloo
             r"Connection closed by peer \[",
             r"Application timeout caused pair closure",
-            r"Timed out waiting \d+ms for (?:recv|send) operation",
+            GLOO_TIMEOUT,
             r"Gloo connectFullMesh failed",
             # NCCL, through ProcessGroupNCCL
             r"remote process exited or there was a network error",
@@ -25,7 +26,7 @@ _VICTIM = re.compile(
             r"Connection closed by remote peer",
             r"NCCL communicator (?:was aborted|encountered error)",
             # the watchdog, and its effects on other ranks
-            r"Watchdog caught collective operation timeout",
+            NCCL_TIMEOUT,
             r"collective operation timeout: WorkNCCL",
             r"Some NCCL operations have failed or timed out",
             r"due to (?:a )?collective timeout or exception",
@@ -34,10 +35,8 @@ _VICTIM = re.compile(
             r"ProcessGroupNCCL's watchdog",
             r"HeartbeatMonitor",
             # the backend of torch 2.15 and newer
-            r"\[TC\].* (?:Operation timed out after|Aborting process on rank \d+ due to timeout)",
-            r"NCCL operation timed out",
-            r"Work timed out during finalize",
-            r"nccl hit async error",
+            NCCL2_TIMEOUT,
+            NCCL2_PEER_FAILED,
             r"NCCL Async Error",
             # monitored_barrier
             r"failed to pass monitoredBarrier",

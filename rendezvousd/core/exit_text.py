@@ -6,6 +6,7 @@ import re
 from functools import lru_cache
 
 from rendezvousd.common.model import ALONE, COLLECTIVE, NO_PROGRESS, NO_RETRY, OOM, SPAWN, WENT_BACK
+from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_TIMEOUT, NCCL_TIMEOUT, STORE_TIMEOUT
 from rendezvousd.core.model import Failure
 
 # Linux numbers, as in signal(7). The core cannot ask the operating system, and nodes may run on another one.
@@ -35,20 +36,18 @@ OPTIONS = {
 }
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
-_NCCL_TIMEOUT = re.compile(
-    r"Watchdog caught collective operation timeout|NCCL operation timed out|Work timed out during finalize"
-    r"|\] Operation timed out after \d+ ms|Aborting process on rank \d+ due to timeout"
-)
 
 
 @lru_cache(maxsize=64)  # the causes of a round are sorted again for each new one
 def timeout_in(text: str) -> str:
     """Return which wait for other workers has timed out, by the text of a failure. Empty: none."""
-    if _NCCL_TIMEOUT.search(text):
+    if re.search(f"{NCCL_TIMEOUT}|{NCCL2_TIMEOUT}", text):
         return "NCCL's timeout"
-    if "Timed out waiting " in text and ("for recv operation" in text or "for send operation" in text):
+    if re.search(GLOO_TIMEOUT, text):
         return "gloo's timeout"
-    return "the timeout of the process group" if "wait timeout after" in text and "distributed_c10d.py" in text else ""
+    return (
+        "the timeout of the process group" if re.search(STORE_TIMEOUT, text) and "distributed_c10d.py" in text else ""
+    )
 
 
 def describe_end(failure: Failure) -> str:

@@ -11,15 +11,10 @@ from __future__ import annotations
 import re
 
 from rendezvousd.common.model import Collective
+from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_PEER_FAILED, NCCL2_TIMEOUT, NCCL_TIMEOUT, STORE_TIMEOUT
 
-_TIMED_OUT = re.compile(r"Watchdog caught collective operation timeout: WorkNCCL\(SeqNum=(\d+), OpType=(\w+)")
+_TIMED_OUT = re.compile(NCCL_TIMEOUT + r": WorkNCCL\(SeqNum=(\d+), OpType=(\w+)")
 _NOTIFIED = re.compile(r"Last enqueued NCCL work: (-?\d+), last completed NCCL work: (-?\d+)")
-_NCCL2_TIMED_OUT = re.compile(
-    r"\[TC\].* (?:Operation timed out after|Aborting process on rank \d+ due to timeout)"
-    r"|NCCL operation timed out|Work timed out during finalize"
-)
-_NCCL2_FAILED = re.compile(r"nccl hit async error")  # a peer has timed out first, and has closed its connections
-_RAISED = re.compile(r"Timed out waiting \d+ms for (?:recv|send) operation|wait timeout after")
 
 
 def of_nccl(text: str) -> bool:
@@ -27,12 +22,12 @@ def of_nccl(text: str) -> bool:
 
 
 def of_nccl2(text: str) -> bool:
-    return bool(_NCCL2_TIMED_OUT.search(text))
+    return bool(re.search(NCCL2_TIMEOUT, text))
 
 
 def was_raised(text: str) -> bool:
     """Return whether gloo or the store has timed out."""
-    return bool(_RAISED.search(text))
+    return bool(re.search(f"{GLOO_TIMEOUT}|{STORE_TIMEOUT}", text))
 
 
 def pending(text: str) -> tuple[Collective, ...]:
@@ -41,6 +36,6 @@ def pending(text: str) -> tuple[Collective, ...]:
         return (Collective(group="", number=int(timed_out[1]), name=timed_out[2].strip("_").lower(), pending=True),)
     if (counts := _NOTIFIED.search(text)) and int(counts[1]) > int(counts[2]):
         return (Collective(group="", number=int(counts[1]), name="", pending=True),)
-    if of_nccl2(text) or _NCCL2_FAILED.search(text):
+    if of_nccl2(text) or re.search(NCCL2_PEER_FAILED, text):
         return (Collective(group="", number=0, name="", pending=True),)
     return ()
