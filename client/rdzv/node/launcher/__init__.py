@@ -1,7 +1,4 @@
-"""The `rdzvrun` process of one node.
+"""The `rdzvrun` process of one node: it executes the agent's orders with real workers and stores.
 
-launcher.py      executes the agent's orders with real workers and stores
-workers.py       prepares the workers of a round, and finds out why one failed
-worker_env.py    environment and command line of a worker
-oom.py           detects workers that were killed for lack of memory
+Start reading at `launcher.Launcher`, which `rdzv.run` creates. The first line of each module names its topic.
 """
