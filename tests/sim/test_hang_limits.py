@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 
 from rdzv import reporting
-from rdzv.node.agent import progress_watch
-from rdzv.node.agent.progress_watch import TICK_S, Limits, ProgressWatch
+from rdzv.node.agent import limits
+from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch
 from rdzv.node.launcher.watch.pages import WorkerPage
 from rdzv.page.layout import NO_STEP, WAITS, Word
 from rendezvousd.common.model import Collective
@@ -101,7 +101,7 @@ class Worker:
             self.until_at = now + action if isinstance(action, float) else now
 
     def show(self, now, workers):
-        idle, waits = self.watch.look({0: self.page.reading()}, now)[0], self.waits(workers)
+        idle, waits = self.watch.update({0: self.page.reading()}, now)[0], self.waits(workers)
         self.node.suspects(
             idle_s=idle.idle_s,
             limit_s=idle.limit_s,
@@ -166,7 +166,7 @@ def test_hang_a_worker_that_goes_on_alone_with_phases_hides_no_hang(monkeypatch)
 
 @pytest.mark.parametrize(
     ("where", "name", "bug"),
-    [(excuses, "_works", lambda *_: False), (progress_watch, "FIRST_STEPS_FACTOR", 1), (reporting, "FIRST_STEPS", 0)],
+    [(excuses, "_works", lambda *_: False), (limits, "FIRST_STEPS_FACTOR", 1), (reporting, "FIRST_STEPS", 0)],
 )
 def test_a_missing_excuse_is_found(monkeypatch, where, name, bug):
     monkeypatch.setattr(where, name, bug)

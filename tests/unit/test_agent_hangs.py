@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected, LoopChanged, WorkerEnded
+from rdzv.node.agent.limits import LEARNT_MIN_S, TICK_MAX_S, TICK_S, Idle, Limits, ProgressWatch, Reading
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, LoopPhase
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import CollectEvidence, SendReport, Stop
-from rdzv.node.agent.progress_watch import LEARNT_MIN_S, TICK_MAX_S, TICK_S, Idle, Limits, ProgressWatch, Reading
 from rdzv.node.agent.state import report
 from rendezvousd.common.model import NO_PROGRESS, Hang, WorkerEvidence
 from tests.unit.agent_node import GATHERING, AgentSim
@@ -102,7 +102,7 @@ class Clock:
         self.changed = 1
 
     def look(self, **reading: object) -> Idle:
-        return self.watch.look({0: Reading(**{"changed": self.changed, **reading})}, self.now)[0]  # type: ignore[arg-type]
+        return self.watch.update({0: Reading(**{"changed": self.changed, **reading})}, self.now)[0]  # type: ignore[arg-type]
 
     def passes(self, seconds: float, **reading: object) -> Idle:
         """Let time pass without progress, and return the last look."""

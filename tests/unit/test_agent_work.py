@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from rdzv.node.agent import work
-from rdzv.node.agent.busy import BusyWatch, Look, all_save
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
@@ -16,10 +15,11 @@ from rdzv.node.agent.facts import (
     WorkersGone,
     WorkersSeen,
 )
+from rdzv.node.agent.limits import BusyWatch, Limits, ProgressWatch, Reading, all_save
 from rdzv.node.agent.model import WORKER_HUNG, Cause, JobWork, LoopPhase, Watch
 from rdzv.node.agent.orders import Exit, LeaveRound, LogLine, Stop
-from rdzv.node.agent.progress_watch import Reading
 from rdzv.node.agent.step import report, wakes_at
+from rdzv.page.layout import Stage
 from rendezvousd.common.model import COLLECTIVE, WENT_BACK
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
@@ -141,9 +141,8 @@ def test_a_new_node_learns_the_step_from_the_daemon_and_prints_its_line_once():
     assert (sim.worker_group.after_step, lines.count(told.went_back)) == (90, 1)
 
 
-def look(idle_s=0.0, step=0, checks=0, calls=0, in_loop=False, is_halted=False, **reading):
-    more = {"step": step, "checks": checks, "calls": calls, "in_loop": in_loop, "is_halted": is_halted}
-    return {0: Look(reading=Reading(**{"changed": 1, **reading}), idle_s=idle_s, **more)}
+def readings(idle_s=0.0, **values):
+    return {0: Reading(**{"changed": 1, "idle_s": idle_s, **values})}
 
 
 @pytest.mark.parametrize(
@@ -162,15 +161,36 @@ def look(idle_s=0.0, step=0, checks=0, calls=0, in_loop=False, is_halted=False, 
     ],
 )
 def test_which_workers_are_busy(first, later, is_busy):
-    watch = BusyWatch(must_leave=False, steps_s=None, patience_s=600)
-    watch.look(look(**first), 0.0)
-    assert bool(watch.look(look(**{**first, **later}), later.get("idle_s", 1.0))) == is_busy
+    watch = BusyWatch(progress=ProgressWatch(Limits()), must_leave=False, patience_s=600)
+    watch.update(readings(**first), 0.0)
+    assert bool(watch.update(readings(**{**first, **later}), later.get("idle_s", 1.0))) == is_busy
 
 
-def test_a_worker_past_the_hang_timeout_is_not_busy():
-    watch = BusyWatch(must_leave=True, steps_s=4, patience_s=600)
-    assert [bool(watch.look(look(idle_s, in_loop=True), 1.0)) for idle_s in (3.0, 5.0)] == [True, False]
+@pytest.mark.parametrize(
+    ("limits", "reading", "limit_s"),
+    [
+        (Limits(steps_s=4), {}, 4),
+        (Limits(steps_s=300), {"stage": Stage.FIRST_STEPS}, 1500),
+        (Limits(start_s=700), {"stage": Stage.STARTING}, 700),
+        (Limits(learns=True), {}, 900),
+        (Limits(learns=True), {"phase": "validation", "is_paced": True}, 900),
+    ],
+)
+def test_a_silent_worker_is_busy_until_it_hangs(limits, reading, limit_s):
+    progress = ProgressWatch(limits)
+    watch = BusyWatch(progress=progress, must_leave=True, patience_s=600)
+    assert progress.update(readings(**reading), 0.0)[0].limit_s == limit_s
+    busy = [bool(watch.update(readings(it, in_loop=True, **reading), it)) for it in (limit_s - 1, limit_s + 1)]
+    assert busy == [True, False]
+
+
+def test_the_wait_for_a_busy_worker_follows_the_learnt_limit():
+    progress = ProgressWatch(Limits(learns=True))
+    for second in range(501):
+        progress.update(readings(changed=1 + second // 500), second)
+    watch = BusyWatch(progress=progress, must_leave=True, patience_s=600)
+    assert [bool(watch.update(readings(it, in_loop=True), it)) for it in (1499, 1501)] == [True, False]
 
 
 def test_workers_save_first_if_they_ask_in_a_loop_and_would_lose_their_state():
-    assert [all_save(look(**it)) for it in ({"calls": 2}, {"calls": 1}, {"calls": 2, "in_loop": True})] == [1, 0, 0]
+    assert [all_save(readings(**it)) for it in ({"calls": 2}, {"calls": 1}, {"calls": 2, "in_loop": True})] == [1, 0, 0]

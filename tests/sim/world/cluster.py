@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from tests.sim.world import daemons, hang_guard, hosting, inprocess, nodes, pages, shapes, workers
+from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, shapes, workers
 from tests.sim.world.daemons import PORT, SimDaemon
 from tests.sim.world.etcd import Etcd
 from tests.sim.world.faults import inject
@@ -207,7 +207,7 @@ def _patched(plan: Plan) -> Iterator[None]:
     """Replace the functions with which our code uses the machine, in this scope."""
     made = [*nodes.patches(), *daemons.patches(plan.wide), *hosting.patches(), *pages.patches()]
     made += shapes.patches(plan)
-    made += [*hang_guard.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
+    made += [*hangs.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
     before = [(where, name, getattr(where, name)) for where, name, _ in made]
     for where, name, what in made:
         setattr(where, name, what)

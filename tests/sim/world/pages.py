@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from rdzv import stopping
-from rdzv.node.launcher.watch import pages, work_watch
+from rdzv.node.launcher.watch import pages, watcher
 from rdzv.page.layout import STEPS, Word
 from rendezvousd.common.model import Progress
 from tests.sim.world.nodes import current_node
@@ -103,5 +103,5 @@ def patches() -> list[tuple[Any, str, Any]]:
     return [
         (stopping, "time", SimpleNamespace(sleep=_sleep)),
         (stopping, "_state", stopping._State()),
-        (work_watch, "process_state", lambda pid: "T" if pid else "S"),
+        (watcher, "process_state", lambda pid: "T" if pid else "S"),
     ]

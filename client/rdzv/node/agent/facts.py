@@ -112,7 +112,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
-    """Which workers are busy. See rdzv.node.agent.busy."""
+    """Which workers are busy. See rdzv.node.agent.limits."""
 
     round_uid: str
     watch: Watch

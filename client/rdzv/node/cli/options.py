@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent import hardware
-from rdzv.node.agent.progress_watch import Limits
+from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.node.cli.chaos import Chaos
 from rdzv.node.cli.command import Entry, working_directory

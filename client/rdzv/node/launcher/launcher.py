@@ -43,9 +43,9 @@ from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.train_job import report_progress
-from rdzv.node.launcher.watch.hang_guard import HangGuard
+from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.pages import BASE
-from rdzv.node.launcher.watch.work_watch import WorkWatch
+from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rdzv.node.launcher.worker_env import zygote_plan
 from rdzv.node.output.console import Console
 from rdzv.node.processes import facts as process_facts
@@ -79,7 +79,8 @@ class _Finished(Exception):
 class Launcher(NodeDriver):
     """The `rdzvrun` process of one node. `run` returns when the node has left the job."""
 
-    _work_watch: WorkWatch
+    _watcher: WorkerWatcher
+    _evidence: EvidenceCollector
     _session: Session
     _supervisor: processes.Supervisor
     _never_replaced = False  # see the agent's Config
@@ -121,7 +122,6 @@ class Launcher(NodeDriver):
         self._is_urgent = False  # the grace of the present stop is over
         self._log_dir_printed = ""
         self._workers: Workers | None = None
-        self._hang_guard: HangGuard | None = None
 
     async def run(self) -> orders.Exit:
         """Return the end of this node."""
@@ -211,13 +211,15 @@ class Launcher(NodeDriver):
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
         self._begin(self._agent_config(), connect, partial(store_address, local_addr, self._endpoints))
-        self._hang_guard = HangGuard(
-            options, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply, self._warn
+        self._watcher = WorkerWatcher(
+            options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply, self._warn
         )
-        self._work_watch = WorkWatch(options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply)
+        self._evidence = EvidenceCollector(
+            self._watcher, self._workers, self._supervisor, lambda: self._agent.worker_group, self._apply
+        )
         await self._has_workers()
         self._start()
-        self._start_watching(self._workers, self._hang_guard)
+        self._start_watching(self._workers)
         early, self._early = self._early or [], None
         for fact in early:
             self._apply(fact)
@@ -239,7 +241,7 @@ class Launcher(NodeDriver):
             watches_work=True,
         )
 
-    def _start_watching(self, workers: Workers, hang_guard: HangGuard) -> None:
+    def _start_watching(self, workers: Workers) -> None:
         """Start the tasks that run beside the agent."""
         options = self._options
         self._tasks.create_task(self._clear_up())
@@ -247,8 +249,7 @@ class Launcher(NodeDriver):
         self._tasks.create_task(self._watch_for_drain())
         if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
-        self._tasks.create_task(hang_guard.watch())
-        self._tasks.create_task(self._work_watch.run())
+        self._tasks.create_task(self._watcher.run())
         pages, group = workers.pages, lambda: self._agent.worker_group
         self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
         if options.chaos is not None:
@@ -330,7 +331,7 @@ class Launcher(NodeDriver):
 
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)
-        self._work_watch.follow()
+        self._watcher.follow()
         if self._agent.config.has_worker_lease:
             self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
         desired_state = self._agent.desired_state
@@ -419,7 +420,7 @@ class Launcher(NodeDriver):
         worker_group = self._agent.worker_group
         if worker_group is None or worker_group.round_uid != fact.round_uid:
             return  # it waited for the present round, and was replaced
-        self._work_watch.read_start()
+        self._watcher.read_start()
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
@@ -440,8 +441,7 @@ class Launcher(NodeDriver):
             case orders.Spawn():
                 self._tasks.create_task(self._spawn(order))
             case orders.CollectEvidence():
-                if self._hang_guard is not None:
-                    self._tasks.create_task(self._hang_guard.reply(order))
+                self._tasks.create_task(self._evidence.reply(order))
             case orders.Stop():
                 self._is_urgent = False
                 self._tasks.create_task(self._stop(order))
@@ -507,7 +507,7 @@ class Launcher(NodeDriver):
                 if commands is None or not agents.may_start(self._agent, boottime()):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
-                self._work_watch.prepare_round()
+                self._watcher.prepare_round()
                 self._workers.continue_round(seat.round_uid)
                 await self._supervisor.spawn(seat.round_uid, commands, order.survivors)
                 self._workers.torch_events.started(seat)
@@ -534,9 +534,9 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
-            if self._hang_guard is not None and not self._is_urgent:
-                await self._hang_guard.after_timeout(self._agent.desired_state, order.survivors)
-            if order.given_up:  # only now, because the guard must see where these workers are
+            if not self._is_urgent:
+                await self._evidence.after_timeout(self._agent.desired_state, order.survivors)
+            if order.given_up:  # only now, because the evidence must show where these workers are
                 self._workers.survivors.give_up(order.given_up)
                 for local_rank in sorted(order.given_up):
                     self._supervisor.signal(signal.SIGKILL, local_rank)
@@ -544,7 +544,7 @@ class Launcher(NodeDriver):
                 self._health.await_reaping(left, order.survivors)
             if self._reading:
                 await asyncio.wait(self._reading)  # how workers ended must be reported before WorkersGone
-            gone, worker_group = self._work_watch.end_round(order.round_uid), self._agent.worker_group
+            gone, worker_group = self._watcher.end_round(order.round_uid), self._agent.worker_group
             for local_rank, stream in (await self._workers.gone(order.survivors)).items():
                 self._console.fold(
                     (worker_group.assignment.first_rank if worker_group is not None else 0) + local_rank, stream

@@ -10,7 +10,7 @@ import statistics
 import time
 from collections.abc import Collection, Mapping
 
-from rdzv.node.agent.progress_watch import Reading
+from rdzv.node.agent.limits import Reading
 from rdzv.node.processes.scratch import Scratch
 from rdzv.page.layout import (
     BYTES,
@@ -109,8 +109,8 @@ class WorkerPage:
         """Return the name of the phase that the worker is in; empty: none."""
         return self.text(PHASE_NAME, PHASE_NAME_BYTES) if self.words[Word.PHASE] & 1 else ""
 
-    def reading(self, *, sleeps: bool = False) -> Reading:
-        """Return what the page shows. `sleeps`: the worker is in uninterruptible sleep."""
+    def reading(self, *, sleeps: bool = False, is_halted: bool = False, in_loop: bool = False) -> Reading:
+        """Return what the page shows. The arguments are the fields that it does not show."""
         words = self.words
         number, stage = words[Word.PHASE], words[Word.STAGE]
         limit_ms = words[Word.PHASE_LIMIT] if number & 1 else 0
@@ -122,7 +122,13 @@ class WorkerPage:
             phase_number=number,
             stage=Stage(stage) if stage in tuple(Stage) else Stage.STEPS,
             done=bool(words[Word.DONE] or words[Word.STOPPED]),  # a worker that saves its state has its own limit
+            idle_s=self.idle_s if self.reports else 0.0,
+            step=words[Word.STEP],
+            checks=words[Word.CHECKS],
+            calls=words[Word.CALL],
+            in_loop=in_loop,
             sleeps=sleeps,
+            is_halted=is_halted,
         )
 
 

@@ -1,15 +1,20 @@
-"""Which workers of a node have made no progress, or slept in the kernel, for longer than their limit. Pure."""
+"""How long a worker may be silent before it hangs, and before it no longer counts as busy. Pure.
+
+The launcher's WorkerWatcher polls the workers and passes its readings to the two classes here. Both take the limit from
+`ProgressWatch.limit_s`, so a worker is waited for until it would hang.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from rdzv.page.layout import WAITS, Stage
 
-TICK_S = 0.5  # between two looks
-# The longest time between two looks that counts. If more has passed, the launcher itself did not run, and probably the
+TICK_S = 0.5  # between two polls
+# The longest time between two polls that counts. If more has passed, the launcher itself did not run, and probably the
 # workers neither.
 TICK_MAX_S = 3 * TICK_S
 # For --hang-timeout=auto. Undeclared checkpoints take minutes, and the first one is always the longest seen.
@@ -17,6 +22,7 @@ LEARNT_MIN_S = 900.0
 LEARNT_FACTOR = 3
 STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
+LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
 
 
 class Limits(Struct, frozen=True, kw_only=True):
@@ -33,7 +39,7 @@ class Limits(Struct, frozen=True, kw_only=True):
 
 
 class Reading(Struct, frozen=True, kw_only=True):
-    """What a worker's page shows."""
+    """What a worker's page and its process show."""
 
     changed: int  # another value than last time: it has made progress; 0: it has never reported any
     phase: str = STEPS
@@ -42,11 +48,13 @@ class Reading(Struct, frozen=True, kw_only=True):
     phase_number: int = 0  # another value than last time: a phase has begun or ended
     stage: Stage = Stage.STEPS
     done: bool = False
+    idle_s: float = 0.0  # since its last report; 0: it has made none
+    step: int = 0
+    checks: int = 0  # calls of world.check(), which each step has
+    calls: int = 0  # of should_stop()
+    in_loop: bool = False  # it can leave its round with its process
     sleeps: bool = False  # the process is in uninterruptible sleep
-
-    @property
-    def has_step_limit(self) -> bool:
-        return bool(self.changed) and not self.done and self.stage is Stage.STEPS
+    is_halted: bool = False  # by a signal
 
 
 class Idle(Struct, frozen=True, kw_only=True):
@@ -65,7 +73,7 @@ class ProgressWatch(Struct):
     """Counts the time without progress of each worker, round after round."""
 
     limits: Limits
-    _at: float | None = None  # of the last look
+    _at: float | None = None  # of the last poll
     _idle: dict[int, tuple[Reading, float]] = field(default_factory=dict)  # by local rank
     _slept: dict[int, float] = field(default_factory=dict)  # by local rank: seconds without interruption
     _longest: dict[str, float] = field(default_factory=dict)  # by phase: the longest time without progress
@@ -74,7 +82,7 @@ class ProgressWatch(Struct):
     def begin_round(self) -> None:
         self._at, self._idle, self._slept, self._after_phase = None, {}, {}, {}
 
-    def look(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
+    def update(self, readings: Mapping[int, Reading], now: float) -> dict[int, Idle]:
         """Return the state of each worker. `now` is in seconds of any monotonic clock."""
         passed_s = 0.0 if self._at is None else min(now - self._at, TICK_MAX_S)
         self._at = now
@@ -88,7 +96,7 @@ class ProgressWatch(Struct):
             else:
                 idle_s += passed_s
             self._idle[rank] = reading, idle_s
-            limit_s = self._limit_s(reading)
+            limit_s = self.limit_s(reading)
             is_awaited = self._is_awaited(rank, reading, passed_s, limit_s)
             found[rank] = Idle(idle_s=idle_s, limit_s=limit_s, is_awaited=is_awaited)
             slept_s = self._slept[rank] = self._slept.get(rank, 0.0) + passed_s if reading.sleeps else 0.0
@@ -106,24 +114,67 @@ class ProgressWatch(Struct):
         is_new = reading.stage is Stage.FIRST_STEPS or self._after_phase.get(rank, limit_s) < limit_s
         return is_new and limit_s > 0
 
-    def _limit_s(self, reading: Reading) -> float:
-        """Return the limit of a worker; 0: none."""
+    def limit_s(self, reading: Reading) -> float:
+        """Return how long this worker may make no progress before it hangs; 0: no limit."""
         if reading.done:
             return 0.0
         if not reading.changed or (reading.stage is Stage.STARTING and not reading.phase):
             return self.limits.start_s or 0.0
         if reading.is_paced:
-            return self._steps_s()
+            return self.step_limit_s()
         if reading.phase_limit_s:
             return reading.phase_limit_s if self.limits.learns or self.limits.steps_s is not None else 0.0
         if reading.phase:
             return self._learnt_s(reading.phase) if self.limits.learns and reading.phase in self._longest else 0.0
         if reading.stage is Stage.FIRST_STEPS and self.limits.steps_s is not None:
             return max(FIRST_STEPS_FACTOR * self.limits.steps_s, self.limits.start_s or 0.0)
-        return self._steps_s()
+        return self.step_limit_s()
 
-    def _steps_s(self) -> float:
+    def step_limit_s(self) -> float:
+        """Return the limit of an ordinary step: --hang-timeout, or its learnt value; 0: none."""
         return self._learnt_s(STEPS) if self.limits.learns else self.limits.steps_s or 0.0
 
     def _learnt_s(self, phase: str) -> float:
         return max(LEARNT_MIN_S, LEARNT_FACTOR * self._longest.get(phase, 0.0))
+
+
+class BusyWatch(Struct, kw_only=True):
+    """Finds the workers that would lose work if they had to leave their round now. It lasts for one wait."""
+
+    progress: ProgressWatch
+    must_leave: bool  # their round is over already
+    patience_s: float  # the longest silence of a worker that has no limit and is in no phase
+    _checks: dict[int, int] = field(default_factory=dict)  # by local rank, at the first poll
+    _phases: dict[int, tuple[int, int]] = field(default_factory=dict)  # by local rank: its phase, and the step in it
+
+    def update(self, readings: Mapping[int, Reading], waited_s: float) -> dict[int, str]:
+        """Return what each busy worker does, by local rank. `waited_s`: since the wait began."""
+        running = ((rank, it) for rank, it in readings.items() if not it.is_halted)
+        return {rank: why for rank, it in running if (why := self._why(rank, it, waited_s))}
+
+    def _why(self, rank: int, it: Reading, waited_s: float) -> str:
+        checks = self._checks.setdefault(rank, it.checks)
+        if it.phase and not self._trains_in_phase(rank, it):
+            # A phase ends the wait at its own timeout, also if the worker cannot hang in it.
+            limit_s = self.progress.limit_s(it) or (self.progress.step_limit_s() if it.is_paced else it.phase_limit_s)
+            return "" if it.idle_s > limit_s > 0 else f"is in the phase {it.phase!r}"
+        idle_s = it.idle_s if it.changed else waited_s
+        limit_s = self.progress.limit_s(replace(it, phase=STEPS, phase_limit_s=0.0, is_paced=False))
+        if idle_s > limit_s if limit_s else min(idle_s, waited_s) > self.patience_s:
+            return ""
+        if it.done:
+            return "has finished its steps"
+        is_between = it.in_loop and (self.must_leave or 0 < it.checks == checks)
+        return "has not reached its next step" if is_between else ""
+
+    def _trains_in_phase(self, rank: int, it: Reading) -> bool:
+        number, step = self._phases.get(rank, (-1, 0))
+        if number != it.phase_number:
+            step = it.step
+            self._phases[rank] = it.phase_number, step
+        return it.step > step + 1
+
+
+def all_save(readings: Mapping[int, Reading]) -> bool:
+    """Return whether an agreed stop keeps work that these workers would lose otherwise."""
+    return bool(readings) and all(it.calls >= LOOP_CALLS and not it.in_loop for it in readings.values())

@@ -1,0 +1,176 @@
+"""Poll the workers: whether they make progress, whether they are busy, and with which step they began."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+from collections.abc import Callable
+
+from rdzv.node.agent import facts, messages, work
+from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, all_save
+from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
+from rdzv.node.agent.state import Agent
+from rdzv.node.cli.options import Options
+from rdzv.node.launcher.watch.evidence import outer_pids, process_state
+from rdzv.node.launcher.watch.pages import SETTLE_S, Pages
+from rdzv.node.processes.supervisor import Supervisor
+from rdzv.page.layout import Word
+from rendezvousd.common import aio
+from rendezvousd.common.model import WorkerGroupPhase
+
+BEGIN_S = 0.1  # between two polls for the first step
+EARLY_S = 0.001  # a timer may fire this much before its time
+GATE_NS = 500_000_000  # no phase begins for this long after the last poll; the signal to stop comes sooner
+
+
+class WorkerWatcher:
+    """The launcher has one, and runs `run` as a task. It reports to the agent with facts; `rdzv.node.agent.limits`
+    evaluates the readings. All calls belong to the event loop of the launcher."""
+
+    def __init__(
+        self,
+        options: Options,
+        pages: Pages,
+        supervisor: Supervisor,
+        agent: Callable[[], Agent],
+        apply: Callable[[facts.Fact], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        self._options, self._pages, self._supervisor = options, pages, supervisor
+        self._agent, self._apply, self._warn = agent, apply, warn
+        self._now = asyncio.get_running_loop().time
+        self._changed = asyncio.Event()
+        self._progress = ProgressWatch(options.hang_limits)
+        self.idle: dict[int, Idle] = {}  # by local rank, at the last poll
+        self._round_uid = ""  # of that poll
+        self._started_at = 0.0  # of the workers of that round
+        self._suspected = False
+        self._warned: set[str] = set()
+        self._task: tuple[str, Watch | None] = "", None  # the round, and why the agent asks for its busy workers
+        self._asked_at = 0.0
+        self._busy = BusyWatch(progress=self._progress, must_leave=False, patience_s=0.0)
+        self._began = ""  # the last round whose first step is known
+
+    def follow(self) -> None:
+        """Begin or end a wait for busy workers. The launcher calls this after each step of the agent."""
+        agent = self._agent()
+        task = agent.worker_group.round_uid if agent.worker_group is not None else "", work.watch(agent)
+        if task != self._task:
+            self._task, self._asked_at = task, self._now()
+            self._busy = BusyWatch(
+                progress=self._progress, must_leave=task[1] is Watch.LEAVE, patience_s=agent.config.join_timeout_s
+            )
+            self._changed.set()
+
+    async def run(self) -> None:
+        """Report what the workers do, as long as the launcher runs. Progress is polled every TICK_S if it has a limit,
+        and busy workers every SETTLE_S while the agent asks for them. Otherwise no timer runs."""
+        tick_at = self._now() + TICK_S if self._options.hang_limits.exist else math.inf
+        while True:
+            self._changed.clear()
+            if self._now() >= tick_at - EARLY_S:
+                tick_at = self._now() + TICK_S
+                self.poll_progress()
+            waits = self.read_start()
+            if (group := self._agent().worker_group) is not None and (watch := self._task[1]) is not None:
+                self._poll_busy(group, watch)
+            pause_s = SETTLE_S if self._task[1] is not None else BEGIN_S if waits else math.inf
+            pause_s = min(pause_s, tick_at - self._now())
+            with contextlib.suppress(TimeoutError):
+                await aio.wait_for(self._changed.wait(), None if pause_s == math.inf else pause_s)
+
+    def poll_progress(self) -> None:
+        """Update `idle`, and report whether a worker has exceeded its limit."""
+        group, limits, now = self._agent().worker_group, self._options.hang_limits, self._now()
+        if not limits.exist or group is None or group.phase is not WorkerGroupPhase.RUNNING:
+            return
+        if group.round_uid != self._round_uid:
+            self._round_uid, self._started_at, self._suspected = group.round_uid, now, False
+            self._progress.begin_round()
+        states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
+        pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
+        readings = {rank: page.reading(sleeps=states.get(rank) == "D") for rank, page in pages.items()}
+        self.idle = self._progress.update(readings, now)
+        suspected = any(it.is_overdue for it in self.idle.values())
+        if suspected != self._suspected:
+            self._suspected = suspected
+            self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=suspected))
+        limit_s = self._progress.step_limit_s()
+        if now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values()):
+            self.warn_once("nothing", messages.nothing_to_watch(limit_s, reports_steps=self._options.reports_steps))
+
+    def pids(self) -> dict[int, int]:
+        """Return the pid of each worker by local rank: of the process that reports progress, if there is one."""
+        pids = self._supervisor.pids()
+        for rank, page in self._pages.of_workers.items():
+            if rank in pids and page.words[Word.PID]:
+                pids[rank] = page.words[Word.PID]
+        if self._options.isolate:
+            outer = outer_pids(self._supervisor.keeper_pid)
+            pids = {rank: outer.get(pid, 0) for rank, pid in pids.items()}
+        return pids
+
+    def warn_once(self, kind: str, text: str) -> None:
+        """Print only the first warning of each kind."""
+        if kind not in self._warned:
+            self._warned.add(kind)
+            self._warn(text)
+
+    def prepare_round(self) -> None:
+        """Call this before the workers of a round start."""
+        agent = self._agent()
+        if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
+            self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
+
+    def end_round(self, round_uid: str) -> facts.WorkersGone:
+        """Return the fact for a round whose workers no longer act."""
+        self.read_start()
+        reached = self._pages.reached() if self._pages.round_uid == round_uid else None
+        return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached)
+
+    def read_start(self) -> bool:
+        """Report what the workers have written when they began: their first step, and the world sizes that they can
+        train at. Return whether the step is still to come.
+
+        The daemon needs the sizes only before it changes the size of the job. So they have no timer.
+        """
+        group = self._agent().worker_group
+        if group is None or group.terminated:
+            return False
+        sizes = self._pages.world_sizes() if self._pages.round_uid == group.round_uid else None
+        if sizes is not None and sizes != group.world_sizes:
+            self._apply(facts.SizesRequested(round_uid=group.round_uid, world_sizes=sizes))
+        if self._began == group.round_uid:
+            return False
+        if (group.after_step or 0) <= work.REPEATED_STEPS:  # there is nothing to lose
+            return False
+        if (found := self._pages.began_after(group.round_uid)) is None:
+            return True
+        self._began = group.round_uid
+        self._apply(facts.WorkersBegan(round_uid=group.round_uid, after_step=found[0], local_rank=found[1]))
+        return False
+
+    def _poll_busy(self, group: WorkerGroup, watch: Watch) -> None:
+        """Report which workers would lose work if they had to leave their round now."""
+        waited_s, loops = self._now() - self._asked_at, self._agent().loops
+        pages = self._pages.of_workers if self._pages.round_uid == group.round_uid else {}
+        if watch is Watch.END_PHASES:
+            for page in pages.values():
+                page.words[Word.PHASE_GATE] = time.monotonic_ns() + GATE_NS
+            if waited_s < SETTLE_S:  # a worker that has not seen the gate must be seen in its phase
+                return
+        pids = self._supervisor.pids()
+        readings = {
+            rank: page.reading(
+                in_loop=loops.get(rank) is LoopPhase.IN, is_halted=process_state(pids.get(rank, 0)) == "T"
+            )
+            for rank, page in pages.items()
+            if rank not in group.ended and (watch is not Watch.LEAVE or loops.get(rank) is LoopPhase.IN)
+        }
+        first_rank = group.assignment.first_rank
+        busy = tuple(f"rank {first_rank + rank} {why}" for rank, why in self._busy.update(readings, waited_s).items())
+        saves = watch is Watch.ANSWER and all_save(readings)
+        if (watch, busy, saves) != (group.watched, group.busy, group.saves):
+            self._apply(facts.WorkersSeen(round_uid=group.round_uid, watch=watch, busy=busy, saves=saves))
