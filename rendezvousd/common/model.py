@@ -1,7 +1,7 @@
 """The values of the protocol that mean the same to a launcher and to the daemon.
 
 Values that differ between the two are in `rdzv.node.agent.model` and `rendezvousd.core.model`. Both pure cores import
-this module, and a launcher does so before it loads protobuf. So the conversion to messages is in protos.py.
+this module, and a launcher does so before it loads protobuf. So `rendezvousd.v1.values` converts them.
 
 Records contain the fields of JobWatermark and the values of the enums. Durations are in seconds.
 """

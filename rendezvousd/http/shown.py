@@ -7,9 +7,9 @@ from typing import Any
 
 import msgspec
 
-from rendezvousd.common.protos import OUTCOME_NAMES
 from rendezvousd.engine.history import Recorded, Spent
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import OUTCOME_NAMES
 
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}
 

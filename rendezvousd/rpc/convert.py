@@ -20,7 +20,6 @@ from rendezvousd.common.model import (
     StopPromise,
     WorkerEvidence,
 )
-from rendezvousd.common.protos import PHASES
 from rendezvousd.core import model
 from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S
@@ -40,6 +39,7 @@ from rendezvousd.rpc.bounds import (
 )
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import PHASES
 
 # The longest uid. The launcher's have 32 characters.
 UID_BYTES = 256

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from rendezvousd.common.model import JobWatermark
-from rendezvousd.common.protos import OUTCOME_NUMBERS, WAIT_NUMBERS
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
 from rendezvousd.core.rules import peers
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS
 
 CAUSES = {
     CauseKind.WORKER_FAILED: pb.WORKER_FAILED,

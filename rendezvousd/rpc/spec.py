@@ -9,7 +9,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
-from rendezvousd.common.protos import DAEMON_LOSSES, GROWS
 from rendezvousd.core import model
 from rendezvousd.core.command import Command
 from rendezvousd.core.errors import BadRequest
@@ -18,6 +17,7 @@ from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.bounds import COUNT_MAX, DURATION_MAX_S, SLOTS_MAX, check_name, check_number, choice
 from rendezvousd.rpc.version_skew import check_options
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import DAEMON_LOSSES, GROWS
 
 # More frequent reports would be a load, and a single late message would make a node lost.
 HEARTBEAT_MIN_S = 0.05

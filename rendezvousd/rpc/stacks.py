@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from rendezvousd.common.protos import evidence_pb
 from rendezvousd.core.errors import NotRunning
 from rendezvousd.core.events import StacksRequested
 from rendezvousd.core.rules import hangs
 from rendezvousd.engine.actor import Engine
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import evidence_pb
 
 POLL_S = 0.05
 

@@ -17,7 +17,6 @@ from weakref import WeakKeyDictionary
 from immutables import Map
 
 from rendezvousd.common.model import Progress
-from rendezvousd.common.protos import PHASE_NUMBERS, progress_pb
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
@@ -30,6 +29,7 @@ from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import PHASE_NUMBERS, progress_pb
 
 T = TypeVar("T")
 

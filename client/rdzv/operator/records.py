@@ -9,8 +9,8 @@ from typing import Any
 
 from msgspec import Struct
 
-from rendezvousd.common.protos import OUTCOME_NAMES
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import OUTCOME_NAMES
 
 CAUSES = {number: name.lower().replace("_", "-") for name, number in pb.CauseKind.items() if number}
 WAITS = {number: name.removeprefix("JOB_WAIT_").lower().replace("_", "-") for name, number in pb.JobWait.items()}

@@ -32,8 +32,8 @@ from rdzv.node.agent.model import (
 )
 from rdzv.node.cli.node_options import NodeOptions
 from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, WaitReason
-from rendezvousd.common.protos import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 
 STARTUP_BYTES = 4096
 

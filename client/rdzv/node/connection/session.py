@@ -37,9 +37,9 @@ from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress
-from rendezvousd.common.protos import progress_pb
 from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
+from rendezvousd.v1.values import progress_pb
 
 METHOD = "/rendezvousd.v1.Rendezvous/Join"
 HEARTBEAT_S = 1.0  # until the daemon sets another interval

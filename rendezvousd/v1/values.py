@@ -1,4 +1,4 @@
-"""Convert the values of model.py to messages, and its enums to their numbers in the protocol and back.
+"""Convert the values of common/model.py to messages, and its enums to their numbers and back. Not generated.
 
 Launchers report with these functions, and the daemon passes the same values on to operators. The daemon reads messages
 in `rendezvousd.rpc.convert`, because it must bound every field.
