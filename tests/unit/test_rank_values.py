@@ -12,18 +12,9 @@ from rdzv.inprocess import channel, commit
 from rdzv.inprocess.state import State, tracker_of
 from rdzv.node.launcher.watch import evidence
 from rdzv.secondary import looks_like_victim
-from rendezvousd.core import hang
+from rendezvousd.common.model import COLLECTIVE_FILES
 from tests.unit.thread_ranks import Threads
-from tests.unit.trainings import (
-    LARGE,
-    Reader,
-    count,
-    form,
-    learner,
-    step,
-    train,
-    warnings_of,
-)
+from tests.unit.trainings import LARGE, Reader, count, form, learner, step, train, warnings_of
 
 pytestmark = pytest.mark.xdist_group("optimizers")
 
@@ -148,7 +139,7 @@ def test_a_rank_that_is_late_for_a_step_keeps_its_copies(monkeypatch, caplog):
 def test_the_report_of_a_hang_ignores_the_channel_and_counts_a_wait_in_it():
     beat = {"process_group": ["", ""], "collective_seq_id": 9, "profiling_name": "gloo:all_gather", "retired": False}
     assert evidence.last_collectives({"entries": [{**beat, "state": "scheduled"}]}) == ()
-    assert any(file in f"{channel.__file__}:1" for file in hang.COLLECTIVE_FILES)
+    assert any(file in f"{channel.__file__}:1" for file in COLLECTIVE_FILES)
 
 
 def test_a_rank_that_sends_nothing_is_not_left_behind(monkeypatch):
