@@ -92,6 +92,14 @@ def test_only_listed_packages_and_their_own_imports_are_learned(tmp_path):
     play(story, tmp_path, text, vouched=("vouched",))
 
 
+def test_rdzv_is_learned_also_from_a_checkout(tmp_path):
+    async def story(node):
+        assert (await node.run()).code == 0
+        assert await node.learned() == {}
+
+    play(story, tmp_path, "from rdzv import latest_checkpoint")
+
+
 def test_the_name_of_a_tested_package_is_not_enough(tmp_path):
     install(tmp_path, datasets="", datasets__part="", timm="", trl="", einops="", tyro="")
     for name, installer, source in (

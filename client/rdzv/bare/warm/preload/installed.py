@@ -14,6 +14,7 @@ from functools import cache
 _STANDARD = os.path.dirname(os.path.realpath(os.__file__))
 # torch imports our plugin for torchrun, and must stay preloaded also if rdzv is an editable install.
 _RDZV = os.path.realpath(__file__).rpartition(f"{os.sep}bare{os.sep}")[0]
+_COMMON = os.path.join(os.path.dirname(os.path.dirname(_RDZV)), "rendezvousd")  # in a checkout; rdzv imports it
 _SITES = ("site-packages", "dist-packages")
 # A local disk answers for all files of a large script in a tenth of this time. A file server may need seconds.
 CHECK_S = 0.1
@@ -25,7 +26,7 @@ def is_installed(folder: str) -> bool:
     """Return whether this folder is in the standard library, or where installers put packages, also with `pip install
     --target`. Editable installs point to other places."""
     parent, name = os.path.split(folder := os.path.abspath(folder))
-    if name in _SITES or os.path.realpath(folder) in (_STANDARD, _RDZV):
+    if name in _SITES or os.path.realpath(folder) in (_STANDARD, _RDZV, _COMMON):
         return True
     if os.path.islink(folder) and is_installed(os.path.realpath(folder)):
         return True
