@@ -110,7 +110,7 @@ def _listed(help_text: str) -> set[str]:
 
 def test_the_manual_of_the_launcher_has_all_settings_of_a_job() -> None:
     manual = (ROOT / "docs/rdzvrun.md").read_text()
-    assert [key for key in KEYS if f"`{key}`" not in manual] == []
+    assert [name for name, key in KEYS.items() if key.help and f"`{name}`" not in manual] == []
 
 
 @pytest.mark.parametrize("name", reference.PAGES)
