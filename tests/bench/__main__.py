@@ -154,7 +154,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.json:
         write_json(options.json, cases, tables)
     if options.plot and not plot.draw(cases, options.plot):
-        print(f"{options.plot} is not drawn: it needs all results of sft, torchtitan and deepspeed", file=sys.stderr)
+        print(f"{options.plot} is not drawn: it needs the results of sft, torchtitan or deepspeed", file=sys.stderr)
         failed = True
     return int(failed)
 

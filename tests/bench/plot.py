@@ -11,14 +11,14 @@ SIDES = {"torchrun": ("torchrun", "#8c959f"), "ours": ("rdzvrun", "#2da44e")}
 
 
 def draw(cases, path: Path) -> bool:
-    """Write the plot. Return False if the cases lack one of its measurements."""
+    """Write the plot. Return False if the cases have no complete measurement."""
     rows = {
         title: case
         for name, title in TITLES.items()
         for case in cases
         if case.title.startswith(f"public, {name}, ") and case.values.keys() >= SIDES.keys()
     }
-    if len(rows) < len(TITLES):
+    if not rows:
         return False
     from matplotlib import figure, rc_context  # only `make bench` installs it
 
