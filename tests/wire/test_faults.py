@@ -15,7 +15,8 @@ from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
-from tests.etcd import EtcdCluster, connected, etcd
+from tests.etcd import EtcdCluster, connected, etcd, until
+from tests.wire.calls import call
 from tests.wire.node import WireNode, cast
 from tests.wire.test_operator import Operator
 
@@ -116,6 +117,10 @@ def test_a_job_whose_record_etcd_refuses_is_not_served_but_the_others_are_also_b
     async def story(endpoint: str, number: int) -> None:
         await leads(endpoint)
         async with cast(endpoint) as make, operator(endpoint) as ask:
+            # The next daemon inherits dead nodes, and lets new launchers try again until these are lost.
+            await until(
+                lambda: not any(it.node_count for it in call(endpoint, "Operator/ListJobs").jobs if it.run_id == "bad")
+            )
             well = make(f"well {number}", "a", "1")
             await run_alone(well)
             many = [make("bad", f"{name} " + "x" * 250, "40") for name in range(40)]
