@@ -122,6 +122,15 @@ def _unit(batch: Batch) -> str:
     return "samples" if batch.per_worker else "micro-batches"
 
 
+def describe_unknown(checkpoint: object, now: Batch) -> str:
+    """Return a warning about a checkpoint that has a step, but not the batch of its steps."""
+    return (
+        f"rdzv: {checkpoint} was written without RendezvousCallback, so its global batch is unknown. The training "
+        f"continues with {now.size} {_unit(now)} (workers: {now.workers}). If it had another number of workers, it now "
+        "skips or repeats samples. To avoid this, resume from this checkpoint with that number until the next save"
+    )
+
+
 def describe(before: Batch, now: Batch) -> str:
     """Return a line about the change. Empty: there is none to report."""
     if before.size != now.size:

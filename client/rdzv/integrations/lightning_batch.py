@@ -14,7 +14,7 @@ from typing import Any
 from torch.utils.data import DistributedSampler
 
 from rdzv.integrations import lightning_loader
-from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
+from rdzv.integrations.global_batch import Batch, Fixed, describe, describe_unknown, is_one_step_longer
 from rdzv.integrations.lightning_loader import Batches
 from rdzv.integrations.world_size import keep
 
@@ -132,6 +132,9 @@ class Keeper:
                 _scale_position(trainer, before.accumulated, now.accumulated)
             if trainer.is_global_zero and (line := describe(before, now)):
                 log.warning("%s", line)
+        elif now is not None and trainer.global_step and trainer.ckpt_path and trainer.is_global_zero:
+            # Lightning stores neither the number of workers nor the batch, so a change cannot be detected.
+            log.warning("%s", describe_unknown(trainer.ckpt_path, now))
         self._skip_trained()
         self._saved, self._before = {}, None
 

@@ -1,10 +1,10 @@
 """Drains a training of Lightning after each step in turn, and compares it with one without a drain.
 
-Arguments: DIRECTORY, and how many of OPTIONS are tried.
+It also resumes a checkpoint that was written without the callback. Arguments: DIRECTORY, and how many of OPTIONS are tried.
 """
 
 import itertools
-import logging
+import logging.handlers
 import os
 import sys
 import warnings
@@ -77,9 +77,25 @@ def fit(folder, options, events, calls):
     return [*events, Path(best.best_model_path).name, model.weight.item(), model.average.item()]
 
 
+def check_unknown_batch(folder):
+    """Only a checkpoint without the callback's state causes a warning."""
+    logging.getLogger("rdzv").addHandler(seen := logging.handlers.BufferingHandler(100))
+    plain, ours = folder / "plain.ckpt", folder / "ours.ckpt"
+    for steps, resumed, saved in ((2, None, plain), (3, plain, ours), (4, ours, ours)):
+        trainer = Trainer(
+            accelerator="cpu", max_steps=steps, callbacks=[RendezvousCallback()] if resumed else [], logger=False,
+            enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
+        )  # fmt: skip
+        trainer.fit(Model([], "step"), torch.utils.data.DataLoader(range(9)), ckpt_path=resumed)
+        trainer.save_checkpoint(saved)
+    [warning] = [it.getMessage() for it in seen.buffer]
+    assert f"{plain} was written without RendezvousCallback" in warning, warning
+
+
 def main():
     warnings.simplefilter("ignore")
     logging.disable(logging.INFO)
+    check_unknown_batch(Path(sys.argv[1]))
     folders = (Path(sys.argv[1], str(number)) for number in itertools.count())
     for options in OPTIONS[: int(sys.argv[2])]:
         (folder := next(folders)).mkdir()
