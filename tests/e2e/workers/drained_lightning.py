@@ -1,6 +1,8 @@
 """Drains a training of Lightning after each step in turn, and compares it with one without a drain.
 
-It also resumes a checkpoint that was written without the callback. Arguments: DIRECTORY, and how many of OPTIONS are tried.
+It also resumes a checkpoint that was written without the callback.
+
+Arguments: DIRECTORY, and how many of OPTIONS are tried.
 """
 
 import itertools
