@@ -269,6 +269,69 @@ def test_what_the_script_sets_before_an_import_counts(tmp_path, package, edit, i
     play(story, tmp_path, text)
 
 
+# Like that of setuptools, this finder imports a package when it is asked for another name.
+FINDER = """
+import sys
+class Finder:
+    def find_spec(name, *_):
+        if name == "alias":
+            import provider
+sys.meta_path.insert(0, Finder)
+"""
+
+
+def test_a_finder_that_imports_a_hazardous_package_does_not_end_learning(tmp_path):
+    install(tmp_path, sitecustomize=FINDER, alias="", provider=HAZARDS["pid"][0], before="", after="")
+
+    async def story(node):
+        await node.run()
+        assert (await node.learned()).keys() == {"alias", "provider"}
+        assert (await node.run()).ran == ["provider.py", "alias.py"]
+
+    play(story, tmp_path, "import before, alias, after")
+
+
+def test_an_error_of_the_zygote_that_comes_again_ends_learning_by_name(tmp_path):
+    breaks = "import sys; sys.addaudithook(lambda _, arguments: arguments[1:] == ('inotify_init1',) and 1 / 0)"
+    install(tmp_path, breaks=breaks, first="", second="", first__part="")
+
+    async def story(node):
+        await node.run()
+        await until(lambda: node.learning and "ended" in node.learning[-1].state, "learning has ended")
+        assert "the zygote fails with ZeroDivisionError" in node.learning[-1].state
+        assert (await node.run()).code == 0
+
+    play(story, tmp_path, "import first.part, breaks, second")
+
+
+def test_a_patch_belongs_to_its_author_also_behind_a_standard_name(tmp_path):
+    patcher = "import json\nclass Encoder(json.JSONEncoder): pass\njson.JSONEncoder = Encoder"
+    install(tmp_path, winsound="import patcher", patcher=patcher, later="")
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        node.write("import patcher, json; print(json.JSONEncoder)")
+        assert (forked := await node.run()) == await node.run(fork=False)
+        assert (forked.stdout, forked.ran) == ("<class 'patcher.Encoder'>\n", [])
+
+    play(story, tmp_path, "import json, winsound, later")
+
+
+def test_distutils_brings_setuptools_and_its_patches(tmp_path):
+    pytest.importorskip("setuptools")
+    install(tmp_path, builder="import distutils.core", later="")
+
+    async def story(node):
+        await node.run()
+        assert await node.learned() == {}
+        assert (forked := await node.run()) == await node.run(fork=False)
+        assert (forked.code, forked.ran) == (0, [])
+
+    text = "import builder, later; print(builder.distutils.core.Command, 'setuptools' in sys.modules)"
+    play(story, tmp_path, text, vouched=("builder", "later", "setuptools"))
+
+
 def test_edits_and_upgrades_count(tmp_path):
     install(tmp_path, first="VALUE = 1", package="", package__part="VALUE = 1", shadowed="VALUE = 1")
     script(tmp_path / "own.py", ["import package.part", "VALUE = 1"])

@@ -14,7 +14,8 @@ Their only other descriptor is their socket.
 
 Messages to the spawner have a field `is`: ready; failed {text, missing}, before the zygote exits, where `missing` means
 that torch is not installed; importing {name}, before each module; refused {text}, for a skipped module that the user
-has named; left_out {modules}, as in a task; untested {modules}, for skipped steps.
+has named; left_out {modules}, as in a task; untested {modules}, for skipped steps; error {text}, before an exception
+outside the imports ends a warm zygote.
 
 An intermediate process forks the new ones and exits at once, so the spawner adopts them.
 """
@@ -327,7 +328,13 @@ def main() -> Command:
             if forked.request.warm is None:
                 break
             channel = forked.open_channel(spawner)
-            imports.add(forked.request.warm, channel.send)
+            try:
+                imports.add(forked.request.warm, channel.send)
+            except (Gone, Unfit):
+                raise
+            except BaseException as error:
+                channel.send({"is": "error", "text": f"{type(error).__name__}: {error}"})
+                raise
         known.renew(imports.importer.hidden)
         if forked.request.reserve:
             forked.wait_for_request(forked.open_channel(spawner), imports)

@@ -42,6 +42,7 @@ class Warming:
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
         self._has_run = self._has_guessed = False
         self._generation = self._failures = 0
+        self._error = ""  # of the last warm zygote that has ended
         self._reported: Body = {}
 
     # ------------------------------------------------------------------------------------------------ events
@@ -110,6 +111,9 @@ class Warming:
         zygote.report_refused(self._post)
         self._lesson.left_out.update(zygote.left_out)
         self._failures += 1
+        if zygote.error and zygote.error == self._error:  # so the module that was left out for it is not the cause
+            self.end_learning(f"ended, because the zygote fails with {zygote.error}")
+        self._error = zygote.error
         if self._failures >= FAILURES_MAX:
             self.end_learning("ended, because too many imports have failed")
         if zygote.problem and not how["text"]:

@@ -38,6 +38,7 @@ class Zygote:
         self.left_out: dict[str, list[str]] = {}  # as in a task
         self.untested: list[str] = []  # modules that it has skipped, because they are not listed
         self.problem: Body = {}
+        self.error = ""  # the exception that has ended it
         self.generation = 0  # numbers the zygotes with learned modules; 0: it has none
 
     @classmethod
@@ -120,6 +121,8 @@ class Zygote:
                     self.left_out.update(body["modules"])
                 case "untested":
                     self.untested = body["modules"]
+                case "error":
+                    self.error = body["text"]
                 case _:
                     self.problem = body
 

@@ -12,6 +12,7 @@ from functools import partial
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
+    from importlib.machinery import ModuleSpec
     from types import FrameType
     from typing import Any
 
@@ -20,6 +21,7 @@ IMPORT_SYSTEM = "<frozen importlib._bootstrap"
 _bootstrap = sys.modules["_frozen_importlib"]
 # These belong to no package. All Cython extensions share their types through the last two.
 _SHARED = ("__mp_main__", "_sysconfigdata", "_cython_", "cython_runtime")
+_STANDARD = sys.stdlib_module_names - {"distutils"}  # setuptools puts its own in this place, and patches it
 
 
 def package_of(name: str) -> str:
@@ -33,7 +35,7 @@ def lineage(name: str) -> list[str]:
 
 
 def is_standard(name: str) -> bool:
-    return package_of(name) in sys.stdlib_module_names or name.startswith(_SHARED)
+    return package_of(name) in _STANDARD or name.startswith(_SHARED)
 
 
 def is_ours(frame: FrameType) -> bool:
@@ -169,6 +171,23 @@ class Hooks:
         for holder in gc.get_referrers(*self._spies) if aliases else ():
             if type(holder) is dict and "__builtins__" in holder:
                 holder.update({name: value.__wrapped__ for name, value in holder.items() if type(value) is Spy})
+
+
+def find_without_imports(package: str) -> ModuleSpec | None:
+    """Return the spec of a top-level name, or None. The finders of packages may run any code: that of setuptools
+    imports setuptools when it is asked for distutils. Such an import would be part of no step, so it fails here."""
+
+    def forbid(name: str) -> None:
+        raise ImportError(name)
+
+    hooks = Hooks()
+    hooks.loads(forbid, lambda *_: None)
+    try:
+        return importlib.util.find_spec(package)
+    except Exception:  # noqa: BLE001  a real import meets this error too
+        return None
+    finally:
+        hooks.remove(aliases=False)
 
 
 def put(holder: Any, name: str, value: Any) -> None:

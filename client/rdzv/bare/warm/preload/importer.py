@@ -178,7 +178,7 @@ class Importer(Observer):
     def _try(self, name: str, attribute: str, patches: Patches, wish: str) -> bool:
         """Make one import, and return whether it has succeeded. `wish`: the option that names it, with its value."""
         whole = f"{name}.{attribute}".rstrip(".")
-        needs_patches = not self._is_spoilt  # also for a standard name: `distutils` imports setuptools
+        needs_patches = not self._is_spoilt  # also for a standard name, whose import may load any module
         if needs_patches:
             patches.copy_new()
         threads, count, failure = process_state.threads(), len(sys.modules), ""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import importlib.util
 import os
 import select
 import sys
 import time
 from functools import cache
+
+from .hooks import find_without_imports
 
 _STANDARD = os.path.dirname(os.path.realpath(os.__file__))
 # torch imports our plugin for torchrun, and must stay preloaded also if rdzv is an editable install.
@@ -56,11 +57,7 @@ def is_release(package: str, distributions: tuple[str, ...]) -> bool:
 
 def _folders(package: str) -> list[str]:
     """Return the folder of a top-level module, or the folders of a package."""
-    try:
-        spec = importlib.util.find_spec(package)
-    except (ImportError, ValueError):
-        return []
-    if spec is None:
+    if (spec := find_without_imports(package)) is None:
         return []
     if spec.has_location and spec.origin is not None:
         return [os.path.dirname(spec.origin)]
