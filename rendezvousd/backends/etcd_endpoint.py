@@ -13,6 +13,7 @@ import grpc
 
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble, classify, stale_token
 from rendezvousd.common import aio
+from rendezvousd.common.calls import serialize
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
 log = logging.getLogger(__name__)
@@ -116,7 +117,7 @@ class Endpoint:
     def stream(self, method: Method[Any], metadata: Metadata, timeout_s: float | None) -> Any:
         """Start a call with messages in both directions. Raises grpc.aio.AioRpcError."""
         with _only_rpc_errors():
-            stream = self._channel.stream_stream(method.path, _serialize, method.answer.FromString)
+            stream = self._channel.stream_stream(method.path, serialize, method.answer.FromString)
             return stream(timeout=timeout_s, metadata=metadata)
 
     async def status(self) -> pb.StatusResponse | EtcdError:
@@ -171,7 +172,7 @@ class Endpoint:
 
     async def _unary(self, method: Method[Answer], request: Any, timeout_s: float, metadata: Metadata | None) -> Answer:
         with _only_rpc_errors():
-            call = self._channel.unary_unary(method.path, _serialize, method.answer.FromString)  # type: ignore[attr-defined]
+            call = self._channel.unary_unary(method.path, serialize, method.answer.FromString)  # type: ignore[attr-defined]
             answer: Answer = await call(request, timeout=timeout_s, metadata=metadata)
         return answer
 
@@ -222,11 +223,6 @@ class Endpoint:
 
 def _is_denied(status: pb.StatusResponse | EtcdError) -> bool:
     return isinstance(status, EtcdError) and status.trouble in (Trouble.PASSWORD, Trouble.DENIED)
-
-
-def _serialize(message: Any) -> bytes:
-    serialized: bytes = message.SerializeToString()
-    return serialized
 
 
 # ------------------------------------------------------------------------------------------------------------ streams

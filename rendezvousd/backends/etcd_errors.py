@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import enum
-import re
 
 import grpc
+
+from rendezvousd.common.calls import connection_error
 
 
 class Trouble(enum.Enum):
@@ -119,7 +120,6 @@ _CONNECTING: tuple[tuple[str, str], ...] = (
     ("TSI_", "the TLS handshake failed"),
     ("Socket closed", "etcd closed the connection at once: if this port uses TLS, set --etcd-ca"),
 )
-_NOT_CONNECTED = re.compile(r"failed to connect to all addresses; last error: (\w+: )?(ipv[46]:\S+: )?")
 # Longer texts of gRPC contain all inner errors.
 _TEXT_MAX = 200
 
@@ -136,13 +136,11 @@ def classify(code: grpc.StatusCode, details: str) -> EtcdError:
 
 def _readable(details: str) -> str:
     """Return the text of etcd or gRPC for people. The reason for a missing connection comes first."""
-    found = _NOT_CONNECTED.match(details)
-    if found is None:
+    if (reason := connection_error(details)) is None:
         return details.removeprefix("etcdserver: ")[:_TEXT_MAX]
-    rest = details[found.end() :]
-    words = next((words for part, words in _CONNECTING if part in rest), "")
+    words = next((words for part, words in _CONNECTING if part in details), "")
     # the end of the text has the most information
-    return f"{words} ({rest.rpartition('OPENSSL_internal:')[2][:_TEXT_MAX]})" if words else rest[:_TEXT_MAX]
+    return f"{words} ({reason.rpartition('OPENSSL_internal:')[2][:_TEXT_MAX]})" if words else reason[:_TEXT_MAX]
 
 
 def stale_token(code: grpc.StatusCode, details: str) -> bool:

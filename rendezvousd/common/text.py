@@ -44,10 +44,3 @@ def first_few(texts: Sequence[str], rest: str, limit: int = NAMES_MAX, *, total:
     """Return the first texts, and one like "5 more sit out" for the others, whose end is `rest`."""
     more = (len(texts) if total is None else total) - limit
     return [*texts[:limit], *([f"{more} more {rest}"] if more > 0 else [])]
-
-
-def connection_error(details: str) -> str | None:
-    """Return the kernel's error from gRPC's text about a failed connection, which lists all of its attempts:
-    "failed to connect to all addresses; last error: UNKNOWN: ipv4:127.0.0.1:29400: ...: Connection refused (111)".
-    None: the text is about something else."""
-    return re.sub(r" \(\d+\)$", "", details.rstrip(". ")).rpartition(": ")[2] if "last error" in details else None

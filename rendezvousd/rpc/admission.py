@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterator, Sized
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 
@@ -24,12 +24,11 @@ from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.permissions import Permissions
 from rendezvousd.rpc.refused_nodes import RefusedNodes
 from rendezvousd.rpc.shared_port import peer_host, real_peer
-from rendezvousd.rpc.status import status_text
+from rendezvousd.rpc.status import Context, status_text
 
 log = logging.getLogger(__name__)
 log.addFilter(LineLimit())
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 # A client has this long to send its request (s). It comes with the call, but a busy daemon reads late.
 REQUEST_S = 30.0

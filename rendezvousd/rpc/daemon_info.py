@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
-
-import grpc
-
 import rendezvousd
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.engine.leader_gate import LeaderGate
 from rendezvousd.rpc.refused_nodes import RefusedNodes
+from rendezvousd.rpc.status import Context
 from rendezvousd.v1 import rendezvous_pb2 as pb
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 
 class About:

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any, TypeAlias
-
-import grpc
 
 from rendezvousd.core.errors import LimitExceeded, NotLeader
 from rendezvousd.core.history import Activity, JobEventKind
@@ -13,10 +10,8 @@ from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import STOPPED, LeaderGate
 from rendezvousd.rpc.permissions import may_see
 from rendezvousd.rpc.replies import CAUSES
-from rendezvousd.rpc.status import refusals
+from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.v1 import rendezvous_pb2 as pb
-
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 READERS_MAX = 256  # streams that follow events; each may be some thousand events behind
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Any, TypeAlias
+from typing import Any
 
 import grpc
 from msgspec.structs import replace
@@ -32,13 +32,12 @@ from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
 from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.spec import Specs, read_spec
 from rendezvousd.rpc.startups import note_startup
-from rendezvousd.rpc.status import refusals, status_text
+from rendezvousd.rpc.status import Context, refusals, status_text
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
 log.addFilter(LineLimit(10))
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 # How long a closing daemon waits for each node to read its last message. It waits for all at the same time.
 CLOSE_S = 1.0

@@ -6,9 +6,8 @@ import asyncio
 import heapq
 import logging
 from collections.abc import AsyncIterator
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
-import grpc
 from msgspec.structs import replace
 
 from rendezvousd.core.errors import BadRequest, LimitExceeded, NoSuchNode, NotLeader, NotRunning
@@ -22,13 +21,12 @@ from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.spec import check_shape
 from rendezvousd.rpc.stacks import get_stacks
 from rendezvousd.rpc.startups import get_startups
-from rendezvousd.rpc.status import refusals
+from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.views import Views
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Change: TypeAlias = pb.LeaveRequest | pb.RemoveNodeRequest | pb.RestartRequest | pb.CloseRequest | pb.SetOptionsRequest
 
 # Watchers of one job at a time. Each receives a view of all nodes after every change.

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import ipaddress
-from typing import Any
 
 import grpc
 
+from rendezvousd.common.calls import GET_DAEMON, serialize
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-METHOD = "/rendezvousd.v1.Rendezvous/GetDaemon"
 ASK_S = 1.0
 LISTENING = "0A"  # TCP_LISTEN in /proc/net/tcp
 WILDCARDS = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}
@@ -21,11 +20,7 @@ def describe_listener(port: int, token: str) -> str:
     metadata = (("authorization", f"Bearer {token}"),) if token else ()
     for address in _listeners(port):
         with grpc.insecure_channel(f"{address}:{port}", options=(("grpc.enable_http_proxy", 0),)) as channel:
-            call: Any = channel.unary_unary(
-                METHOD,
-                request_serializer=pb.GetDaemonRequest.SerializeToString,
-                response_deserializer=pb.DaemonView.FromString,
-            )
+            call = channel.unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
             try:
                 view: pb.DaemonView = call(pb.GetDaemonRequest(), timeout=ASK_S, metadata=metadata)
             except grpc.RpcError:

@@ -13,11 +13,12 @@ from typing import Any, TypeAlias
 import grpc
 
 from rendezvousd import legacy
+from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.shared_port import peer_host
+from rendezvousd.rpc.status import Context
 from rendezvousd.rpc.tokens import LOOK_S, WORKER, Grant, Tokens
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Refusal: TypeAlias = tuple[grpc.StatusCode, str]
 
 OPEN = ("grpc.health.v1.Health",)  # probes, and gRPC's own health checks, have no token
@@ -126,9 +127,9 @@ def needed(method: str, request: Any = None) -> frozenset[str]:
     _, service, name = method.split("/")
     if service in OPEN:
         return frozenset()
-    if service == "rendezvousd.v1.Rendezvous":
+    if service == RENDEZVOUS:
         return frozenset({"node", "reader", "operator"}) if name == "GetDaemon" else frozenset({"node"})
-    if service == "rendezvousd.v1.Store":
+    if service == STORE:
         return frozenset({"node", "operator", WORKER})
     return frozenset({"reader", "operator"}) if name in READING or "reflection" in service else frozenset({"operator"})
 
@@ -231,7 +232,7 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 
 def _is_for_operators(method: str, request: Any = None) -> bool:
-    return legacy.current_method(method, request).startswith("/rendezvousd.v1.Operator/")
+    return legacy.current_method(method, request).startswith(f"/{OPERATOR}/")
 
 
 def _certificate(context: Context) -> tuple[tuple[str, ...], str]:

@@ -10,6 +10,7 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from rendezvousd import legacy
+from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.core.settings import Limits
 from rendezvousd.rpc.daemon_info import About
 from rendezvousd.rpc.events import EventStreams
@@ -18,9 +19,6 @@ from rendezvousd.rpc.operator import OperatorService
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 
-RENDEZVOUS = "rendezvousd.v1.Rendezvous"
-OPERATOR = "rendezvousd.v1.Operator"
-STORE = "rendezvousd.v1.Store"
 LIVENESS = "liveness"
 # A connection without a call is closed after this time, so that connections of strangers do not stay. Our own clients
 # close theirs earlier (rdzv/net/channels.py), because gRPC may print a line when the server does.

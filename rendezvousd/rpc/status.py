@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any
+from typing import Any, TypeAlias
 
 import grpc
 
+from rendezvousd.common.calls import REFUSAL_KEY
 from rendezvousd.core import errors
 from rendezvousd.rpc.bounds import cut
+
+Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 CODES: dict[type[errors.Refusal], grpc.StatusCode] = {
     errors.NotLeader: grpc.StatusCode.UNAVAILABLE,
@@ -29,9 +32,6 @@ CODES: dict[type[errors.Refusal], grpc.StatusCode] = {
     errors.QueueEmpty: grpc.StatusCode.NOT_FOUND,
 }
 
-# Trailing metadata with the name of the refusal. Some refusals share a code (a lost store, a value that is not a
-# number), and programs should not parse the text.
-REFUSAL_KEY = "refusal"
 # The text may quote the request. It travels in a header, where clients accept at most 8 KB and a character outside
 # ASCII takes up to nine bytes.
 TEXT_MAX = 768
@@ -43,7 +43,7 @@ def status_text(text: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def refusals(context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[None]:
+async def refusals(context: Context) -> AsyncIterator[None]:
     """Answer a Refusal with its status. Other exceptions are bugs: they pass through and become UNKNOWN."""
     try:
         yield

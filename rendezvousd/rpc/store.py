@@ -8,10 +8,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import grpc
@@ -19,21 +19,19 @@ import grpc
 from rendezvousd import legacy
 from rendezvousd.backends.base import Stores
 from rendezvousd.common import aio
+from rendezvousd.common.calls import POSITION_KEY, STORE, serialize
 from rendezvousd.common.model import JobUid
 from rendezvousd.core.errors import NotLeader, NotServed, QueueEmpty, Refusal, RoundOver, StillLearning, WaitTimedOut
 from rendezvousd.core.kv import DEFAULT_LIMITS, KvLimits, Namespace, shown
 from rendezvousd.rpc.durable import Durable
-from rendezvousd.rpc.status import refusals
+from rendezvousd.rpc.status import Context, refusals
 from rendezvousd.rpc.store_writes import StoreWrites
 from rendezvousd.rpc.waiters import Waiters
 from rendezvousd.v1 import store_pb2 as pb
 
 log = logging.getLogger(__name__)
 
-Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-SERVICE = "rendezvousd.v1.Store"
-POSITION_KEY = "store-position"
 KEYS_PER_PAGE = 1000  # the longest ones fill a megabyte
 
 _ROUND_OVER = RoundOver("the round is over: its store is gone")
@@ -94,34 +92,12 @@ class StoreService:
         self._dropping: set[asyncio.Task[None]] = set()
 
     def handler(self) -> grpc.GenericRpcHandler:
-        """Return the service for a gRPC server."""
-
-        def unary(method: Callable[..., Awaitable[Any]], request: Any, reply: Any) -> grpc.RpcMethodHandler:
-            return grpc.unary_unary_rpc_method_handler(method, request.FromString, reply.SerializeToString)
-
-        return grpc.method_handlers_generic_handler(
-            SERVICE,
-            {
-                "Set": unary(self.Set, pb.SetRequest, pb.SetReply),
-                "Get": unary(self.Get, pb.GetRequest, pb.GetReply),
-                "Wait": unary(self.Wait, pb.WaitRequest, pb.WaitReply),
-                "Check": unary(self.Check, pb.CheckRequest, pb.CheckReply),
-                "Add": unary(self.Add, pb.AddRequest, pb.AddReply),
-                "CompareSet": unary(self.CompareSet, pb.CompareSetRequest, pb.CompareSetReply),
-                "Append": unary(self.Append, pb.AppendRequest, pb.AppendReply),
-                "Delete": unary(self.Delete, pb.DeleteRequest, pb.DeleteReply),
-                "NumKeys": unary(self.NumKeys, pb.NumKeysRequest, pb.NumKeysReply),
-                "ListKeys": unary(self.ListKeys, pb.ListKeysRequest, pb.ListKeysReply),
-                "MultiGet": unary(self.MultiGet, pb.MultiGetRequest, pb.MultiGetReply),
-                "MultiSet": unary(self.MultiSet, pb.MultiSetRequest, pb.MultiSetReply),
-                "QueuePush": unary(self.QueuePush, pb.QueuePushRequest, pb.QueuePushReply),
-                "QueuePop": unary(self.QueuePop, pb.QueuePopRequest, pb.QueuePopReply),
-                "QueueLen": unary(self.QueueLen, pb.QueueLenRequest, pb.QueueLenReply),
-                "Watch": grpc.unary_stream_rpc_method_handler(
-                    self.Watch, pb.WatchRequest.FromString, pb.WatchReply.SerializeToString
-                ),
-            },
-        )
+        """Return the service for a gRPC server. Each call in store.proto has the method of its name here."""
+        handlers = {}
+        for it in pb.DESCRIPTOR.services_by_name["Store"].methods:
+            make = grpc.unary_stream_rpc_method_handler if it.name == "Watch" else grpc.unary_unary_rpc_method_handler
+            handlers[it.name] = make(getattr(self, it.name), getattr(pb, it.input_type.name).FromString, serialize)
+        return grpc.method_handlers_generic_handler(STORE, handlers)
 
     # ---------------------------------------------------------------------------------------------------- begin and end
 

@@ -17,8 +17,9 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent.model import Assignment, DesiredState, Failure, NodeReport, Offer, Waiting, WorkerGroup
 from rdzv.node.connection import session
 from rdzv.node.connection.convert import Identity
-from rdzv.node.connection.session import METHOD, Session
+from rdzv.node.connection.session import Session
 from rendezvousd.common import aio
+from rendezvousd.common.calls import JOIN
 from rendezvousd.common.model import JobWatermark, WorkerGroupPhase
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.in_thread import in_thread
@@ -64,7 +65,7 @@ class ScriptedDaemon:
     async def serving(self, port: int = 0) -> AsyncIterator[ScriptedDaemon]:
         server = grpc.aio.server()
         handler = grpc.stream_stream_rpc_method_handler(self.join)
-        service, method = METHOD.strip("/").split("/")
+        service, method = JOIN.strip("/").split("/")
         server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, {method: handler}),))
         self.port = server.add_insecure_port(f"127.0.0.1:{port}")
         await server.start()

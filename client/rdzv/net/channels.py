@@ -6,6 +6,7 @@ import json
 
 from rdzv.net.address import addresses
 from rdzv.net.endpoints import Endpoint, grpc_target
+from rendezvousd.common.calls import RENDEZVOUS
 
 Options = tuple[tuple[str, int | str], ...]
 
@@ -32,7 +33,7 @@ OPTIONS: Options = (
 # milliseconds.
 _FOLLOW_THE_LEAD = {
     "loadBalancingConfig": [{"round_robin": {}}],
-    "healthCheckConfig": {"serviceName": "rendezvousd.v1.Rendezvous"},
+    "healthCheckConfig": {"serviceName": RENDEZVOUS},
 }
 
 

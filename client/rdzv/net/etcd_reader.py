@@ -11,7 +11,7 @@ import grpc
 from rdzv.net.arbiters import Etcd
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
-from rendezvousd.common.text import connection_error
+from rendezvousd.common.calls import plain, serialize
 from rendezvousd.common.text_files import read_ascii, read_text
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 
@@ -55,10 +55,10 @@ class EtcdReader:
         raise OSError("; ".join(f"etcd at {member}: {errors[member]}" for member in self._etcd.members))
 
     def _call_on(self, channel: Any, method: str, request: Any) -> bytes:
-        call = channel.unary_unary(f"/etcdserverpb.KV/{method}", _serialize)
+        call = channel.unary_unary(f"/etcdserverpb.KV/{method}", serialize)
         if self._etcd.user and not self._token:
             password = _password(self._etcd.password_file)
-            ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", _serialize, pb.AuthenticateResponse.FromString)
+            ask = channel.unary_unary("/etcdserverpb.Auth/Authenticate", serialize, pb.AuthenticateResponse.FromString)
             self._token = ask(pb.AuthenticateRequest(name=self._etcd.user, password=password), timeout=3 * CALL_S).token
         try:
             found: bytes = call(request, timeout=CALL_S, metadata=[("token", self._token)] * bool(self._token))
@@ -92,15 +92,7 @@ def _addresses(member: Endpoint) -> list[Endpoint]:
     return list(dict.fromkeys(Endpoint(str(remote[0]), member.port) for *_, remote in found))
 
 
-def _serialize(message: Any) -> bytes:
-    data: bytes = message.SerializeToString()
-    return data
-
-
 def _text(error: Any) -> str:
-    text = str(error.details() or error.code().name)
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         return "another server answers there, or an etcd without the v3 API"
-    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return "no answer in time"
-    return connection_error(text) or text
+    return plain(error)

@@ -18,10 +18,10 @@ from rdzv.net import channels, credentials
 from rdzv.net.arbiters import Place, format_place
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.resolver import LOOK_S, Resolver
+from rendezvousd.common.calls import POSITION_KEY, REFUSAL_KEY, STORE, serialize, trailing, whole_text
 
 Reply = TypeVar("Reply")
 
-SERVICE = "rendezvousd.v1.Store"
 # A daemon counts as away if it does not answer a non-waiting call within this time.
 ATTEMPT_S = 10.0
 # With less time a call would fail on a busy machine, although the daemon has the answer.
@@ -34,8 +34,6 @@ RETRY_MIN_S = 0.1
 RETRY_MAX_S = 1.0
 # The time within which a worker has a new token after its old one was removed.
 NEW_TOKEN_S = 15.0
-REFUSAL_KEY = "refusal"  # trailing metadata with the type of refusal, because several types share a code
-POSITION_KEY = "store-position"  # trailing metadata: see Scope.position
 ERROR_TEXT_MAX = 1000  # characters of an error text; gRPC's texts contain whole addresses and paths
 
 # The daemon checks its own limits and reports them.
@@ -103,7 +101,7 @@ class Caller:
                 denied = error.code() is grpc.StatusCode.UNAUTHENTICATED and credentials.may_be_replaced()
                 new_token_by = (new_token_by or time.monotonic() + NEW_TOKEN_S) if denied else 0.0
                 refusal, text = ("", _text(error)) if time.monotonic() < new_token_by else _read(error)
-                no_room[at] = text if _trailing(error, REFUSAL_KEY) == "NoRoom" else ""
+                no_room[at] = text if trailing(error, REFUSAL_KEY) == "NoRoom" else ""
             except OSError as error:  # a file is just being replaced, or the arbiter names no leader
                 refusal, text = "", str(error)
             else:
@@ -134,18 +132,18 @@ class Caller:
 
     def _try(self, at: int, method: str, request: Any, reply: type[Reply], timeout_s: float) -> Reply:
         """Raises grpc.RpcError and CredentialsError."""
-        stub = self._connections.stub(at, method, request, reply)
+        stub = self._connections.stub(at, method, reply)
         job_uid = request.scope.job_uid
         request.scope.position = self._positions.get(job_uid, "")
         answer: Reply
         try:
             answer, call = stub(request, timeout=timeout_s, metadata=(self._resolver or credentials).metadata())
         except ValueError:
-            if stub is self._connections.stub(at, method, request, reply):
+            if stub is self._connections.stub(at, method, reply):
                 raise
             text = "another thread has closed the connection, because the certificates or the leader have changed"
             raise credentials.CredentialsError(text) from None
-        if position := _trailing(call, POSITION_KEY):
+        if position := trailing(call, POSITION_KEY):
             self._positions[job_uid] = max(position, self._positions.get(job_uid, ""))
         return answer
 
@@ -178,7 +176,7 @@ class _Connections:
         self._files: dict[int, object] = {}  # the certificates with which each channel was made
         self._replaced: list[object] = []  # channels of the parent process
 
-    def stub(self, at: int, method: str, request: Any, reply: Any) -> Callable[..., Any]:
+    def stub(self, at: int, method: str, reply: Any) -> Callable[..., Any]:
         """Return the function for one method at one endpoint."""
         if self._pid != os.getpid():
             self._replaced.append((self._channels, self._stubs))
@@ -186,15 +184,8 @@ class _Connections:
             self._channels, self._stubs, self._pid = {}, {}, os.getpid()
         with self._lock:
             if (at, method) not in self._stubs:
-                self._stubs[at, method] = (
-                    self._channel(at)
-                    .unary_unary(
-                        f"/{SERVICE}/{method}",
-                        request_serializer=type(request).SerializeToString,
-                        response_deserializer=reply.FromString,
-                    )
-                    .with_call
-                )
+                stub = self._channel(at).unary_unary(f"/{STORE}/{method}", serialize, reply.FromString)
+                self._stubs[at, method] = stub.with_call
             return self._stubs[at, method]
 
     def _channel(self, at: int) -> grpc.Channel:
@@ -235,7 +226,7 @@ def _read(error: Any) -> tuple[str, str]:
     Declined for all other errors."""
     code: grpc.StatusCode = error.code()
     text = _text(error)
-    refusal = _trailing(error, REFUSAL_KEY)
+    refusal = trailing(error, REFUSAL_KEY)
     if code in _AWAY or (code is grpc.StatusCode.UNKNOWN and text == "Stream removed"):
         return "", text
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
@@ -243,9 +234,5 @@ def _read(error: Any) -> tuple[str, str]:
     raise Declined(code, refusal, text)
 
 
-def _trailing(call: Any, name: str) -> str:
-    return next((str(value) for key, value in call.trailing_metadata() or () if key == name), "")
-
-
 def _text(error: Any) -> str:
-    return str(error.details() or error.code().name.lower().replace("_", " "))[:ERROR_TEXT_MAX]
+    return whole_text(error)[:ERROR_TEXT_MAX]

@@ -11,6 +11,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 import grpc
+from google.protobuf.message import Message
 
 from rdzv.net import credentials
 from rdzv.net.address import addresses
@@ -20,18 +21,17 @@ from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
+from rendezvousd.common.calls import GET_DAEMON, OPERATOR, REFUSAL_KEY, plain, serialize, trailing
 from rendezvousd.common.hints import Hint
-from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-Reply = TypeVar("Reply")
+Reply = TypeVar("Reply", bound=Message)
 
 LOOK_S = 3.0  # for the answer of a daemon that is up
 FAILOVER_S = 5.0  # another daemon leads within this time
 MOVE_S = 12.0  # the same for a daemon that moves between nodes
 RETRY_S = 0.3
 CALL_S = 30.0
-REFUSAL_KEY = "refusal"  # trailing metadata with the type of refusal
 UNLIMITED = (("grpc.max_receive_message_length", -1),)  # a job may have 10,000 nodes
 DENIED = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED)
 # Refusals that another attempt does not change, although their code is UNAVAILABLE.
@@ -145,22 +145,18 @@ class Client:
         """Return the daemons that reply, and accept this secret."""
         found = []
         for endpoint in (each for listed in self._endpoints for each in addresses(listed)):
-            stub = self._channel(endpoint).unary_unary("/rendezvousd.v1.Rendezvous/GetDaemon")
+            stub = self._channel(endpoint).unary_unary(GET_DAEMON)
             with contextlib.suppress(grpc.RpcError):
                 stub(b"", timeout=LOOK_S, metadata=(("authorization", f"Bearer {secret}"),))
                 found.append(endpoint)
         return found
 
-    def call(self, method: str, request: Any, reply: type[Reply], service: str = "Operator") -> Reply:
+    def call(self, method: str, request: Any, reply: type[Reply], service: str = OPERATOR) -> Reply:
         """Return the reply of the daemon that leads."""
         give_up_at = time.monotonic() + FAILOVER_S
         while True:
             endpoint = self.leader().endpoint
-            stub = self._channel(endpoint).unary_unary(
-                f"/rendezvousd.v1.{service}/{method}",
-                request_serializer=type(request).SerializeToString,
-                response_deserializer=reply.FromString,  # type: ignore[attr-defined]  # a message
-            )
+            stub = self._channel(endpoint).unary_unary(f"/{service}/{method}", serialize, reply.FromString)
             try:
                 answer: Reply = stub(request, timeout=CALL_S, metadata=self._metadata)
             except grpc.RpcError as error:
@@ -172,11 +168,8 @@ class Client:
     def stream(self, method: str, request: Any, reply: type[Reply]) -> Iterator[Reply]:
         """Yield the replies until the daemon ends the stream. Raises Disconnected if the connection breaks."""
         endpoint = self.leader().endpoint
-        call = self._channel(endpoint).unary_stream(
-            f"/rendezvousd.v1.Operator/{method}",
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=reply.FromString,  # type: ignore[attr-defined]  # a message
-        )(request, metadata=self._metadata)
+        stub = self._channel(endpoint).unary_stream(f"/{OPERATOR}/{method}", serialize, reply.FromString)
+        call = stub(request, metadata=self._metadata)
         try:
             yield from call
         except grpc.RpcError as error:
@@ -187,8 +180,8 @@ class Client:
 
     def _check(self, error: Any, endpoint: Endpoint, *, again: bool) -> None:
         """Return if another attempt may help. Raises Failure."""
-        code, trailing = error.code(), dict(error.trailing_metadata() or ())
-        if code is grpc.StatusCode.UNAVAILABLE and trailing.get(REFUSAL_KEY) not in FINAL:
+        code = error.code()
+        if code is grpc.StatusCode.UNAVAILABLE and trailing(error, REFUSAL_KEY) not in FINAL:
             self._leader = None
             if again:
                 return
@@ -201,11 +194,7 @@ class Client:
         """Call GetDaemon at all these endpoints at the same time."""
         done: queue.SimpleQueue[tuple[Endpoint, Any]] = queue.SimpleQueue()
         for endpoint in endpoints:
-            stub = self._channel(endpoint).unary_unary(
-                "/rendezvousd.v1.Rendezvous/GetDaemon",
-                request_serializer=pb.GetDaemonRequest.SerializeToString,
-                response_deserializer=pb.DaemonView.FromString,
-            )
+            stub = self._channel(endpoint).unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
             future = stub.future(pb.GetDaemonRequest(), timeout=LOOK_S, metadata=self._metadata)
             future.add_done_callback(lambda it, at=endpoint: done.put((at, it)))
         answers: dict[Endpoint, Answer] = {}
@@ -251,11 +240,3 @@ def no_leader(answers: Sequence[Answer]) -> str:
     states = "; ".join(f"{it.endpoint}: {it.view.explain}" for it in standing_by if it.view is not None)
     silent = "".join(f"; {it.endpoint} does not answer: {it.error}" for it in answers if it.view is None)
     return f"no daemon leads, so none serves jobs. {states}{silent}. Workers train on meanwhile."
-
-
-def plain(error: Any) -> str:
-    """Return the text of a gRPC error without the parts that only gRPC's developers need."""
-    text = str(error.details() or error.code().name.lower().replace("_", " "))
-    if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and "Deadline Exceeded" in text:
-        return "no answer in time"
-    return connection_error(text) or text

@@ -12,6 +12,7 @@ from rdzv.operator.printer import Printer
 from rdzv.operator.records import StoreKey
 from rdzv.operator.safe_text import argument
 from rdzv.operator.show import get_job
+from rendezvousd.common.calls import STORE
 from rendezvousd.v1 import store_pb2 as pb
 
 
@@ -29,14 +30,14 @@ def store(client: Client, options: Namespace, printer: Printer) -> None:
         if options.value is None:
             raise Failure(ExitCode.USAGE, f"no value for {key!r} is given: add one, or - to read it from the input")
         value = sys.stdin.buffer.read() if options.value == "-" else options.value.encode()
-        client.call("Set", pb.SetRequest(scope=scope, key=key, value=value), pb.SetReply, "Store")
+        client.call("Set", pb.SetRequest(scope=scope, key=key, value=value), pb.SetReply, STORE)
         return
-    if not client.call("Check", pb.CheckRequest(scope=scope, keys=[key]), pb.CheckReply, "Store").all_present:
+    if not client.call("Check", pb.CheckRequest(scope=scope, keys=[key]), pb.CheckReply, STORE).all_present:
         raise Failure(ExitCode.NOT_FOUND, f"the store of {job.id} has no key {key!r}")
     if options.action == "rm":
-        client.call("Delete", pb.DeleteRequest(scope=scope, key=key), pb.DeleteReply, "Store")
+        client.call("Delete", pb.DeleteRequest(scope=scope, key=key), pb.DeleteReply, STORE)
         return
-    data = client.call("Get", pb.GetRequest(scope=scope, key=key), pb.GetReply, "Store").value
+    data = client.call("Get", pb.GetRequest(scope=scope, key=key), pb.GetReply, STORE).value
     if sys.stdout.isatty():
         sys.stdout.write(f"{data.decode(errors='backslashreplace')}\n")
     else:
@@ -46,7 +47,7 @@ def store(client: Client, options: Namespace, printer: Printer) -> None:
 
 def _keys(client: Client, scope: pb.Scope, prefix: str) -> Iterator[StoreKey]:
     request = pb.ListKeysRequest(scope=scope, prefix=prefix)
-    while page := client.call("ListKeys", request, pb.ListKeysReply, "Store").keys:
+    while page := client.call("ListKeys", request, pb.ListKeysReply, STORE).keys:
         for it in page:
             size = it.value_bytes if it.HasField("value_bytes") else None
             yield StoreKey(key=it.key, bytes=size, queue_items=it.queue_items)

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from rendezvousd.rpc.store import SERVICE, StoreService
+from rendezvousd.common.calls import STORE
+from rendezvousd.rpc.store import StoreService
 from rendezvousd.v1 import store_pb2 as pb
 from tests.sim.world.machines import Process
 from tests.sim.world.training import Worker
@@ -40,7 +41,7 @@ class ExpectedStore:
 
 def handlers(store: StoreService) -> dict[str, Handler]:
     """Return the method that a simulated server calls."""
-    return {f"/{SERVICE}/{name}": _handler(getattr(store, name), request) for name, request in REQUESTS.items()}
+    return {f"/{STORE}/{name}": _handler(getattr(store, name), request) for name, request in REQUESTS.items()}
 
 
 def _handler(method: Callable[[Any, Any], Any], request: Any) -> Handler:
@@ -131,7 +132,7 @@ class User:
             endpoint = self._endpoints[self._at]
             async with grpc.aio.insecure_channel(endpoint) as channel:
                 call = channel.unary_unary(
-                    f"/{SERVICE}/{method}", REQUESTS[method].SerializeToString, REPLIES[method].FromString
+                    f"/{STORE}/{method}", REQUESTS[method].SerializeToString, REPLIES[method].FromString
                 )
                 try:
                     return await call(request, timeout=self._process.chance.choice(CALLS_S))

@@ -35,13 +35,12 @@ from rdzv.node.connection.leader_watch import LeaderWatch
 from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
+from rendezvousd.common.calls import JOIN, connection_error
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress
-from rendezvousd.common.text import connection_error
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb
 
-METHOD = "/rendezvousd.v1.Rendezvous/Join"
 HEARTBEAT_S = 1.0  # until the daemon sets another interval
 RETRY_MIN_S = 0.2
 RETRY_MAX_S = 1.0  # until the daemon sets another limit
@@ -251,9 +250,7 @@ class Session:
         """Run one stream until it ends. It always ends with _Left, _Refused or OSError."""
         await self._find_address(endpoint)
         channel = await self._channel_to(endpoint)
-        call = channel.stream_stream(METHOD, request_serializer=None, response_deserializer=None)(
-            metadata=credentials.metadata()
-        )
+        call = channel.stream_stream(JOIN)(metadata=credentials.metadata())
         self._stream_no += 1
         self._open, self._seq, self._body, self._ages, self._sent = True, 0, None, {}, (-1, 0)
         if self._has_worker_lease:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
 
 import grpc
 
@@ -17,9 +16,9 @@ from rdzv.net.address import addresses
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd.common.calls import GET_DAEMON, serialize
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-METHOD = "/rendezvousd.v1.Rendezvous/GetDaemon"
 # Two daemons have two clocks, and a daemon may reuse a reply for half a second. A smaller difference proves nothing.
 SLACK_S = 2.0
 REPLY_S = 5.0
@@ -66,11 +65,7 @@ async def foreign_daemon(endpoints: Sequence[Endpoint], daemon_id: str) -> str:
 async def _get_daemon(endpoint: Endpoint) -> pb.DaemonView | None:
     try:
         async with credentials.aio_channel(grpc_target(endpoint), OPTIONS) as channel:
-            call: Any = channel.unary_unary(
-                METHOD,
-                request_serializer=pb.GetDaemonRequest.SerializeToString,
-                response_deserializer=pb.DaemonView.FromString,
-            )
+            call = channel.unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)
             view: pb.DaemonView = await call(pb.GetDaemonRequest(), timeout=REPLY_S, metadata=credentials.metadata())
             return view
     except (grpc.aio.AioRpcError, OSError):
