@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import asdict
+
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
@@ -11,36 +13,13 @@ from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS
 
-CAUSES = {
-    CauseKind.WORKER_FAILED: pb.WORKER_FAILED,
-    CauseKind.WORKER_HUNG: pb.WORKER_HUNG,
-    CauseKind.NODE_LOST: pb.NODE_LOST,
-    CauseKind.NODE_LEFT: pb.NODE_LEFT,
-    CauseKind.NODE_REMOVED: pb.NODE_REMOVED,
-    CauseKind.GROWTH: pb.GROWTH,
-    CauseKind.OPERATOR: pb.OPERATOR,
-    CauseKind.NETWORK: pb.NETWORK,
-    CauseKind.STORE_LOST: pb.STORE_LOST,
-    CauseKind.JOIN_TIMEOUT: pb.JOIN_TIMEOUT,
-    CauseKind.SHORT_ROUNDS: pb.SHORT_ROUNDS,
-    CauseKind.DAEMON_RESTARTED: pb.DAEMON_RESTARTED,
-    CauseKind.RESTART_REQUESTED: pb.RESTART_REQUESTED,
-    CauseKind.HARDWARE: pb.HARDWARE,
-}
+CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
 U32_MAX = 2**32 - 1
 
 
 def watermark_pb(watermark: JobWatermark, job_uid: str) -> pb.JobWatermark:
-    return pb.JobWatermark(
-        job_uid=job_uid,
-        round=watermark.round,
-        round_uid=watermark.round_uid,
-        group_size=watermark.group_size,
-        restarts_used=watermark.restarts_used,
-        charged_round=watermark.charged_round,
-        charged_round_uid=watermark.charged_round_uid,
-    )
+    return pb.JobWatermark(**asdict(watermark) | {"job_uid": job_uid})
 
 
 def cause_pb(cause: model.Cause, *, final: bool) -> pb.BreakCause:

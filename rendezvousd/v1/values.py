@@ -9,36 +9,12 @@ from __future__ import annotations
 from rendezvousd.common.model import Grow, OnDaemonLoss, Outcome, Progress, WaitReason, WorkerEvidence, WorkerGroupPhase
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
-PHASE_NUMBERS = {
-    WorkerGroupPhase.STARTING: pb.STARTING,
-    WorkerGroupPhase.RUNNING: pb.RUNNING,
-    WorkerGroupPhase.SUCCEEDED: pb.SUCCEEDED,
-    WorkerGroupPhase.FAILED: pb.FAILED,
-    WorkerGroupPhase.STOPPING: pb.STOPPING,
-    WorkerGroupPhase.STOPPED: pb.STOPPED,
-    WorkerGroupPhase.LEASE_EXPIRED: pb.LEASE_EXPIRED,
-    WorkerGroupPhase.DRAINED: pb.DRAINED,
-}
-WAIT_NUMBERS = {
-    WaitReason.GATHERING: pb.GATHERING,
-    WaitReason.SPARE: pb.SPARE,
-    WaitReason.RECOVERING: pb.RECOVERING,
-    WaitReason.GROWING: pb.GROWING,
-    WaitReason.COOLDOWN: pb.COOLDOWN,
-}
-OUTCOME_NUMBERS = {
-    Outcome.SUCCEEDED: pb.OUTCOME_SUCCEEDED,
-    Outcome.FAILED: pb.OUTCOME_FAILED,
-    Outcome.CLOSED: pb.OUTCOME_CLOSED,
-    Outcome.DRAINED: pb.OUTCOME_DRAINED,
-}
-GROW_NUMBERS = {
-    Grow.QUIET: pb.GROW_QUIET,
-    Grow.POLITE: pb.GROW_POLITE,
-    Grow.NOW: pb.GROW_NOW,
-    Grow.NEVER: pb.GROW_NEVER,
-}
-DAEMON_LOSS_NUMBERS = {OnDaemonLoss.CONTINUE: pb.ON_DAEMON_LOSS_CONTINUE, OnDaemonLoss.STOP: pb.ON_DAEMON_LOSS_STOP}
+# A member has its name in the protocol too, so a member that the protocol lacks fails at import.
+PHASE_NUMBERS = {it: pb.WorkerGroupPhase.Value(it.name) for it in WorkerGroupPhase}
+WAIT_NUMBERS = {it: pb.WaitReason.Value(it.name) for it in WaitReason if it is not WaitReason.UNKNOWN}
+OUTCOME_NUMBERS = {it: pb.Outcome.Value(f"OUTCOME_{it.name}") for it in Outcome}
+GROW_NUMBERS = {it: pb.Grow.Value(f"GROW_{it.name}") for it in Grow}
+DAEMON_LOSS_NUMBERS = {it: pb.OnDaemonLoss.Value(f"ON_DAEMON_LOSS_{it.name}") for it in OnDaemonLoss}
 
 PHASES: dict[int, WorkerGroupPhase] = {number: it for it, number in PHASE_NUMBERS.items()}
 WAITS: dict[int, WaitReason] = {number: it for it, number in WAIT_NUMBERS.items()}
