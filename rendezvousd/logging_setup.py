@@ -12,6 +12,8 @@ import time
 from collections.abc import Callable
 from typing import TextIO
 
+from rendezvousd.common.text import one_line
+
 KIND_MAX = 30  # characters of a text by which lines are of one kind; gRPC's texts have their values in them
 KINDS_MAX = 100
 LIBRARIES = ("grpc._cython.cygrpc", "asyncio", "aiohttp.server")
@@ -71,7 +73,7 @@ class TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         facts = "".join(f" {name}={_word(value)}" for name, value in _facts(record).items())
         name = record.name.removeprefix("rendezvousd.")
-        line = f"{_timestamp(record)} {record.levelname.lower()} {name}: {_one_line(record.getMessage())}{facts}"
+        line = f"{_timestamp(record)} {record.levelname.lower()} {name}: {one_line(record.getMessage())}{facts}"
         trace = _traceback(self, record)
         return line + "".join(f"\n    {row}" for row in trace.splitlines())
 
@@ -109,12 +111,6 @@ def _traceback(formatter: logging.Formatter, record: logging.LogRecord) -> str:
     if record.stack_info:
         parts.append(record.stack_info)
     return "\n".join(parts)
-
-
-def _one_line(text: str) -> str:
-    """Escape line breaks and control characters. Texts come from the network, and none may look like a line of its
-    own."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def _word(value: object) -> str:

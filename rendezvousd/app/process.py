@@ -25,6 +25,7 @@ from rendezvousd.app.hosted import bootstrap_store, no_longer_needed, starts
 from rendezvousd.app.service_manager import READY, STOPPING, notify
 from rendezvousd.app.traces import tracing
 from rendezvousd.common import aio
+from rendezvousd.common.addresses import is_ours
 from rendezvousd.config.load import Address, CannotListen, Config, ConfigError
 from rendezvousd.core.kv import KvLimits
 from rendezvousd.core.settings import Limits
@@ -287,19 +288,10 @@ def _listen(address: Address, token: str) -> socket.socket:
 
 def _usable(address: Address, token: str) -> Address:
     """Return the address, or all IPv4 addresses if the host is `::` and IPv6 is off. Raises CannotListen."""
-    if address.host == "::" and not _has_ipv6():
+    if address.host == "::" and not is_ours("::"):
         address = Address("0.0.0.0", address.port)
     _try_bind(address, token)  # gRPC does not report why it fails
     return address
-
-
-def _has_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as probe:
-            probe.bind(("::", 0))
-    except OSError:
-        return False
-    return True
 
 
 def _try_bind(address: Address, token: str) -> None:

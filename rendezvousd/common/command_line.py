@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any, NoReturn
 
 import rendezvousd
+from rendezvousd.common.text import one_line
 
 SIMILAR = 0.76  # of two names; below it most suggestions are wrong
 
@@ -17,7 +18,7 @@ class OneLineError(Exception):
     """An error that quotes a user's input, which may have line breaks or invalid UTF-8. Its text has neither."""
 
     def __init__(self, text: str) -> None:
-        super().__init__("".join(c if c.isprintable() else ascii(c)[1:-1] for c in text))
+        super().__init__(one_line(text))
 
 
 class ArgumentParser(argparse.ArgumentParser):

@@ -44,3 +44,9 @@ def first_few(texts: Sequence[str], rest: str, limit: int = NAMES_MAX, *, total:
     """Return the first texts, and one like "5 more sit out" for the others, whose end is `rest`."""
     more = (len(texts) if total is None else total) - limit
     return [*texts[:limit], *([f"{more} more {rest}"] if more > 0 else [])]
+
+
+def one_line(text: str) -> str:
+    """Escape line breaks and control characters. A text from the network or from a user must not control a terminal,
+    nor look like a line of its own."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)

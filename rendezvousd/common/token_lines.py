@@ -17,6 +17,7 @@ from dataclasses import dataclass
 VERSION = 1  # also of a file without a header
 HEADER = f"# rendezvousd tokens, version {VERSION}"  # a comment, so that release 0.2 reads the file
 ROLES = ("node", "operator", "reader")
+WORKER = "worker"  # the role of derived tokens, and their first part
 SECRET_MIN = 16  # characters
 URI, COMMON_NAME = "://", "cn="  # what a line has that names certificates
 
@@ -32,10 +33,10 @@ class Token:
     secret: str = ""
     certificate: str = ""  # pattern for a URI, or cn=NAME; then there is no secret
 
-    @property
-    def key_id(self) -> str:
-        """Names the secret in derived tokens, without revealing it."""
-        return hashlib.sha256(b"id" + self.secret.encode()).hexdigest()[:16]
+
+def key_id(secret: str) -> str:
+    """Return the middle part of a worker's token. It names the secret without revealing it."""
+    return hashlib.sha256(b"id" + secret.encode()).hexdigest()[:16]
 
 
 def worker_proof(secret: str, run_id: str) -> str:

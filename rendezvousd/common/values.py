@@ -14,6 +14,8 @@ Choice = TypeVar("Choice", bound=str)
 
 COUNT_MAX = 2**31 - 1  # sent as 32 bits
 SECONDS_MAX = (2**32 - 1) // 1000  # sent as 32 bits of milliseconds
+HEARTBEAT_MIN_S = 0.05  # more frequent reports are a load, and the pauses of a busy interpreter look like lost ones
+LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
 _WORDS = {**dict.fromkeys(("true", "t", "yes", "y"), True), **dict.fromkeys(("false", "f", "no", "n"), False)}
 
 

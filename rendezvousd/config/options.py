@@ -12,7 +12,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from rendezvousd.common.values import COUNT_MAX, boolean, choice, seconds, whole
+from rendezvousd.common.values import COUNT_MAX, HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN, boolean, choice, seconds, whole
 from rendezvousd.core.command import Command
 from rendezvousd.core.hosting import Hosting
 from rendezvousd.core.settings import Limits, Timing
@@ -43,10 +43,6 @@ CLIENT_VARIABLES = frozenset({TOKEN_VARIABLE, *(PREFIX + name for name in ("CLIE
 SERVICE_VARIABLE = re.compile(
     PREFIX + r"([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_[A-Z]+(_(PROTO|PORT|ADDR))?)?)"
 )
-
-# With a shorter interval, the pauses of a busy interpreter look like lost heartbeats.
-_HEARTBEAT_MIN_S = 0.05
-_LEASE_INTERVALS_MIN = 2  # with one, a single late message makes a node lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,10 +357,10 @@ OPTIONS: tuple[Option, ...] = (
         number=True,
     ),
     _timing(
-        "heartbeat", "heartbeat_s", "time between two reports of a node; longer with over 1,000 nodes", _HEARTBEAT_MIN_S
+        "heartbeat", "heartbeat_s", "time between two reports of a node; longer with over 1,000 nodes", HEARTBEAT_MIN_S
     ),
     _times(
-        "lease-intervals", "lease_intervals", "a node is lost after this many missing heartbeats", _LEASE_INTERVALS_MIN
+        "lease-intervals", "lease_intervals", "a node is lost after this many missing heartbeats", LEASE_INTERVALS_MIN
     ),
     _timing("reconnect-grace", "grace_s", "time that a node has to reconnect, plus 5 round trips"),
     _timing("last-call-timeout", "last_call_s", "wait for more nodes before the first round"),

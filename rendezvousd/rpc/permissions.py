@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, TypeAlias
@@ -13,11 +12,13 @@ from typing import Any, TypeAlias
 import grpc
 
 from rendezvousd import legacy
+from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
+from rendezvousd.common.token_lines import WORKER
 from rendezvousd.core.errors import Forbidden
 from rendezvousd.rpc.shared_port import peer_host
 from rendezvousd.rpc.status import Context
-from rendezvousd.rpc.tokens import LOOK_S, WORKER, Grant, Tokens
+from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
 
 Refusal: TypeAlias = tuple[grpc.StatusCode, str]
 
@@ -216,7 +217,7 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return handler
 
         async def check(request: Any, context: Context) -> None:
-            if _is_for_operators(details.method, request) and not is_own_address(peer_host(context.peer())):
+            if _is_for_operators(details.method, request) and not is_ours(peer_host(context.peer())):
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, NOT_LOCAL)
 
         async def unary(request: Any, context: Context) -> Any:
@@ -254,17 +255,6 @@ def _run_id(request: Any) -> str | None:
     if "run_id" in fields or request.DESCRIPTOR.name == "CordonRequest":
         return str(getattr(request, "run_id", ""))
     return None
-
-
-def is_own_address(host: str) -> bool:
-    """Return whether this machine has the address."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.bind((host, 0))
-    except OSError:
-        return False
-    return bool(host)
 
 
 def _replaced(handler: Any, function: Any) -> Any:

@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
+from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
 from rendezvousd.core import model
 from rendezvousd.core.command import Command
 from rendezvousd.core.errors import BadRequest
@@ -19,9 +20,6 @@ from rendezvousd.rpc.version_skew import check_options
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSSES, GROWS
 
-# More frequent reports would be a load, and a single late message would make a node lost.
-HEARTBEAT_MIN_S = 0.05
-LEASE_INTERVALS_MIN = 2  # heartbeats; with fewer, one late message makes a node lost
 DIGEST_BYTES = 64
 ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
 COMMAND_MAX = 512  # characters of each field of a command

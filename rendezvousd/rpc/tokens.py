@@ -17,15 +17,16 @@ from rendezvousd.common.text_files import read_text
 from rendezvousd.common.token_lines import (
     COMMON_NAME,
     ROLES,
+    WORKER,
     Token,
     has_header,
+    key_id,
     parse,
     worker_proof,
 )
 
 log = logging.getLogger("rendezvousd.tokens")
 
-WORKER = "worker"  # the role of derived tokens
 LOOK_S = 1.0  # how often the file is checked for changes
 KNOWN_MAX = 4096  # tokens whose result is remembered
 
@@ -118,13 +119,15 @@ class Tokens:
     def _search(self, given: str) -> Grant | None:
         found = None
         role, _, rest = given.partition(".")
-        key_id, _, proof = rest.partition(".")
+        named, _, proof = rest.partition(".")
         for token in self._tokens:  # all of them, so that the time does not depend on the token
             if token.certificate:
                 continue
             if hmac.compare_digest(token.secret.encode(), given.encode()):
                 found = Grant(token, token.roles)
-            elif role == WORKER and proof and hmac.compare_digest(token.key_id, key_id) and "node" in token.roles:
+            elif (
+                role == WORKER and proof and hmac.compare_digest(key_id(token.secret), named) and "node" in token.roles
+            ):
                 found = Grant(token, frozenset({WORKER}), proof)
         return found
 

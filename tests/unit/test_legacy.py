@@ -100,7 +100,7 @@ def test_the_token_file_of_a_release_is_read():
     ],
 )
 def test_a_hosted_daemon_refuses_operators_of_other_hosts_at_old_routes(monkeypatch, method, message, refusals):
-    monkeypatch.setattr(permissions, "is_own_address", lambda host: False)
+    monkeypatch.setattr(permissions, "is_ours", lambda host: False)
     inner = AsyncMock(return_value=grpc.unary_unary_rpc_method_handler(AsyncMock()))
     details = SimpleNamespace(method=f"/rendezvousd.v1.Rendezvous/{method}")
     context = SimpleNamespace(peer=lambda: "ipv4:192.0.2.1:1", abort=AsyncMock())

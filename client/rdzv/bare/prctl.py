@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 
-SET_PDEATHSIG, SET_NAME, SET_MM, SET_CHILD_SUBREAPER = 1, 15, 35, 36
+SET_PDEATHSIG, SET_NAME, SET_MM, SET_CHILD_SUBREAPER, GET_CHILD_SUBREAPER = 1, 15, 35, 36, 37
 
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 

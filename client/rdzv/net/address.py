@@ -8,6 +8,7 @@ import socket
 from collections.abc import Sequence
 
 from rdzv.net.endpoints import Endpoint, is_loopback
+from rendezvousd.common.addresses import is_ours, look_up
 
 # An unused address (TEST-NET-1, RFC 5737). Connecting a datagram socket to it sends nothing. It only asks the routing
 # table for the source address of outgoing packets.
@@ -45,10 +46,10 @@ def given_address_problem(address: str, endpoints: Sequence[Endpoint]) -> str:
         outside = bool(endpoints) and not any(is_loopback(endpoint.host) for endpoint in endpoints)
         return f"{address} is a loopback address, which other hosts cannot reach" if outside else ""
     try:
-        found = socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)
+        found = look_up(address)
     except OSError as error:
         return f"cannot look up {address}: {error.strerror}"
-    return "" if any(is_ours(str(remote[0])) for *_, remote in found) else f"{address} is not an address of this host"
+    return "" if any(map(is_ours, found)) else f"{address} is not an address of this host"
 
 
 def store_address(given: str | None, endpoints: Sequence[Endpoint]) -> str:
@@ -62,28 +63,19 @@ def store_address(given: str | None, endpoints: Sequence[Endpoint]) -> str:
     return ""
 
 
-def is_ours(address: str) -> bool:
-    """Return whether this host can listen on this literal address."""
-    family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    try:
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.bind((address, 0))
-    except OSError:
-        return False
-    return True
-
-
 def addresses(endpoint: Endpoint) -> tuple[Endpoint, ...]:
     """Return one endpoint for each literal address of the host name, or the endpoint itself if there is at most one. A
     name of this host itself stays a name. Blocks."""
-    if is_loopback(endpoint.host):
-        return (endpoint,)
+    literal = () if is_loopback(endpoint.host) else literal_endpoints(endpoint)
+    return literal if len(literal) > 1 else (endpoint,)
+
+
+def literal_endpoints(endpoint: Endpoint) -> tuple[Endpoint, ...]:
+    """Return one endpoint for each literal address of the host name, or the endpoint itself if it has none. Blocks."""
     try:
-        found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+        return tuple(Endpoint(address, endpoint.port) for address in look_up(endpoint.host))
     except OSError:
         return (endpoint,)  # the connection attempt will report the error
-    literal = tuple(dict.fromkeys(Endpoint(str(remote[0]), endpoint.port) for *_, remote in found))
-    return literal if len(literal) > 1 else (endpoint,)
 
 
 def _towards(family: int, remote: tuple[object, ...]) -> str:

@@ -8,7 +8,6 @@ the process of torchrun must not have it.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import secrets
 from collections.abc import Mapping, MutableMapping
@@ -16,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from rdzv.net.own_certificate import CERT as CERT
 from rendezvousd.common.text_files import plain_pem, read_ascii
-from rendezvousd.common.token_lines import fields_of, has_header, names_certificates, worker_proof
+from rendezvousd.common.token_lines import WORKER, fields_of, has_header, key_id, names_certificates, worker_proof
 
 if TYPE_CHECKING:
     import ssl
@@ -28,7 +27,6 @@ TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file o
 CA, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_KEY"
 # The keys of --rdzv-conf that set them.
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
-WORKER = "worker"
 
 
 class CredentialsError(OSError):
@@ -81,9 +79,7 @@ def worker_token(run_id: str, environ: Mapping[str, str] = os.environ) -> str:
     secret = token(environ)
     if not secret or secret.startswith(f"{WORKER}."):
         return secret
-    key_id = hashlib.sha256(b"id" + secret.encode()).hexdigest()[:16]
-    proof = worker_proof(secret, run_id)
-    return f"{WORKER}.{key_id}.{proof}"
+    return f"{WORKER}.{key_id(secret)}.{worker_proof(secret, run_id)}"
 
 
 def for_workers(run_id: str, environ: Mapping[str, str], token_file: str = "") -> dict[str, str]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-import socket
 from typing import Any
 
 import grpc
 
+from rdzv.net.address import literal_endpoints
 from rdzv.net.arbiters import Etcd
 from rdzv.net.channels import OPTIONS
 from rdzv.net.endpoints import Endpoint, grpc_target
@@ -40,7 +40,7 @@ class EtcdReader:
     def _call(self, method: str, request: Any) -> bytes:
         """Return the reply of the first member that answers at any of its addresses."""
         errors = {}
-        targets = [(member, address) for member in self._etcd.members for address in _addresses(member)]
+        targets = [(member, address) for member in self._etcd.members for address in literal_endpoints(member)]
         random.shuffle(targets)
         for member, address in sorted(targets, key=lambda it: it[1] != self._answered):
             try:
@@ -82,14 +82,6 @@ def _password(path: str) -> str:
         return read_text(path).strip()
     except UnicodeDecodeError:
         raise OSError(f"password_file of etcd, {path}: expected text in UTF-8") from None
-
-
-def _addresses(member: Endpoint) -> list[Endpoint]:
-    try:
-        found = socket.getaddrinfo(member.host, member.port, type=socket.SOCK_STREAM)
-    except OSError:
-        return [member]  # the connection attempt reports the error
-    return list(dict.fromkeys(Endpoint(str(remote[0]), member.port) for *_, remote in found))
 
 
 def _text(error: Any) -> str:

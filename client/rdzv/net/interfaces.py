@@ -12,7 +12,8 @@ import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
 
-from rdzv.net.address import is_ours, outward_address
+from rdzv.net.address import outward_address
+from rendezvousd.common.addresses import is_ours, look_up
 
 # Variables that set the interface of each library.
 VARIABLES = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
@@ -46,8 +47,7 @@ def leads_to_loopback(addresses: Iterable[str], is_ours: Callable[[str], bool]) 
 def interface_of(address: str) -> str:
     """Return the name of the interface with this address, a literal IP or a name; empty: none, or loopback. Blocks."""
     try:
-        literal = socket.getaddrinfo(address, None, type=socket.SOCK_STREAM)[0][4][0]
-        wanted = ipaddress.ip_address(str(literal).partition("%")[0])
+        wanted = ipaddress.ip_address(look_up(address)[0].partition("%")[0])
         if wanted.is_loopback:
             return ""
         index = next((i for i, packed in _interface_addresses() if packed == wanted.packed), None)
@@ -61,8 +61,7 @@ def host_address() -> str:
     first interface. Empty: it has only loopback. Blocks."""
     candidates: list[str] = []
     with contextlib.suppress(OSError):
-        named = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
-        candidates += [str(it[4][0]) for it in sorted(named, key=lambda it: it[0] != socket.AF_INET)]
+        candidates += sorted(look_up(socket.gethostname()), key=lambda it: ":" in it)  # IPv4 first
     candidates += filter(None, [outward_address()])
     with contextlib.suppress(OSError, ValueError, struct.error):
         candidates += [
@@ -77,10 +76,9 @@ def host_address() -> str:
 
 def _name_leads_to_loopback() -> bool:
     try:
-        found = socket.getaddrinfo(socket.gethostname(), None, type=socket.SOCK_STREAM)
+        return leads_to_loopback(look_up(socket.gethostname()), is_ours)
     except OSError:
-        found = []
-    return leads_to_loopback([str(it[4][0]) for it in found], is_ours)
+        return leads_to_loopback((), is_ours)
 
 
 def _interface_addresses() -> list[tuple[int, bytes]]:

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 import socket
 
-from rdzv.net.address import is_ours
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
+from rendezvousd.common.addresses import is_ours
 
 REACH_S = 5.0  # to reach the round's bootstrap store; it listens before its address is sent
 REACH_ONCE_S = 2.0

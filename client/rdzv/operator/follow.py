@@ -19,10 +19,11 @@ from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.node_table import node_table
 from rdzv.operator.printer import STYLES, Printer, fitted
 from rdzv.operator.records import Event, Job
-from rdzv.operator.safe_text import one_line, paragraph
+from rdzv.operator.safe_text import paragraph
 from rdzv.operator.show import get_job, not_found, read_events, summary
 from rdzv.operator.topics import Topic
 from rendezvousd.common.hints import job_tag
+from rendezvousd.common.text import one_line
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 POLL_S = 0.5

@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 
-from rdzv.operator.safe_text import one_line, paragraph
+from rdzv.operator.safe_text import paragraph
+from rendezvousd.common.text import one_line
 
 STYLES = {
     "running": "green",

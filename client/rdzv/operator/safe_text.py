@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import shlex
 
-
-def one_line(text: str) -> str:
-    """Escape line ends and other control characters."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+from rendezvousd.common.text import one_line
 
 
 def paragraph(text: str) -> str:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Callable, Coroutine, Sequence
-from types import SimpleNamespace
 from typing import Any
 
 from rdzv.net.endpoints import Endpoint
@@ -118,10 +116,6 @@ def _listener(endpoint: Endpoint) -> Listener:
     return Listener.SILENT if server.process.paused else Listener.GRPC
 
 
-def _getaddrinfo(host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
-    return [(None, None, None, None, (host, port))]
-
-
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.node.hosting import host_rule, hosting
@@ -129,7 +123,7 @@ def patches() -> list[tuple[Any, str, Any]]:
 
     return [
         (host_rule, "run_blocking", run_blocking),
-        (host_rule, "socket", SimpleNamespace(getaddrinfo=_getaddrinfo, SOCK_STREAM=socket.SOCK_STREAM)),
+        (host_rule, "look_up", lambda host: [host]),
         (host_rule, "is_ours", lambda address: address == current_node().name),
         (host_rule, "listener", _listener),
         (hosting, "may_have_moved", lambda *_: False),  # simulated hosts keep their addresses

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from rdzv.net import credentials
 from rdzv.node.cli.arguments import UsageError
+from rendezvousd.common.token_lines import WORKER
 
 if TYPE_CHECKING:
     from rdzv.node.cli.options import Options
@@ -47,7 +48,7 @@ def leave_outer_job(environ: MutableMapping[str, str]) -> str:
     names = [name for group in _OF_JOB if _checksum(group, environ) in inherited for name in group]
     for name in (credentials.TOKEN, credentials.TOKEN_FILE):
         with contextlib.suppress(credentials.CredentialsError):  # the first connection reports it
-            if credentials.token({name: environ.get(name, "")}).startswith(f"{credentials.WORKER}."):
+            if credentials.token({name: environ.get(name, "")}).startswith(f"{WORKER}."):
                 names.append(name)
     for name in names:
         environ.pop(name, None)

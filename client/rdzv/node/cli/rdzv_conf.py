@@ -10,7 +10,7 @@ from typing import Any, Literal, get_args
 from rdzv.node.cli import legacy
 from rdzv.node.cli.values import as_file, as_name, as_port_range
 from rendezvousd.common.command_line import closest
-from rendezvousd.common.values import SECONDS_MAX, boolean, choice, number, whole
+from rendezvousd.common.values import LEASE_INTERVALS_MIN, SECONDS_MAX, boolean, choice, number, whole
 
 CREDENTIALS = ("token_file", "tls_ca", "tls_cert", "tls_key")  # as in net/credentials.py, which needs gRPC
 
@@ -26,8 +26,6 @@ QUIET_BOUND_S = 30.0
 # Defaults of torchrun's c10d backend, for users who give only one of the two.
 _TORCH_KEEP_ALIVE_S = 5.0
 _TORCH_KEEP_ALIVE_ATTEMPTS = 3
-# A shorter lease would end after one late message.
-_LEASE_HEARTBEATS_MIN = 2
 # The daemon uses a fifth of a lease as the heartbeat interval.
 _LEASE_HEARTBEATS = 5
 # The daemon's join timeout, which applies until a daemon is reached. It is torchrun's default too.
@@ -120,6 +118,7 @@ _ROWS = (
     Key("trust_folder", "trusts_folder", boolean, "1: accept a folder on any file system"),
 )
 KEYS = {key.name: key for key in _ROWS}
+_DELAY_LIMITS = ((KEYS["last_call_timeout"], KEYS["last_call_max"]), (KEYS["growth_delay"], KEYS["growth_delay_max"]))
 
 # torchrun's keys that describe its file or etcd, and why each has no effect at a daemon. They have one at some other
 # endpoints, so `NodeOptions.notes` decides.
@@ -199,9 +198,9 @@ def _assemble(values: Mapping[str, Any], torch_store: Mapping[str, str], notes: 
             raise ValueError(f"{ours}={values[ours]} and {torchs}={values[torchs]} mean the same: give one")
     fields = {key.field: values[key.name] for key in reversed(_ROWS) if key.field and key.name in values}
     fields["heartbeat_s"], fields["lease_s"] = _liveness(values, notes)
-    for delay, limit in (("last_call_s", "last_call_max_s"), ("growth_delay_s", "growth_delay_max_s")):
-        if delay in fields:  # the default limit must not shorten the delay
-            fields.setdefault(limit, max(fields[delay], QUIET_BOUND_S))
+    for delay, limit in _DELAY_LIMITS:
+        if delay.field in fields:  # the default limit must not shorten the delay
+            fields.setdefault(limit.field, max(fields[delay.field], QUIET_BOUND_S))
     credentials = {name: values[name] for name in CREDENTIALS if name in values}
     return RdzvConf(**fields, credentials=credentials, torch_store=torch_store, notes=tuple(notes))
 
@@ -214,13 +213,13 @@ def _liveness(values: Mapping[str, Any], notes: list[str]) -> tuple[float | None
     lease: float | None = values.get("lease")
     if lease is None and (interval is not None or attempts is not None):
         count = attempts or _TORCH_KEEP_ALIVE_ATTEMPTS
-        if count < _LEASE_HEARTBEATS_MIN:
+        if count < LEASE_INTERVALS_MIN:
             notes.append(
-                f"keep_alive_max_attempt={count} is taken as {_LEASE_HEARTBEATS_MIN}: a lease of one heartbeat would "
+                f"keep_alive_max_attempt={count} is taken as {LEASE_INTERVALS_MIN}: a lease of one heartbeat would "
                 "end after one late message"
             )
         # If only the number of attempts is given, torchrun multiplies it by its own default interval.
-        lease = (interval or heartbeat or _TORCH_KEEP_ALIVE_S) * max(count, _LEASE_HEARTBEATS_MIN)
+        lease = (interval or heartbeat or _TORCH_KEEP_ALIVE_S) * max(count, LEASE_INTERVALS_MIN)
     if lease is not None and heartbeat is None and lease < _LEASE_HEARTBEATS:
         heartbeat = lease / _LEASE_HEARTBEATS  # the default of 1 s would be too long for this lease
     return heartbeat, lease
@@ -229,20 +228,12 @@ def _liveness(values: Mapping[str, Any], notes: list[str]) -> tuple[float | None
 def _check(conf: RdzvConf) -> RdzvConf:
     if conf.leader_ttl_s is not None and not 0.5 <= conf.leader_ttl_s <= 3600:
         raise ValueError(f"leader_ttl={conf.leader_ttl_s:g}: expected 0.5 to 3600 seconds")
-    if conf.last_call_s is not None and conf.last_call_max_s is not None and conf.last_call_s > conf.last_call_max_s:
-        raise ValueError(
-            f"last_call_max={conf.last_call_max_s:g} is below last_call_timeout={conf.last_call_s:g}: raise it"
-        )
-    if (
-        conf.growth_delay_s is not None
-        and conf.growth_delay_max_s is not None
-        and conf.growth_delay_s > conf.growth_delay_max_s
-    ):
-        raise ValueError(
-            f"growth_delay_max={conf.growth_delay_max_s:g} is below growth_delay={conf.growth_delay_s:g}: raise it"
-        )
+    for delay, limit in _DELAY_LIMITS:
+        delay_s, limit_s = getattr(conf, delay.field), getattr(conf, limit.field)
+        if delay_s is not None and delay_s > limit_s:
+            raise ValueError(f"{limit.name}={limit_s:g} is below {delay.name}={delay_s:g}: raise it")
     if conf.lease_s is not None:
-        shortest = _LEASE_HEARTBEATS_MIN * (conf.heartbeat_s or 1.0)
+        shortest = LEASE_INTERVALS_MIN * (conf.heartbeat_s or 1.0)
         if conf.lease_s < shortest:
             raise ValueError(f"lease={conf.lease_s:g} is below two heartbeats: expected at least {shortest:g}")
         if conf.lease_s > SECONDS_MAX:

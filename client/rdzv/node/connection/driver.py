@@ -16,7 +16,6 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
-from rdzv.net.address import is_ours
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
@@ -25,6 +24,7 @@ from rdzv.node.agent import step as agents
 from rdzv.node.agent.model import NodeReport
 from rdzv.node.processes.ports import StoreError
 from rendezvousd.common import aio
+from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.clock import boottime
 
 WorkerOrder: TypeAlias = (

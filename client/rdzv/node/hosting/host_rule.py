@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rdzv.net import credentials
-from rdzv.net.address import is_ours
 from rdzv.net.endpoints import Endpoint, is_loopback
 from rdzv.net.listener import Listener, listener
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.connection.tls_check import find_tls_problem
+from rendezvousd.common.addresses import is_ours, look_up
 
 LOOK_S = 0.1
 LOOK_MAX_S = 30.0  # a name server may be slow, and several addresses may not respond
@@ -136,8 +136,7 @@ def _listener(endpoint: Endpoint) -> Listener:
 
 
 def _resolve(endpoint: Endpoint) -> _Name:
-    found = socket.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
-    addresses = dict.fromkeys(str(remote[0]) for *_, remote in found)
+    addresses = look_up(endpoint.host)
     ours = tuple(address for address in addresses if is_ours(address))
     others = (address for address in addresses if address not in ours and not is_loopback(address))
     return _Name(ours, tuple(others))

@@ -46,9 +46,6 @@ CLOSE_S = 7.0
 CLEAR_S = 5.0
 CLEAR_TICK_S = 0.01
 
-_PR_SET_CHILD_SUBREAPER = 36
-_PR_GET_CHILD_SUBREAPER = 37
-
 
 class SpawnError(Exception):
     """There is no spawner, or it could not start a helper. The text is for users."""
@@ -241,11 +238,10 @@ def become_subreaper(yes: bool) -> bool:
     """Set whether this process adopts its orphaned descendants, and return the previous setting. Raises SpawnError."""
     if sys.platform != "linux":
         raise SpawnError("rdzvrun needs Linux")
-    prctl = ctypes.CDLL(None, use_errno=True).prctl
+    from rdzv.bare.prctl import GET_CHILD_SUBREAPER, SET_CHILD_SUBREAPER, prctl  # its import fails on other systems
+
     before = ctypes.c_int()
-    if prctl(_PR_GET_CHILD_SUBREAPER, ctypes.byref(before), 0, 0, 0) or prctl(
-        _PR_SET_CHILD_SUBREAPER, ctypes.c_ulong(yes), 0, 0, 0
-    ):
+    if not (prctl(GET_CHILD_SUBREAPER, ctypes.byref(before)) and prctl(SET_CHILD_SUBREAPER, ctypes.c_ulong(yes))):
         raise SpawnError(
             f"prctl(PR_SET_CHILD_SUBREAPER): {os.strerror(ctypes.get_errno())}; does a seccomp profile forbid it?"
         )
