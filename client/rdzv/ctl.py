@@ -14,32 +14,6 @@ from rdzv.net.own_certificate import certificate_warnings
 from rdzv.operator.command_line import parse
 from rdzv.operator.failures import ExitCode, Failure
 
-# The module of each command in rdzv.operator.
-HOMES = {
-    "jobs": "show",
-    "status": "show",
-    "nodes": "show",
-    "why": "show",
-    "goodput": "show",
-    "daemon": "show",
-    "events": "follow",
-    "watch": "follow",
-    "wait": "follow",
-    "restart": "steer",
-    "close": "steer",
-    "remove": "steer",
-    "drain": "steer",
-    "scale": "steer",
-    "set": "steer",
-    "cordon": "steer",
-    "token": "tokens",
-    "uncordon": "steer",
-    "store": "job_store",
-    "diagnose": "archive",
-    "startup": "startup",
-    "stacks": "stacks",
-}
-
 
 def main() -> int:
     """Run the command that was typed, and return its exit code."""
@@ -67,9 +41,8 @@ def _run(options: Any) -> int:
     from rdzv.operator.client import Client
     from rdzv.operator.printer import Printer
 
-    command: Callable[..., ExitCode | None] = getattr(
-        import_module(f"rdzv.operator.{HOMES[options.command]}"), options.command
-    )
+    module, _, function = options.run.partition(".")
+    command: Callable[..., ExitCode | None] = getattr(import_module(f"rdzv.operator.{module}"), function)
     client = Client(options.endpoints, getattr(options, "job", None) or "", may_be_node=options.command == "why")
     try:
         return command(client, options, Printer(options.format)) or ExitCode.DONE

@@ -12,7 +12,7 @@ import pytest
 
 import rdzv
 from rdzv.node.cli.rdzv_conf import KEYS
-from rdzv.operator.command_line import options as operator_options
+from rdzv.operator import command_line
 from rendezvousd import legacy
 from tests.chaos import sandbox
 from tests.docs import fragments, reference, stories
@@ -129,11 +129,13 @@ def test_every_option_that_is_named_exists() -> None:
     from torch.distributed.run import get_args_parser
 
     known = {*OTHERS, *legacy.OPTIONS}
-    for parser in (get_args_parser(), launch_command_parser()):  # as programs, each would import torch again
+    ctl = command_line.parser()
+    commands = next(it.choices for it in ctl._actions if it.dest == "command")
+    # as programs, the first two would import torch again
+    for parser in (get_args_parser(), launch_command_parser(), ctl, *commands.values()):
         known |= _listed(parser.format_help())
     for command in PROGRAMS:
         known |= _options(command)
-    known |= {option.removeprefix("--") for option in operator_options()}
     for page in PAGES:
         named = {option.replace("_", "-") for option in OPTION.findall((ROOT / page).read_text())}
         unknown = {name for name in named if not any(option.startswith(name) for option in known)}  # may be shortened

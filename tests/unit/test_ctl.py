@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
-from rdzv import ctl
 from rdzv.net.endpoints import Endpoint
 from rdzv.operator import follow, records
 from rdzv.operator.client import Answer, no_leader
-from rdzv.operator.command_line import parse
+from rdzv.operator.command_line import parse, parser
 from rdzv.operator.durations import duration, parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rdzv.operator.printer import Printer, fitted
@@ -92,14 +92,22 @@ def test_the_endpoint_comes_from_the_option_or_a_variable() -> None:
         assert [str(endpoint) for endpoint in parse(arguments, environ).endpoints] == wanted
 
 
+COMMANDS = next(it.choices for it in parser()._actions if it.dest == "command")
+
+
 @pytest.mark.parametrize("shell", ["bash", "zsh"])
 def test_the_shell_completes_commands_and_names(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         parse(["--print-completion", shell], {})
     assert caught.value.code in (0, None)
     script = capsys.readouterr().out
-    assert all(command in script for command in ctl.HOMES)
+    assert all(command in script for command in COMMANDS)
     assert "_rdzvctl_jobs" in script
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+def test_each_command_names_a_function(command: str) -> None:
+    assert callable(resolve_name(f"rdzv.operator.{COMMANDS[command].get_default('run')}"))
 
 
 def test_a_table_fits_a_terminal_of_80_columns() -> None:

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 from rdzv.net.arbiters import parse_place
 from rdzv.operator.durations import parse_duration
 from rdzv.operator.failures import ExitCode, Failure
 from rendezvousd.common.command_line import ArgumentParser, closest
+
+_Add = Callable[..., argparse.ArgumentParser]  # `_add` without its first argument
 
 VARIABLES = ("RENDEZVOUSD_ENDPOINT", "PET_RDZV_ENDPOINT")
 DEFAULT_ENDPOINT = "localhost"
@@ -99,24 +102,9 @@ def parser() -> argparse.ArgumentParser:
         "--print-completion", action=_PrintCompletion, choices=("bash", "zsh"), help="print a script for the shell"
     )
     commands = top.add_subparsers(dest="command", metavar="COMMAND", required=True, parser_class=_Parser)
-    _add_views(commands)
-    _add_waits(commands)
-    _add_changes(commands)
-    _add_tokens(commands)
-    _add_files(commands)
+    for add_group in (_add_views, _add_waits, _add_changes, _add_tokens, _add_files):
+        add_group(partial(_add, commands))
     return top
-
-
-def options() -> set[str]:
-    """Return the options of all commands, as "--endpoint"."""
-    found: set[str] = set()
-    parsers = [parser()]
-    while parsers:
-        for action in parsers.pop()._actions:
-            found.update(action.option_strings)
-            if isinstance(action, argparse._SubParsersAction):
-                parsers.extend(action.choices.values())
-    return found
 
 
 def _common() -> argparse.ArgumentParser:
@@ -129,10 +117,12 @@ def _common() -> argparse.ArgumentParser:
     return common
 
 
-def _add(commands: Any, name: str, text: str, *, formats: Sequence[str] = FORMATS) -> argparse.ArgumentParser:
+def _add(commands: Any, name: str, run: str, text: str, *, formats: Sequence[str] = FORMATS) -> argparse.ArgumentParser:
+    """Add a command. `run` names its module and function in this package, which `rdzv.ctl` imports when it is used."""
     command: argparse.ArgumentParser = commands.add_parser(
         name, help=text, description=f"{text[0].upper()}{text[1:]}.", parents=[_common()], allow_abbrev=False
     )
+    command.set_defaults(run=run)
     if formats:
         text = "format (table)" + ("; wide has more columns" if "wide" in formats else "")
         command.add_argument("-o", dest="format", choices=formats, default="table", help=text)
@@ -148,41 +138,41 @@ def _complete(argument: argparse.Action, names: Mapping[str, str]) -> None:
     argument.complete = names  # type: ignore[attr-defined]  # shtab reads it
 
 
-def _add_views(commands: Any) -> None:
-    _add(commands, "jobs", "list the jobs")
-    _job(_add(commands, "status", "show a job with its nodes"))
-    nodes = _add(commands, "nodes", "list the nodes of a job, or of all jobs")
+def _add_views(add: _Add) -> None:
+    add("jobs", "show.jobs", "list the jobs")
+    _job(add("status", "show.status", "show a job with its nodes"))
+    nodes = add("nodes", "show.nodes", "list the nodes of a job, or of all jobs")
     _complete(nodes.add_argument("job", metavar="JOB", nargs="?", help="id of the job (all)"), JOBS)
-    why = _add(commands, "why", "explain the state of a job or a node, and what to do", formats=NO_NAMES)
+    why = add("why", "show.why", "explain the state of a job or a node, and what to do", formats=NO_NAMES)
     text = "id of a job, or name of a node; not needed if only one job is in trouble"
     _complete(why.add_argument("job", metavar="JOB|NODE", nargs="?", help=text), JOBS)
-    _job(_add(commands, "goodput", "show where the time of a job has gone", formats=NO_NAMES))
+    _job(add("goodput", "show.goodput", "show where the time of a job has gone", formats=NO_NAMES))
     text = "show where the last restart has spent its time, and what is not preloaded"
-    _job(_add(commands, "startup", text, formats=NO_NAMES))
-    stacks = _add(commands, "stacks", "show what the workers of a job do at this moment", formats=())
+    _job(add("startup", "startup.startup", text, formats=NO_NAMES))
+    stacks = add("stacks", "stacks.stacks", "show what the workers of a job do at this moment", formats=())
     _job(stacks, needed=True)
     stacks.add_argument("rank", metavar="RANK", nargs="?", type=int, help="only this rank")
-    _add(commands, "daemon", "show the daemons and the health of their backend")
+    add("daemon", "show.daemon", "show the daemons and the health of their backend")
 
 
-def _add_files(commands: Any) -> None:
-    store = _add(commands, "store", "list, read or change the store of a job")
+def _add_files(add: _Add) -> None:
+    store = add("store", "job_store.store", "list, read or change the store of a job")
     _job(store, needed=True)
     store.add_argument("action", choices=("ls", "get", "set", "rm"), help="list, read, write or remove")
     store.add_argument("key", metavar="KEY", nargs="?", help="for ls: list only the keys that begin with this")
     store.add_argument("value", metavar="VALUE", nargs="?", help="for set; -: read it from the input")
-    diagnose = _add(commands, "diagnose", "write a file for a bug report, without secrets", formats=())
+    diagnose = add("diagnose", "archive.diagnose", "write a file for a bug report, without secrets", formats=())
     _job(diagnose)
     diagnose.add_argument("-o", dest="file", metavar="FILE.tar.gz", help="the file (JOB.tar.gz)")
 
 
-def _add_waits(commands: Any) -> None:
-    events = _add(commands, "events", "show what happened to a job, or to all jobs", formats=NO_NAMES)
+def _add_waits(add: _Add) -> None:
+    events = add("events", "follow.events", "show what happened to a job, or to all jobs", formats=NO_NAMES)
     _complete(events.add_argument("job", metavar="JOB", nargs="?", help="id of the job (all)"), JOBS)
     events.add_argument("--follow", "-f", action="store_true", help="print new events as they happen")
     events.add_argument("--since", metavar="TIME", type=_duration, help="only the last 90s, 10min, 2h, ...")
-    _job(_add(commands, "watch", "show a job on the full screen until Ctrl-C", formats=()))
-    wait = _add(commands, "wait", "wait for a state of a job", formats=())
+    _job(add("watch", "follow.watch", "show a job on the full screen until Ctrl-C", formats=()))
+    wait = add("wait", "follow.wait", "wait for a state of a job", formats=())
     _job(wait, needed=True)
     wait.add_argument(
         "--for",
@@ -195,20 +185,22 @@ def _add_waits(commands: Any) -> None:
     wait.add_argument("--timeout", metavar="TIME", type=_duration, help="give up after this time (no limit)")
 
 
-def _add_changes(commands: Any) -> None:
-    restart = _add(commands, "restart", "stop all workers of a job and start them again; uses no restart", formats=())
-    close = _add(commands, "close", "end a job on all its nodes", formats=())
+def _add_changes(add: _Add) -> None:
+    restart = add(
+        "restart", "steer.restart", "stop all workers of a job and start them again; uses no restart", formats=()
+    )
+    close = add("close", "steer.close", "end a job on all its nodes", formats=())
     close.add_argument("--success", action="store_true", help="the nodes exit with 0")
-    remove = _add(commands, "remove", "remove a node from its job; its launcher exits", formats=())
-    drain = _add(commands, "drain", "take a node out of its job; its launcher exits with 93", formats=())
+    remove = add("remove", "steer.remove", "remove a node from its job; its launcher exits", formats=())
+    drain = add("drain", "steer.remove", "take a node out of its job; its launcher exits with 93", formats=())
     for command in (remove, drain):
         _complete(command.add_argument("node", metavar="NODE", help="name of the node"), NODES)
         _complete(command.add_argument("--job", metavar="JOB", help="its job, if several have such a node"), JOBS)
-    scale = _add(commands, "scale", "change the number of nodes of a job", formats=())
+    scale = add("scale", "steer.scale", "change the number of nodes of a job", formats=())
     for command, default in ((restart, 0.0), (drain, DRAIN_GRACE_S), (scale, 0.0)):
         text = f"how long workers may save their state first, if they call rdzv.should_stop() ({default:g})"
         command.add_argument("--grace", metavar="TIME", type=_duration, default=default, help=text)
-    option = _add(commands, "set", "change an option of a job while it runs", formats=())
+    option = add("set", "steer.set_option", "change an option of a job while it runs", formats=())
     for command in (restart, close, scale, option):
         _job(command, needed=True)
     text = "as --nnodes; too many nodes become spares; ends a --target"
@@ -217,18 +209,18 @@ def _add_changes(commands: Any) -> None:
     scale.add_argument("--target", metavar="N", type=_target, help=text)
     text = "worker failures that the job survives, with those already used"
     option.add_argument("setting", metavar="max_restarts=N", type=_max_restarts, help=text)
-    cordon = _add(commands, "cordon", "refuse new launchers on a host, or list such hosts", formats=())
+    cordon = add("cordon", "steer.cordon", "refuse new launchers on a host, or list such hosts", formats=())
     cordon.add_argument("host", metavar="HOST", nargs="?", help="host name, as in the output of hostname")
     cordon.add_argument("--reason", metavar="TEXT", default="", help="shown to the launchers")
-    uncordon = _add(commands, "uncordon", "accept launchers on a host again", formats=())
+    uncordon = add("uncordon", "steer.cordon", "accept launchers on a host again", formats=())
     uncordon.add_argument("host", metavar="HOST", help="host name, as `rdzvctl cordon` lists it")
     for command in (restart, close, remove, drain, scale, option):
         command.add_argument("--reason", metavar="TEXT", default="", help="shown to the nodes and in the events")
         command.add_argument("--yes", "-y", action="store_true", help="do not ask")
 
 
-def _add_tokens(commands: Any) -> None:
-    token = _add(commands, "token", "create, list or revoke tokens in a file of a daemon on this host", formats=())
+def _add_tokens(add: _Add) -> None:
+    token = add("token", "tokens.token", "create, list or revoke tokens in a file of a daemon on this host", formats=())
     token.add_argument("action", choices=("create", "list", "revoke"), help="what to do")
     token.add_argument("name", metavar="NAME", nargs="?", help="name of the token")
     token.add_argument("--roles", default="node", metavar="ROLE,...", help="node, operator, reader (node)")

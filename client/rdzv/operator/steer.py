@@ -53,9 +53,6 @@ def remove(client: Client, options: Namespace, printer: Printer) -> None:
         printer.text(f"{options.node} is removed from {jobs[0].id}. Its launcher stops the workers and exits.")
 
 
-drain = remove
-
-
 def scale(client: Client, options: Namespace, printer: Printer) -> None:
     target = options.target
     if options.nodes is None and target is None:
@@ -89,9 +86,6 @@ def set_option(client: Client, options: Namespace, printer: Printer) -> None:
     printer.text(f"{job.id} survives {count} worker failures in all from now on.")
 
 
-set = set_option  # noqa: A001  # the name of the command
-
-
 def cordon(client: Client, options: Namespace, printer: Printer) -> None:
     lift = options.command == "uncordon"
     request = pb.CordonRequest(host=options.host or "", lift=lift, reason="" if lift else _reason(options))
@@ -108,9 +102,6 @@ def cordon(client: Client, options: Namespace, printer: Printer) -> None:
         printer.text(f"{host}: {why}")
     if not reply.hosts:
         printer.text("No host is cordoned.")
-
-
-uncordon = cordon
 
 
 def _has(nodes: list[Node], name: str) -> bool:
