@@ -29,7 +29,7 @@ from rdzv.node.hosting.moving import Meeting
 from rdzv.node.processes.ports import StoreError
 from rdzv.node.processes.scratch import Scratch
 from rdzv.torch_agent.bootstrap import Stores
-from rdzv.torch_agent.session_process import SessionProcess
+from rdzv.torch_agent.session_process import Member, SessionProcess
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import WorkerGroupPhase
 
@@ -65,18 +65,8 @@ class TorchNode(NodeDriver):
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
         node_uid = uuid.uuid4().hex
-        connect = partial(
-            SessionProcess,
-            options.endpoints,
-            identity(options, node_uid),
-            began_at=time.monotonic(),
-            local_addr=options.local_addr,
-            retry_max_s=options.rdzv_conf.retry_max_s,
-            host=host_plan(options),
-            meeting=meeting,
-            on_later_round=self._left_out,
-            on_host=self._host_reported,
-        )
+        member = Member(options, identity(options, node_uid), time.monotonic(), host_plan(options), meeting)
+        connect = partial(SessionProcess, member, on_later_round=self._left_out, on_host=self._host_reported)
         config = agent_config(options, node_uid, options.endpoints)
         self._begin(config, connect, partial(store_address, options.local_addr, options.endpoints))
 

@@ -25,9 +25,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rdzv.net.channels import RESOLVER
-from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent.model import DesiredState, NodeReport
+from rdzv.node.cli.node_options import NodeOptions
 from rdzv.node.connection.convert import Identity, with_own_run_id
 from rdzv.node.hosting.host import Host, make_host
 from rdzv.node.hosting.host_rule import CannotHost
@@ -48,17 +48,13 @@ _CODE = "import sys; sys.path[:] = sys.argv[3:]; from rdzv.torch_agent.session_p
 
 
 @dataclass(frozen=True, slots=True)
-class _Start:
-    """The arguments for the Session in the other process (see rdzv.node.connection.session.Session)."""
+class Member:
+    """The node that the other process connects to a daemon, and may host one for."""
 
-    endpoints: tuple[Endpoint, ...]
+    options: NodeOptions
     identity: Identity
-    report: NodeReport
     began_at: float
-    local_addr: str | None
-    retry_max_s: float | None
-    streams_before: int
-    host: HostPlan | None
+    host: HostPlan | None  # when this node hosts the daemon
     meeting: Meeting | None
 
 
@@ -67,24 +63,17 @@ class SessionProcess:
 
     def __init__(
         self,
-        endpoints: Sequence[Endpoint],
-        identity: Identity,
+        member: Member,
         report: NodeReport,
         *,
-        began_at: float,
         on_desired_state: Callable[[DesiredState], None],
         on_away: Callable[[str], None],
         on_refused: Callable[[str], None],
         on_host: Callable[[str, str], None],
-        host: HostPlan | None = None,
-        meeting: Meeting | None = None,
-        on_later_round: Callable[[int], None] = lambda _: None,
-        local_addr: str | None = None,
-        retry_max_s: float | None = None,
+        on_later_round: Callable[[int], None],
     ) -> None:
-        """`host`: when this node hosts the daemon. `on_host` is called with what happens to it: "news", "warning" or
-        "cannot_host", and a text."""
-        self._start = _Start(tuple(endpoints), identity, report, began_at, local_addr, retry_max_s, 0, host, meeting)
+        """`on_host` is called with what happens to a hosted daemon: "news", "warning" or "cannot_host", and a text."""
+        self._member = member
         self._on_host, self._on_later_round = on_host, on_later_round
         self._environ = dict(os.environ)  # before the variables of workers are set, which have another token
         self._report = report
@@ -131,7 +120,7 @@ class SessionProcess:
         process, ours = _spawn(self._environ)
         try:
             reader, self._writer = await asyncio.open_connection(sock=ours)
-            self._post("start", replace(self._start, report=self._report, streams_before=streams_before))
+            self._post("start", self._member, self._report, streams_before)
             while (message := await _read(reader)) is not None:
                 match message:
                     case ("desired_state", desired_state):
@@ -157,13 +146,13 @@ class SessionProcess:
 
     def _keep_run_id(self, run_id: str) -> None:
         """Let the next process continue under the command's own run id, if this one has changed to it."""
-        if run_id and run_id == self._start.identity.spec.command.own_run_id:
-            self._start = replace(self._start, identity=with_own_run_id(self._start.identity))
+        if run_id and run_id == self._member.identity.spec.command.own_run_id:
+            self._member = replace(self._member, identity=with_own_run_id(self._member.identity))
 
     async def _end(self, process: subprocess.Popen[bytes]) -> None:
         """End the process. If it hosts the daemon, the other nodes receive their last messages before."""
         self._post("end")
-        if self._start.host is not None or self._start.meeting is not None:
+        if self._member.host is not None or self._member.meeting is not None:
             with contextlib.suppress(TimeoutError):
                 await run_blocking(process.wait, within_s=END_S)
         if self._writer is not None:
@@ -247,9 +236,10 @@ async def _serve_parent(sock: socket.socket) -> None:
     first = await _read(reader)
     if first is None:
         return
-    start: _Start = first[1]
+    member: Member
+    _, member, report, streams_before = first
     log, news = Warnings(partial(post, "warning")).put, partial(post, "news")
-    watch = watch_leader(start.meeting, partial(post, "later_round"))
+    watch = watch_leader(member.meeting, partial(post, "later_round"))
 
     def answered(desired_state: DesiredState) -> None:
         if host is not None:
@@ -257,20 +247,20 @@ async def _serve_parent(sock: socket.socket) -> None:
         post("desired_state", desired_state)
 
     session = Session(
-        start.endpoints,
-        start.identity,
-        start.report,
-        began_at=start.began_at,
+        member.options.endpoints,
+        member.identity,
+        report,
+        began_at=member.began_at,
         on_desired_state=answered,
         on_away=lambda text: post("away", text),
         on_refused=lambda text: post("refused", text),
-        local_addr=start.local_addr,
-        retry_max_s=start.retry_max_s,
-        streams_before=start.streams_before,
+        local_addr=member.options.local_addr,
+        retry_max_s=member.options.rdzv_conf.retry_max_s,
+        streams_before=streams_before,
         watch=watch,
     )
     running = [asyncio.create_task(session.run())]
-    host = make_host(start.host, start.meeting, watch, _start_daemon, log=log, news=news, serves=session.retry)
+    host = make_host(member.host, member.meeting, watch, _start_daemon, log=log, news=news, serves=session.retry)
     if host is not None:
         running.append(asyncio.create_task(_host(host, post)))
     await _execute(reader, session, running, post)

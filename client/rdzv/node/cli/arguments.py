@@ -23,6 +23,7 @@ class UsageError(OneLineError):
     """The command line is wrong. The text is one line with the problem, its reason and a remedy."""
 
 
+_FLAG = {"action": "store_const", "const": "1"}
 _NEGATIVE_NUMBER = re.compile(r"-\d+|-\d*\.\d+")
 
 
@@ -203,18 +204,8 @@ def parser() -> argparse.ArgumentParser:
         for argument in arguments:
             flags = [argument.short] if argument.short else []
             flags.append(f"--{argument.name}")
-            if argument.value is None:
-                group.add_argument(*flags, dest=argument.dest, action="store_const", const="1", help=argument.help)
-            else:
-                group.add_argument(*flags, dest=argument.dest, metavar=argument.value, help=argument.help)
-            for spelling in argument.spellings[1:]:
-                _add_silent(group, spelling, argument)
+            kind: dict[str, Any] = {"metavar": argument.value} if argument.value else _FLAG
+            group.add_argument(*flags, dest=argument.dest, help=argument.help, **kind)
+            for spelling in argument.spellings[1:]:  # with underscores, and without a line in the help
+                group.add_argument(spelling, dest=argument.dest, help=argparse.SUPPRESS, **kind)
     return parser
-
-
-def _add_silent(group: argparse._ArgumentGroup, spelling: str, argument: Argument) -> None:
-    """Add the spelling with underscores, without a line in the help."""
-    if argument.value is None:
-        group.add_argument(spelling, dest=argument.dest, action="store_const", const="1", help=argparse.SUPPRESS)
-    else:
-        group.add_argument(spelling, dest=argument.dest, help=argparse.SUPPRESS)

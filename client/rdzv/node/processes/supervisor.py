@@ -196,36 +196,28 @@ class Supervisor:
 
     def skip_grace(self) -> None:
         """End the grace of the current stop, if there is one."""
-        if self._spawner is not None:
-            self._spawner.link.post({"do": "skip_grace"})
+        self._post({"do": "skip_grace"})
 
     def signal(self, number: int, local_rank: int | None = None) -> None:
         """Send a signal to each worker that runs its program, or only to one local rank. Processes that workers started
         do not receive it."""
         for ident, child in self._children.items():
-            if (
-                self._spawner is not None
-                and isinstance(child, WorkerProcess)
-                and local_rank in (None, child.local_rank)
-            ):
-                self._spawner.link.post({"do": "signal", "signal": int(number), "id": ident})
+            if isinstance(child, WorkerProcess) and local_rank in (None, child.local_rank):
+                self._post({"do": "signal", "signal": int(number), "id": ident})
 
     def withdraw(self) -> None:
         """Cancel workers that still wait for the zygote. Their `spawn` fails."""
-        if self._spawner is not None:
-            self._spawner.link.post({"do": "withdraw"})
+        self._post({"do": "withdraw"})
 
     def learn_from_source(self) -> None:
         """Let the zygote learn the imports from the script's source, if no worker has run here."""
-        if self._spawner is not None:
-            self._spawner.link.post({"do": "read_source"})
+        self._post({"do": "read_source"})
 
     def fall_back(self, *, is_on: bool) -> None:
         """Start further workers without learned imports, or with them again."""
         if self._zygote_plan is not None:
             self._zygote_plan = replace(self._zygote_plan, falls_back=is_on)
-        if self._spawner is not None:
-            self._spawner.link.post({"do": "fall_back", "is_on": is_on})
+        self._post({"do": "fall_back", "is_on": is_on})
 
     def alive(self) -> int:
         """Return how many workers were ordered and have not ended."""
@@ -294,8 +286,7 @@ class Supervisor:
         for number, child in self._children.items():
             if isinstance(child, HelperProcess) and child.name == name:
                 child.ordered = True
-                if self._spawner is not None:
-                    self._spawner.link.post({"do": "end", "id": number})
+                self._post({"do": "end", "id": number})
                 await child.gone.wait()
                 return
 
@@ -368,6 +359,11 @@ class Supervisor:
         return left
 
     # ------------------------------------------------------------------------------------------------ the wire
+
+    def _post(self, body: Body) -> None:
+        """Send a message about the spawner's processes. Without a spawner there are none."""
+        if self._spawner is not None:
+            self._spawner.link.post(body)
 
     def _order(
         self,
