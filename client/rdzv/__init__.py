@@ -13,22 +13,20 @@ rdzv.StepSampler() the same samples in each step, for each number of workers
 rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
 rdzv.__version__   the version of the installed package
 
-Modules: store.py, worker.py, current.py, reporting.py and stopping.py have these names. run.py is `rdzvrun`, ctl.py
-`rdzvctl`, and torchrun.py the backend for `torchrun`. integrations/ has callbacks for trainers. All other folders are
-private:
+run.py is `rdzvrun`, ctl.py `rdzvctl`, and torchrun.py the backend for `torchrun`. integrations/ has callbacks for
+trainers. All other folders are private. docs/design.md has the processes that they run in:
 
-agent/        the launcher's decisions; pure
-daemon/       the connection of a node to the daemon
-launcher/     one node with its workers
-torch_agent/  one node whose workers belong to torchrun
-processes/    start, watch and stop processes
-output/       console lines, and the output of workers
-cli/          the command line
-operator/     the commands of rdzvctl
+node/         runs in rdzvrun: one node with its workers
+bare/         runs by path, with the standard library alone: keeper, spawner, zygote and store server
+torch_agent/  runs in torchrun: one node whose workers belong to torch's agent
+operator/     runs in rdzvctl
+net/          for all of them: addresses, connections, blocking calls
+
+These run in a worker, as the modules of the names above do:
+
 inprocess/    recovery inside the process
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
-net/          addresses, connections, blocking calls
 page/         the memory that a worker shares with its launcher
 secondary.py  which errors follow from the failure of another worker
 """
