@@ -46,6 +46,7 @@ class NodeOptions:
     host_daemon: Literal["auto", "always", "never"] = "auto"
     is_master_addr: bool = False  # the endpoint was given as the master's address, which is the host of node rank 0
     is_default_endpoint: bool = False  # the user has named no host, so the nodes meet on this one
+    master: Endpoint | None = None  # if standalone, where the workers must meet; None: on any free port
     local_addr: str | None = None
     shutdown_timeout_s: float = SHUTDOWN_TIMEOUT_S
     warnings: tuple[str, ...] = ()  # see `notes`
@@ -67,6 +68,11 @@ class NodeOptions:
     def place(self) -> Place:
         """Return where the daemon is found."""
         return self.arbiter or self.endpoints
+
+    @property
+    def standalone(self) -> bool:
+        """Return whether the daemon runs inside this launcher, for it alone."""
+        return not self.place
 
     @property
     def notes(self) -> tuple[str, ...]:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Literal
 
-from rdzv.net.endpoints import Endpoint
 from rdzv.node.agent import hardware
 from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
@@ -17,7 +16,7 @@ from rdzv.node.cli.command import Entry, working_directory
 from rdzv.node.cli.devices import DeviceError, count_devices, cpu_count, has_plugin_backends
 from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
-from rdzv.node.cli.rendezvous import ETCD_BACKENDS, find_rendezvous
+from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
@@ -40,8 +39,6 @@ class Options(NodeOptions):
     A row of `option_table` with a reader sets the field of its name. `parse` sets the others.
     """
 
-    standalone: bool = False  # the daemon runs inside this launcher
-    master: Endpoint | None = None  # if standalone, where the workers must meet; None: on any free port
     log_time: bool = False
     outcome_file: str | None = None
     module: bool = False
@@ -132,7 +129,8 @@ def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, An
 def _with_rendezvous(options: Options, line: CommandLine, environ: Mapping[str, str], notes: list[str]) -> Options:
     """Return the options with the job's name, its size, and where its nodes meet."""
     conf, on_daemon_loss = options.rdzv_conf, options.on_daemon_loss
-    found = find_rendezvous(line, environ, line.take("nnodes", (1, 1), as_nnodes), conf, notes)
+    least, most = line.take("nnodes", (1, 1), as_nnodes)
+    options = with_place(replace(options, min_nodes=least, max_nodes=most), line, environ, notes)
     backend = line.take("rdzv_backend", "rendezvousd", choice("rendezvousd", *_HOSTED_BACKENDS, *ETCD_BACKENDS))
     if conf.node_name is not None:
         notes.append("--rdzv-conf: node_name is deprecated here: use --node-name")
@@ -145,22 +143,13 @@ def _with_rendezvous(options: Options, line: CommandLine, environ: Mapping[str, 
             f"--rdzv-conf: retry_max={conf.retry_max_s:g} and --on-daemon-loss=stop: the workers' lease could end in "
             f"this pause; expected at most {_RETRY_MAX_S:g}"
         )
-    if on_daemon_loss == "stop" and found.is_standalone:
+    if on_daemon_loss == "stop" and options.standalone:
         on_daemon_loss = "continue"
         notes.append("--on-daemon-loss=stop has no effect: the daemon runs inside this launcher")
     return replace(
         options,
         run_id=line.take("rdzv_id", "", as_name),
-        min_nodes=found.nodes[0],
-        max_nodes=found.nodes[1],
-        standalone=found.is_standalone,
-        endpoints=found.endpoints,
-        arbiter=found.arbiter,
-        maybe_etcd=found.maybe_etcd,
         etcd_backend=f"{line.given['rdzv_backend'].source}={backend}" if backend in ETCD_BACKENDS else "",
-        is_master_addr=found.is_master_addr,
-        is_default_endpoint=found.is_default,
-        master=found.master,
         on_daemon_loss=on_daemon_loss,
     )
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
-from rdzv.net.arbiters import ETCD_PORT, Arbiter, Etcd, Folder, etcd, parse_place
+from rdzv.net.arbiters import ETCD_PORT, Etcd, Folder, etcd, parse_place
 from rdzv.net.endpoints import DEFAULT_PORT, Endpoint, is_loopback, parse_endpoint
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError
-from rdzv.node.cli.rdzv_conf import ETCD_FILES, RdzvConf
+from rdzv.node.cli.node_options import Described
+from rdzv.node.cli.rdzv_conf import ETCD_FILES
 from rdzv.node.cli.scheduler import scheduler_job
 from rdzv.node.cli.values import quoting
 from rendezvousd.common.values import whole
@@ -19,34 +20,18 @@ NO_RUN_ID = "none"  # torchrun's default, for its lines that name an arbiter
 MASTER = Endpoint("127.0.0.1", 29500)  # torchrun's defaults of --master-addr and --master-port
 
 
-@dataclass(frozen=True, slots=True)
-class Rendezvous:
-    nodes: tuple[int, int]
-    endpoints: tuple[Endpoint, ...]  # empty: standalone
-    is_master_addr: bool = False
-    is_default: bool = False  # the user has named no host
-    master: Endpoint | None = None  # if standalone, where the workers must meet; None: on any free port
-    arbiter: Arbiter | None = None  # in place of `endpoints`
-    maybe_etcd: Etcd | None = None  # the arbiter, if an etcd answers at `endpoints`
-
-    @property
-    def is_standalone(self) -> bool:
-        return not self.endpoints and self.arbiter is None
-
-
-def find_rendezvous(
-    line: CommandLine, environ: Mapping[str, str], nodes: tuple[int, int], conf: RdzvConf, notes: list[str]
-) -> Rendezvous:
-    """Return the daemon's endpoints, and how many nodes meet there."""
+def with_place(options: Described, line: CommandLine, environ: Mapping[str, str], notes: list[str]) -> Described:
+    """Return the options with the place where the nodes meet. Without one, the node is standalone."""
+    least, most, conf = options.min_nodes, options.max_nodes, options.rdzv_conf
     endpoints = line.text("rdzv_endpoint")
     if line.flag("standalone"):
-        if nodes[0] > 1:
+        if least > 1:
             line.given["nnodes"].refuse("--standalone is for one node; leave it out, and give --rdzv-endpoint")
-        if nodes[1] > 1:
-            notes.append(f"--standalone is for one node: the maximum of --nnodes={nodes[0]}:{nodes[1]} has no effect")
+        if most > 1:
+            notes.append(f"--standalone is for one node: the maximum of --nnodes={least}:{most} has no effect")
         if endpoints:
             notes.append(f"{line.given['rdzv_endpoint'].source} has no effect: --standalone uses its own daemon")
-        return Rendezvous((1, 1), ())
+        return replace(options, max_nodes=1)
     if endpoints:
         notes += [
             f"{line.given[dest].source} has no effect: --rdzv-endpoint is given"
@@ -57,14 +42,14 @@ def find_rendezvous(
         if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
             path = os.path.abspath(endpoints)
             # torchrun may have left its file there
-            return Rendezvous(nodes, (), arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
-        found = _at_endpoints(given, nodes)
+            return replace(options, arbiter=Folder(f"{path}.d" if os.path.isfile(path) else path))
+        found = _at_endpoints(options, given)
         if found.arbiter is not None and not line.text("rdzv_id") and not scheduler_job(environ):
             given.refuse("many jobs may meet there: name this one with --rdzv-id, the same on all of its nodes")
         if found.endpoints and line.text("rdzv_backend") in ETCD_BACKENDS:
             return replace(found, maybe_etcd=given.read(quoting(lambda text: _torchs_etcd(text, conf.torch_store))))
         return found
-    return _at_master(line, environ, nodes, notes)
+    return _at_master(options, line, environ, notes)
 
 
 def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
@@ -83,22 +68,22 @@ def _torchs_etcd(text: str, keys: Mapping[str, str]) -> Etcd | None:
         return None
 
 
-def _at_endpoints(given: Given, nodes: tuple[int, int]) -> Rendezvous:
+def _at_endpoints(options: Described, given: Given) -> Described:
     found = given.read(quoting(lambda text: parse_place(text, port_min=0)))
     if not isinstance(found, tuple):
-        return Rendezvous(nodes, (), arbiter=found)
+        return replace(options, arbiter=found)
     if all(endpoint.port for endpoint in found):
-        return Rendezvous(nodes, found)
+        return replace(options, endpoints=found)
     # torchrun's users write localhost:0 for a rendezvous of one node on any free port.
-    if nodes[1] == 1 and all(is_loopback(endpoint.host) for endpoint in found):
-        return Rendezvous(nodes, ())
+    if options.max_nodes == 1 and all(is_loopback(endpoint.host) for endpoint in found):
+        return options
     given.refuse("port 0 is not the port of a daemon; expected the port of rendezvousd")
 
 
-def _at_master(line: CommandLine, environ: Mapping[str, str], nodes: tuple[int, int], notes: list[str]) -> Rendezvous:
+def _at_master(options: Described, line: CommandLine, environ: Mapping[str, str], notes: list[str]) -> Described:
     port = line.take("master_port", 0, whole(0, 65535))
     address = line.given.get("master_addr")
-    if nodes[1] > 1 and not line.text("master_addr"):
+    if options.max_nodes > 1 and not line.text("master_addr"):
         # Schedulers set these for scripts that do not use torchrun.
         address = Given(environ.get("MASTER_ADDR", ""), "MASTER_ADDR")
         if "master_port" not in line.given and environ.get("MASTER_PORT"):
@@ -106,17 +91,17 @@ def _at_master(line: CommandLine, environ: Mapping[str, str], nodes: tuple[int, 
     if address is None or not address.text:
         is_c10d = line.text("rdzv_backend") == "c10d"
         here = Endpoint(MASTER.host, port or (DEFAULT_PORT if is_c10d else MASTER.port))
-        if nodes[1] == 1:
-            return Rendezvous(nodes, (), master=here if port else None)
+        if options.max_nodes == 1:
+            return replace(options, master=here if port else None)
         _check_one_host(environ)
-        return Rendezvous(nodes, (here,), is_master_addr=True, is_default=True)
+        return replace(options, endpoints=(here,), is_master_addr=True, is_default_endpoint=True)
     endpoint = address.read(quoting(lambda text: parse_endpoint(text, port or DEFAULT_PORT)))
     # Scripts for one node often name this host as the master, although no daemon runs there.
-    if nodes[1] > 1 or not _is_this_host(endpoint.host):
-        return Rendezvous(nodes, (endpoint,), is_master_addr=True)
+    if options.max_nodes > 1 or not _is_this_host(endpoint.host):
+        return replace(options, endpoints=(endpoint,), is_master_addr=True)
     if not port:
         notes.append(f"{address.source} has no effect: one node needs no daemon, and its workers meet on a free port")
-    return Rendezvous(nodes, (), master=endpoint if port else None)
+    return replace(options, master=endpoint if port else None)
 
 
 def _check_one_host(environ: Mapping[str, str]) -> None:
