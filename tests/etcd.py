@@ -25,7 +25,9 @@ from pathlib import Path
 from typing import Any
 
 from rendezvousd.backends.etcd_client import Access, EtcdClient
+from rendezvousd.backends.etcd_endpoint import Method
 from rendezvousd.backends.etcd_errors import EtcdError, Trouble
+from rendezvousd.etcd_pb import etcd_pb2
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests.ports import free_ports
 
@@ -276,3 +278,9 @@ async def trouble(client: EtcdClient, wanted: Trouble, words: str = "") -> None:
         with contextlib.suppress(EtcdError):
             await client.txn(put(b"x"))
         await asyncio.sleep(0.05)
+
+
+async def compact(client: EtcdClient, revision: int) -> None:
+    """Remove the history before this revision, as etcd's operators do."""
+    method = Method("/etcdserverpb.KV/Compact", etcd_pb2.CompactionResponse)
+    await client._call(method, etcd_pb2.CompactionRequest(revision=revision))

@@ -10,7 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from rdzv.net.channels import RESOLVER
-from rdzv.net.own_certificate import certificate_warnings
+from rdzv.net.credentials import certificate_warnings
 from rdzv.operator.command_line import parse
 from rdzv.operator.failures import ExitCode, Failure
 

@@ -43,7 +43,6 @@ PAUSE_MIN_S, PAUSE_MAX_S = 0.02, 1.0
 
 _RANGE = Method("/etcdserverpb.KV/Range", pb.RangeResponse)
 _TXN = Method("/etcdserverpb.KV/Txn", pb.TxnResponse)
-_COMPACT = Method("/etcdserverpb.KV/Compact", pb.CompactionResponse)
 _GRANT = Method("/etcdserverpb.Lease/LeaseGrant", pb.LeaseGrantResponse)
 _REVOKE = Method("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeResponse)
 _TIME_TO_LIVE = Method("/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveResponse)
@@ -85,10 +84,6 @@ class EtcdClient:
     async def txn(self, request: pb.TxnRequest) -> pb.TxnResponse:
         """Run a transaction. Raises EtcdUnknown, EtcdRefused."""
         return await self._call(_TXN, request)
-
-    async def compact(self, revision: int) -> None:
-        """Remove the history before this revision. Raises EtcdError."""
-        await self._call(_COMPACT, pb.CompactionRequest(revision=revision))
 
     # ---------------------------------------------------------------------------------------------------- leases
 

@@ -11,7 +11,7 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # A member has its name in the protocol too, so a member that the protocol lacks fails at import.
 PHASE_NUMBERS = {it: pb.WorkerGroupPhase.Value(it.name) for it in WorkerGroupPhase}
-WAIT_NUMBERS = {it: pb.WaitReason.Value(it.name) for it in WaitReason if it is not WaitReason.UNKNOWN}
+WAIT_NUMBERS = {it: pb.WaitReason.Value(it.name) for it in WaitReason if it.name != "UNKNOWN"}
 OUTCOME_NUMBERS = {it: pb.Outcome.Value(f"OUTCOME_{it.name}") for it in Outcome}
 GROW_NUMBERS = {it: pb.Grow.Value(f"GROW_{it.name}") for it in Grow}
 DAEMON_LOSS_NUMBERS = {it: pb.OnDaemonLoss.Value(f"ON_DAEMON_LOSS_{it.name}") for it in OnDaemonLoss}

@@ -10,7 +10,7 @@ import urllib.request
 import pytest
 
 from rdzv.net import credentials
-from rdzv.net.own_certificate import CERT
+from rdzv.net.credentials import CERT
 from rdzv.node.cli.options import parse
 from rendezvousd.common.tls_files import ca_warning
 from tests.daemon import daemon

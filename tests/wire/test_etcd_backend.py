@@ -24,7 +24,7 @@ from rendezvousd.core.machine import step
 from rendezvousd.core.model import Failure, Job, WorkerGroupStatus
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
-from tests.etcd import EtcdCluster, binaries, connected, etcd, until
+from tests.etcd import EtcdCluster, binaries, compact, connected, etcd, until
 from tests.proxy import Proxy
 from tests.wire.etcd_records import gone, job, keys, lead, leading, node_report, put_of, stored
 
@@ -417,7 +417,7 @@ def test_a_write_waits_until_there_is_space(tmp_path: Path) -> None:
                     await client.txn(pb.TxnRequest(success=[pb.RequestOp(put=big)]))
             writing = asyncio.create_task(backend.write(job(arrivals=5), expected=revision))
             await until(lambda: client.health.trouble is Trouble.OUT_OF_SPACE)
-            await client.compact((await client.range(b"big")).header.revision)
+            await compact(client, (await client.range(b"big")).header.revision)
             member.ask("maintenance/defragment")
             for alarm in member.ask("maintenance/alarm", action="GET")["alarms"]:
                 member.ask("maintenance/alarm", action="DEACTIVATE", memberID=alarm["memberID"], alarm=alarm["alarm"])

@@ -15,7 +15,7 @@ from rendezvousd.backends.etcd_errors import EtcdClosed, EtcdCompacted, EtcdErro
 from rendezvousd.common import aio
 from rendezvousd.etcd_pb import etcd_pb2 as pb
 from tests import needs
-from tests.etcd import PATIENCE_S, EtcdCluster, EtcdMember, connected, etcd, failing, put, trouble, until
+from tests.etcd import PATIENCE_S, EtcdCluster, EtcdMember, compact, connected, etcd, failing, put, trouble, until
 from tests.proxy import Proxy
 
 PROGRAMS = pytest.mark.parametrize("program", needs.each_etcd())
@@ -305,7 +305,7 @@ def test_without_space_writes_are_refused_and_it_is_reported_until_there_is_spac
 
 
 async def make_room(client: EtcdClient, member: EtcdMember) -> None:
-    await client.compact((await client.range(b"big")).header.revision)
+    await compact(client, (await client.range(b"big")).header.revision)
     member.ask("maintenance/defragment")
     alarms = member.ask("maintenance/alarm", action="GET")["alarms"]
     for alarm in alarms:
@@ -369,7 +369,7 @@ def test_a_watch_from_before_a_compaction_reports_it(tmp_path: Path) -> None:
     async def story(cluster: EtcdCluster) -> None:
         async with connected(cluster.access()) as client:
             await put_many(client, 20)
-            await client.compact(15)
+            await compact(client, 15)
             with pytest.raises(EtcdCompacted) as caught:
                 await anext(client.watch(PREFIX, prefix_end(PREFIX), after=3))
             assert caught.value.revision == 15

@@ -47,10 +47,7 @@ def descendants(root: int, without: Collection[int] = ()) -> list[int]:
 
 def is_dead(pid: int) -> bool:
     """Return whether the process has ended, reaped or not."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = _after_name(file.read())
-    except OSError:
+    if not (fields := _stat(pid)):
         return True
     # A process whose main thread has ended looks like a zombie while its other threads run.
     state, threads = fields[0], int(fields[17])
@@ -60,11 +57,7 @@ def is_dead(pid: int) -> bool:
 def started(pid: int) -> int:
     """Return when the process was started, in clock ticks since the host's start; 0 if it is gone. It tells apart
     processes that have one pid after the other."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return int(_after_name(file.read())[19])
-    except OSError:
-        return 0
+    return int(fields[19]) if (fields := _stat(pid)) else 0
 
 
 def name(pid: int) -> str:
@@ -80,18 +73,17 @@ def _families() -> dict[int, list[int]]:
     """Return parent pid → pids of its children. One pass over /proc takes about 20 us per process."""
     families: dict[int, list[int]] = {}
     for name in os.listdir("/proc") if is_visible() else ():
-        if not name.isdecimal():
-            continue
-        try:
-            with open(f"/proc/{name}/stat", "rb") as file:
-                stat = file.read()
-        except OSError:
-            continue  # it ended
-        families.setdefault(int(_after_name(stat)[1]), []).append(int(name))
+        if name.isdecimal() and (fields := _stat(int(name))):
+            families.setdefault(int(fields[1]), []).append(int(name))
     return families
 
 
-def _after_name(stat: bytes) -> list[bytes]:
-    """Return the fields from the state on. The field before it is the program's name in parentheses, which may contain
-    parentheses itself."""
+def _stat(pid: int) -> list[bytes]:
+    """Return the fields of a process from its state on; none if it is gone. The field before the state is the program's
+    name in parentheses, which may contain parentheses itself."""
+    try:
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            stat = file.read()
+    except OSError:
+        return []
     return stat[stat.rindex(b")") + 1 :].split()

@@ -13,7 +13,6 @@ import secrets
 from collections.abc import Mapping, MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from rdzv.net.own_certificate import CERT as CERT
 from rendezvousd.common.text_files import plain_pem, read_ascii
 from rendezvousd.common.token_lines import WORKER, fields_of, has_header, key_id, names_certificates, worker_proof
 
@@ -24,7 +23,7 @@ if TYPE_CHECKING:
 
 TOKEN = "RENDEZVOUSD_TOKEN"  # a secret, or a worker's token
 TOKEN_FILE = "RENDEZVOUSD_TOKEN_FILE"  # a file with a secret, or a token file of a daemon
-CA, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_KEY"
+CA, CERT, KEY = "RENDEZVOUSD_CLIENT_CA", "RENDEZVOUSD_CLIENT_CERT", "RENDEZVOUSD_CLIENT_KEY"
 # The keys of --rdzv-conf that set them.
 CONF = {"token_file": TOKEN_FILE, "tls_ca": CA, "tls_cert": CERT, "tls_key": KEY}
 
@@ -126,6 +125,16 @@ def certificates(environ: Mapping[str, str] = os.environ) -> tuple[object, ...]:
             status = os.stat(path)
             found.append((status.st_mtime_ns, status.st_ino))
     return tuple(found)
+
+
+def certificate_warnings(conf: Mapping[str, str], environ: Mapping[str, str]) -> list[str]:
+    """Return the warnings about the certificate that the keys of --rdzv-conf or the environment name."""
+    path = conf.get("tls_cert") or environ.get(CERT)
+    if not path:
+        return []
+    from rendezvousd.common.tls_files import ca_warning  # most clusters use no TLS
+
+    return [warning] if (warning := ca_warning(path)) else []
 
 
 def ssl_context(environ: Mapping[str, str] = os.environ) -> ssl.SSLContext:

@@ -9,12 +9,12 @@ from typing import Any
 
 from rdzv.net.credentials import CA, CERT, KEY, CredentialsError, ssl_context, uses_tls
 from rdzv.net.endpoints import Endpoint
+from rendezvousd.common.tls_files import WRONG_ADDRESS, WRONG_NAME
 
 CONNECT_S = 0.5
 REPLY_S = 1.0  # a daemon sends its settings at once
 # OpenSSL's numbers for certificates that cannot be verified (X509_V_ERR_*)
 NOT_YET_VALID, EXPIRED = 9, 10
-WRONG_NAME, WRONG_ADDRESS = 62, 64
 NOT_TLS = "WRONG_VERSION_NUMBER"  # the peer replies in another protocol
 
 

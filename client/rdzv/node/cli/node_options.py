@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
 from rdzv.net.arbiters import Arbiter, Etcd, Folder, Place
+from rdzv.net.credentials import certificate_warnings
 from rdzv.net.endpoints import Endpoint
 from rdzv.net.node_name import host_name
-from rdzv.net.own_certificate import certificate_warnings
 from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import UsageError
 from rdzv.node.cli.command import Command, Entry, describe, scheduler_step, working_directory

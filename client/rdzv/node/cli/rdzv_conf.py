@@ -7,12 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
+from rdzv.net.credentials import CONF
 from rdzv.node.cli import legacy
 from rdzv.node.cli.values import as_file, as_name, as_port_range
 from rendezvousd.common.command_line import closest
 from rendezvousd.common.values import LEASE_INTERVALS_MIN, SECONDS_MAX, boolean, choice, number, whole
-
-CREDENTIALS = ("token_file", "tls_ca", "tls_cert", "tls_key")  # as in net/credentials.py, which needs gRPC
 
 # torchrun's keys for the TLS of etcd, by the names of net/arbiters.py
 ETCD_FILES = {"ca_cert": "ca", "cacert": "ca", "ssl_cert": "cert", "cert": "cert", "ssl_cert_key": "key", "key": "key"}
@@ -201,7 +200,7 @@ def _assemble(values: Mapping[str, Any], torch_store: Mapping[str, str], notes: 
     for delay, limit in _DELAY_LIMITS:
         if delay.field in fields:  # the default limit must not shorten the delay
             fields.setdefault(limit.field, max(fields[delay.field], QUIET_BOUND_S))
-    credentials = {name: values[name] for name in CREDENTIALS if name in values}
+    credentials = {name: values[name] for name in CONF if name in values}
     return RdzvConf(**fields, credentials=credentials, torch_store=torch_store, notes=tuple(notes))
 
 
