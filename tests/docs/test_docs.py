@@ -124,10 +124,11 @@ def test_the_site_builds_without_a_broken_link(tmp_path: Path) -> None:
     subprocess.run(command, cwd=ROOT, check=True)
 
 
-def test_every_option_that_is_named_exists() -> None:
+def test_every_option_that_is_named_exists(monkeypatch: pytest.MonkeyPatch) -> None:
     from accelerate.commands.launch import launch_command_parser
     from torch.distributed.run import get_args_parser
 
+    monkeypatch.setattr(sys, "argv", ["accelerate"])  # with arguments, its help hides most options
     known = {*OTHERS, *legacy.OPTIONS}
     ctl = command_line.parser()
     commands = next(it.choices for it in ctl._actions if it.dest == "command")

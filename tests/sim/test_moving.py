@@ -92,15 +92,28 @@ def test_a_true_last_survivor_goes_on(arbiter):
 
 
 @EITHER_ARBITER
-@pytest.mark.parametrize(("fault", "max_restarts"), [("host-power", 0), slow("host-kill", 1)])
-def test_the_death_of_the_host_is_not_blamed_on_a_survivor_with_an_unknown_error(arbiter, fault, max_restarts):
+@pytest.mark.parametrize(
+    ("faults", "max_restarts", "needs_rule"),
+    [
+        ("host-power", 0, True),
+        slow("daemon-kill host-kill", 1, True),  # the keeper kills the daemon before it can resign
+        slow("host-kill", 1, False),  # it resigns, so the next leader misses the host before the survivor fails
+    ],
+)
+def test_the_death_of_the_host_is_not_blamed_on_a_survivor_with_an_unknown_error(
+    arbiter, faults, max_restarts, needs_rule
+):
     def run():
-        death = Fault(10.0, fault, "d0", for_s=1000.0)
-        return story(arbiter, "1:2", death, nodes=2, changes={"max_restarts": max_restarts}, opaque=True)
+        death = [Fault(10.0, fault, "d0", for_s=1000.0) for fault in faults.split()]
+        history = story(arbiter, "1:2", *death, nodes=2, changes={"max_restarts": max_restarts}, opaque=True)
+        # the checker leaves this out in plans that kill a daemon
+        assert not any("restarts 1" in line for _, line in history), "Charge: the death has used a restart"
+        return history
 
     assert len(starts(run(), 10.0)) == 1
-    with mutated(node_loss._lost_at, " - LONG_AGO_S", ""), pytest.raises(AssertionError, match="Charge"):
-        run()
+    if needs_rule:
+        with mutated(node_loss._lost_at, " - LONG_AGO_S", ""), pytest.raises(AssertionError, match="Charge"):
+            run()
 
 
 @EITHER_ARBITER
