@@ -311,9 +311,9 @@ def test_a_patch_belongs_to_its_author_also_behind_a_standard_name(tmp_path):
     async def story(node):
         await node.run()
         await node.learned()
-        node.write("import patcher, json; print(json.JSONEncoder)")
+        node.write("import json; plain = json.JSONEncoder; import patcher; print(json.JSONEncoder is plain)")
         assert (forked := await node.run()) == await node.run(fork=False)
-        assert (forked.stdout, forked.ran) == ("<class 'patcher.Encoder'>\n", [])
+        assert (forked.stdout, forked.ran) == ("False\n", [])
 
     play(story, tmp_path, "import json, winsound, later")
 
