@@ -236,6 +236,13 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
             or self.store_lost
         )
 
+    def failure(self, local_rank: int, text: str, at: float, kind: str, *, victim: bool = False) -> Failure:
+        """Return the failure of a worker that has no exit code of its own."""
+        rank = self.assignment.first_rank + local_rank
+        return Failure(
+            rank=rank, local_rank=local_rank, exit_code=1, signal=0, text=text, ended_at=at, kind=kind, victim=victim
+        )
+
     def moved(self, phases: Mapping[WorkerGroupPhase, WorkerGroupPhase]) -> WorkerGroup:
         """Return the group with its phase mapped. A phase that is not in `phases` stays."""
         return replace(self, phase=phases.get(self.phase, self.phase))

@@ -108,16 +108,7 @@ def _of_live_workers(
 def _collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: float) -> WorkerGroup:
     if worker_group.stop_at is not None or worker_group.terminated:
         return worker_group
-    failure = Failure(
-        rank=worker_group.assignment.first_rank + fact.local_rank,
-        local_rank=fact.local_rank,
-        exit_code=1,
-        signal=0,
-        text=cut(fact.text, TEXT_MAX),
-        ended_at=now,
-        victim=True,
-        kind=COLLECTIVE,
-    )
+    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, COLLECTIVE, victim=True)
     return _failed(worker_group, failure)
 
 
@@ -169,16 +160,7 @@ def _failed_at_once(worker_group: WorkerGroup, failure: Failure) -> bool:
 def _spawn_failed(worker_group: WorkerGroup, fact: SpawnFailed, now: float) -> WorkerGroup:
     if worker_group.stop_at is not None:
         return worker_group  # the stop was ordered before
-    failure = Failure(
-        rank=worker_group.assignment.first_rank + fact.local_rank,
-        local_rank=fact.local_rank,
-        exit_code=1,
-        signal=0,
-        text=cut(fact.text, TEXT_MAX),
-        ended_at=now,
-        kind=SPAWN,
-    )
-    return _failed(worker_group, failure)
+    return _failed(worker_group, worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, SPAWN))
 
 
 def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> WorkerGroup:

@@ -25,38 +25,25 @@ from msgspec.structs import replace
 from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, round_facts, survivors
 from rdzv.node.agent.facts import (
     CannotHost,
-    CollectiveFailed,
     CommandChecked,
     DaemonAway,
     DaemonRefused,
     DesiredStateReceived,
     DrainRequested,
-    EvidenceCollected,
     Fact,
-    HangSuspected,
     HardwareRead,
     LeaseEnds,
     LeaveRequested,
     LinkClosed,
     LoopChanged,
-    MasterReached,
-    MasterUnreachable,
     PeerTried,
+    RoundFact,
     Signalled,
-    SizesRequested,
-    SpawnFailed,
-    StopPromised,
     StoreFailed,
     StoreLost,
     StoreOpened,
     TimePassed,
     Unreaped,
-    WorkerEnded,
-    WorkersBegan,
-    WorkersGone,
-    WorkersSeen,
-    WorkersStarted,
-    WorkersStopped,
     ZygoteLearns,
 )
 from rdzv.node.agent.model import Cause, DesiredState, Ended, LoopPhase, Removed, Waiting, WorkerGroup
@@ -125,6 +112,10 @@ def step(agent: Agent, fact: Fact, now: float) -> Step:
 
 
 def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one case for each fact
+    if isinstance(fact, RoundFact):
+        group = agent.worker_group
+        is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
+        return (agent, []) if group is None or is_late else round_facts.apply(agent, group, fact, now)
     match fact:
         case DesiredStateReceived():
             return _desired_state_received(agent, fact.desired_state, now)
@@ -134,25 +125,6 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return replace(agent, refused=fact.text), []
         case StoreOpened() | StoreFailed() | StoreLost():
             return _apply_store_fact(agent, fact, now)
-        case (
-            MasterReached()
-            | MasterUnreachable()
-            | WorkersStarted()
-            | SpawnFailed()
-            | WorkerEnded()
-            | WorkersGone()
-            | WorkersStopped()
-            | HangSuspected()
-            | EvidenceCollected()
-            | StopPromised()
-            | WorkersSeen()
-            | WorkersBegan()
-            | SizesRequested()
-            | CollectiveFailed()
-        ):
-            group = agent.worker_group
-            is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
-            return (agent, []) if group is None or is_late else round_facts.apply(agent, group, fact, now)
         case LoopChanged() | LinkClosed():
             return survivors.apply(agent, fact)
         case LeaveRequested() | DrainRequested() | Signalled():

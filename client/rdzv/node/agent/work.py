@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import WorkersBegan, WorkersSeen
-from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, Assignment, Failure, LoopPhase, Watch, WorkerGroup
+from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, Assignment, LoopPhase, Watch, WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import WENT_BACK, WorkerGroupPhase
@@ -42,15 +42,8 @@ def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: floa
     worker_group = replace(worker_group, went_back=(before, fact.after_step))
     if agent.config.on_step_loss != "fail":
         return worker_group
-    failure = Failure(
-        rank=worker_group.assignment.first_rank + fact.local_rank,
-        local_rank=fact.local_rank,
-        exit_code=1,
-        signal=0,
-        text=f"StateLostError: the job was at step {before}, and this worker began after step {fact.after_step}",
-        ended_at=now,
-        kind=WENT_BACK,
-    )
+    text = f"StateLostError: the job was at step {before}, and this worker began after step {fact.after_step}"
+    failure = worker_group.failure(fact.local_rank, text, now, WENT_BACK)
     return replace(worker_group, phase=WorkerGroupPhase.FAILED, failures=(failure, *worker_group.failures))
 
 
