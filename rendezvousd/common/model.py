@@ -52,6 +52,34 @@ class OnDaemonLoss(enum.Enum):
     STOP = "stop"
 
 
+class RescueState(enum.IntEnum):
+    """What a node can do for the rescue of its round. The numbers are those of the protocol, which explains them."""
+
+    NONE = 0
+    ARMED = 1
+    HOLDS = 2
+    WRITES = 3
+    SAVED = 4
+    FAILED = 5
+
+
+class Rescue(Struct, frozen=True, kw_only=True):
+    """What a node reports of the rescue of its round."""
+
+    state: RescueState = RescueState.NONE
+    step: int = 0  # that it holds
+    text: str = ""  # the result of its write, for people
+
+
+class RescuePlan(Struct, frozen=True, kw_only=True):
+    """Who saves the last finished step of a broken round, and what came of it."""
+
+    round_uid: str
+    writer: str = ""  # uid of a node; empty: none is named yet
+    outcome: str = ""  # for people; empty: there is none yet
+    saved: bool = False
+
+
 class WaitReason(enum.Enum):
     GATHERING = "gathering"
     SPARE = "spare"

@@ -13,11 +13,13 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.model import WorkerGroupPhase
+from rendezvousd.common.model import RescueState, WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.health import BUILT_IN, unfit
 from rendezvousd.core.lease_math import pace
 from rendezvousd.core.model import NO_PROMISE, Job, Node, NodeCounts, NodeUid, OfferState, SitOut
+
+_IN_RESCUE = {RescueState.ARMED: ("armed",), RescueState.HOLDS: ("rescuers",), RescueState.WRITES: ("rescuers",)}
 
 
 def holds_seat(job: Job, node: Node) -> bool:
@@ -157,7 +159,8 @@ def _counted_in(node: Node) -> tuple[str, ...]:
         if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
             fields.append("training")
     elif state is OfferState.BUSY:
-        fields += () if node.overdue else ("busy",)
+        in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
+        fields += () if node.overdue else ("busy", *in_rescue)
     elif usable:
         fields.append("unready")
     if node.cooling_until_at is not None and node.leaving is None:

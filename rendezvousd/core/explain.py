@@ -86,7 +86,8 @@ def busy_worker(job: Job) -> str:
     if job.running is not None:
         node = resize.waits_for(job)
     else:
-        node = next((it for it in job.nodes.values() if work.is_waited_for(job, it)), None) if job.counts.busy else None
+        waited_for = (it for it in job.nodes.values() if work.is_waited_for(job, it) and it.work and it.work.busy)
+        node = next(waited_for, None) if job.counts.busy else None
     return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy}"
 
 

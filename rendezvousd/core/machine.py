@@ -33,6 +33,7 @@ from rendezvousd.core.rules import (
     peers,
     recover,
     report,
+    rescue,
     resize,
     root_cause,
     sealing,
@@ -95,6 +96,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = agreed_stop.advance(job, limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
+    job = rescue.settle(job)
     job = health.distrust(job, now)
     job = timeouts.blame(job)
     job = health.blame(job)

@@ -434,6 +434,8 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     promised: int = 0  # members with a StopPromise about the running round
     refused: int = 0  # of these, whose workers cannot stop by themselves
     holders: int = 0  # members with a worker that keeps the state for the next round
+    armed: int = 0  # busy nodes that have not yet reported whether they can rescue their round
+    rescuers: int = 0  # busy nodes that can
     unfit: int = 0
     failing: Map[str, int] = Map()  # nodes that fail a built-in health check, by check
 

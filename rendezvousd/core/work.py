@@ -5,6 +5,8 @@ from __future__ import annotations
 from immutables import Map
 from msgspec import Struct
 
+from rendezvousd.common.model import Rescue, RescuePlan, RescueState
+
 
 class Reached(Struct, frozen=True, order=True):
     """The last step that workers have finished in a round."""
@@ -25,6 +27,12 @@ class Work(Struct, frozen=True, kw_only=True):
     went_back: tuple[int, int] | None = None  # in its present round: from which step, and to which
     # Its workers need a multiple of the first that divides the second. The flag: they refuse their present size.
     world_sizes: tuple[int, int, bool] | None = None
+    rescue: Rescue = Rescue()
+
+    @property
+    def delays_stop(self) -> bool:
+        """Whether the node keeps its workers on purpose after their round has broken."""
+        return bool(self.busy) or self.rescue.state in (RescueState.HOLDS, RescueState.WRITES)
 
 
 class Change(Struct, frozen=True, kw_only=True):
@@ -48,3 +56,5 @@ class JobWork(Struct, frozen=True, kw_only=True):
     went_back_steps: tuple[int, int] | None = None  # as in Work
     node_counts: tuple[int, ...] = ()  # that give one of `Work.world_sizes`, sorted; empty: any
     refused_counts: frozenset[int] = frozenset()  # of nodes, at which workers have refused to train
+    rescue: RescuePlan | None = None  # the last one; see rules.rescue
+    hangs: int = 0  # that have used a restart; each doubles the default limit of `--rescue`

@@ -16,6 +16,8 @@ from rendezvousd.common.model import (
     JobUid,
     JobWatermark,
     Progress,
+    Rescue,
+    RescueState,
     RoundUid,
     StopPromise,
     WorkerEvidence,
@@ -60,6 +62,7 @@ FRAME_MAX = 256  # characters of a frame, and of a name
 FINDINGS_MAX = 8
 CHECK_BYTES = 64
 HEALTH_BYTES = 512  # of each text about a node's health
+RESCUE_BYTES = 1024  # it has a path
 BUSY_BYTES = 256
 DIVISOR_OF_MAX = 1 << 24  # the core lists its divisors
 # A node with more is parsed in full each time. A launcher sends about 5 KB at most.
@@ -340,6 +343,11 @@ def _work(it: pb.Work) -> Work:
         reached=reached if it.HasField("reached") else None,
         went_back=back if it.HasField("went_back") else None,
         world_sizes=sizes if 0 < sizes[0] <= sizes[1] <= DIVISOR_OF_MAX else None,
+        rescue=Rescue(
+            state=RescueState(it.rescue.state) if 0 <= it.rescue.state <= max(RescueState) else RescueState.NONE,
+            step=min(it.rescue.step, NUMBER_MAX),
+            text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
+        ),
     )
 
 

@@ -115,6 +115,14 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.reached.CopyFrom(pb.Reached(round=reached.round, step=reached.step))
     if text := went_back(job):
         message.work.went_back = text
+    if (plan := job.work.rescue) is not None:  # also in the next round, for nodes that had no part in it
+        message.work.rescue.CopyFrom(
+            pb.RescuePlan(round_uid=plan.round_uid, writer_uid=plan.writer, outcome=plan.outcome, saved=plan.saved)
+        )
+    if job.counts.armed or job.counts.rescuers:
+        message.work.can_rescue = True
+    if job.work.hangs:
+        message.work.hangs = job.work.hangs
 
 
 def add_check(message: pb.DesiredState, job: model.Job) -> None:

@@ -791,6 +791,7 @@ class Work(google.protobuf.message.Message):
     REACHED_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
     WORLD_SIZES_FIELD_NUMBER: builtins.int
+    RESCUE_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -813,6 +814,10 @@ class Work(google.protobuf.message.Message):
     def world_sizes(self) -> global___WorldSizes:
         """at which the workers of `worker_group` can continue their training; unset: all"""
 
+    @property
+    def rescue(self) -> global___Rescue:
+        """of the workers of `worker_group`"""
+
     def __init__(
         self,
         *,
@@ -823,11 +828,63 @@ class Work(google.protobuf.message.Message):
         reached: global___Reached | None = ...,
         went_back: global___WentBack | None = ...,
         world_sizes: global___WorldSizes | None = ...,
+        rescue: global___Rescue | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "saves", b"saves", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "rescue", b"rescue", "saves", b"saves", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class Rescue(google.protobuf.message.Message):
+    """What a node can do for the rescue of its round: one worker saves the last finished step before all are stopped."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    class _State:
+        ValueType = typing.NewType("ValueType", builtins.int)
+        V: typing_extensions.TypeAlias = ValueType
+
+    class _StateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[Rescue._State.ValueType], builtins.type):
+        DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+        NONE: Rescue._State.ValueType  # 0
+        ARMED: Rescue._State.ValueType  # 1
+        """it will report HOLDS or NONE soon after the round has broken"""
+        HOLDS: Rescue._State.ValueType  # 2
+        """it can save `step`. The next round waits for the node for as long as this or WRITES is set"""
+        WRITES: Rescue._State.ValueType  # 3
+        SAVED: Rescue._State.ValueType  # 4
+        FAILED: Rescue._State.ValueType  # 5
+        """no other node would do better"""
+
+    class State(_State, metaclass=_StateEnumTypeWrapper): ...
+    NONE: Rescue.State.ValueType  # 0
+    ARMED: Rescue.State.ValueType  # 1
+    """it will report HOLDS or NONE soon after the round has broken"""
+    HOLDS: Rescue.State.ValueType  # 2
+    """it can save `step`. The next round waits for the node for as long as this or WRITES is set"""
+    WRITES: Rescue.State.ValueType  # 3
+    SAVED: Rescue.State.ValueType  # 4
+    FAILED: Rescue.State.ValueType  # 5
+    """no other node would do better"""
+
+    STATE_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    state: global___Rescue.State.ValueType
+    step: builtins.int
+    text: builtins.str
+    """with SAVED and FAILED, for people"""
+    def __init__(
+        self,
+        *,
+        state: global___Rescue.State.ValueType = ...,
+        step: builtins.int = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["state", b"state", "step", b"step", "text", b"text"]) -> None: ...
+
+global___Rescue = Rescue
 
 @typing.final
 class WorldSizes(google.protobuf.message.Message):
@@ -1669,15 +1726,26 @@ class JobWork(google.protobuf.message.Message):
     STATE_IS_HELD_FIELD_NUMBER: builtins.int
     REACHED_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
+    RESCUE_FIELD_NUMBER: builtins.int
+    CAN_RESCUE_FIELD_NUMBER: builtins.int
+    HANGS_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
     """a member reports `Work.holds_state`"""
     went_back: builtins.str
     """one line for people, if the last round began at an earlier step"""
+    can_rescue: builtins.bool
+    """this daemon names a writer. Set only while a node reports a Rescue"""
+    hangs: builtins.int
+    """rounds that have used a restart because of a hang"""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
+
+    @property
+    def rescue(self) -> global___RescuePlan:
+        """of the last round in which a node has held a step"""
 
     def __init__(
         self,
@@ -1686,11 +1754,40 @@ class JobWork(google.protobuf.message.Message):
         state_is_held: builtins.bool = ...,
         reached: global___Reached | None = ...,
         went_back: builtins.str = ...,
+        rescue: global___RescuePlan | None = ...,
+        can_rescue: builtins.bool = ...,
+        hangs: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asks", b"asks", "reached", b"reached", "state_is_held", b"state_is_held", "went_back", b"went_back"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
+
+@typing.final
+class RescuePlan(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROUND_UID_FIELD_NUMBER: builtins.int
+    WRITER_UID_FIELD_NUMBER: builtins.int
+    OUTCOME_FIELD_NUMBER: builtins.int
+    SAVED_FIELD_NUMBER: builtins.int
+    round_uid: builtins.str
+    writer_uid: builtins.str
+    """the only node that may write; empty: none yet"""
+    outcome: builtins.str
+    """for people. Once it is set, all workers may be stopped"""
+    saved: builtins.bool
+    def __init__(
+        self,
+        *,
+        round_uid: builtins.str = ...,
+        writer_uid: builtins.str = ...,
+        outcome: builtins.str = ...,
+        saved: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["outcome", b"outcome", "round_uid", b"round_uid", "saved", b"saved", "writer_uid", b"writer_uid"]) -> None: ...
+
+global___RescuePlan = RescuePlan
 
 @typing.final
 class AgreedStop(google.protobuf.message.Message):

@@ -136,7 +136,8 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     watermark = replace(
         watermark, restarts_used=watermark.restarts_used + 1, charged_round=round_.number, charged_round_uid=round_.uid
     )
-    return replace(job, watermark=watermark)
+    hangs = job.work.hangs + (cause.kind is CauseKind.WORKER_HUNG)
+    return replace(job, watermark=watermark, work=replace(job.work, hangs=hangs))
 
 
 def end_failed(job: Job, cause: Cause, now: float) -> Job:

@@ -21,7 +21,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     job = note_reached(job, work.reached)
     if job.work.change is not None and node.member:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
-    if before is not None and before.busy and not work.busy and node.due_at is not None:
+    if before is not None and before.delays_stop and not work.delays_stop and node.due_at is not None:
         job = wait_again(job, node, now)  # its other workers still have to stop
     if group is None or job.round is None or group.round_uid != job.round.uid:
         return job
@@ -62,7 +62,7 @@ def note_reached(job: Job, reached: Reached | None) -> Job:
 
 def is_waited_for(job: Job, node: Node) -> bool:
     """Return whether the next round waits for this node without a deadline. Its launcher has the limits."""
-    is_busy = node.work is not None and bool(node.work.busy)
+    is_busy = node.work is not None and node.work.delays_stop
     return is_busy and node.member and node.offer_state is OfferState.BUSY and job.ending is None
 
 
