@@ -11,6 +11,7 @@ rdzv.join()        take part in a job without a launcher
 rdzv.should_stop() whether this worker must save its state and exit; see also on_stop and leave
 rdzv.StepSampler() the same samples in each step, for each number of workers
 rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
+rdzv.rescue_point()  what a survivor saves if the round breaks, under `rdzvrun --rescue`
 rdzv.__version__   the version of the installed package
 
 run.py is `rdzvrun`, ctl.py `rdzvctl`, and torchrun.py the backend for `torchrun`. integrations/ has callbacks for
@@ -24,6 +25,7 @@ net/          for all of them: addresses, connections, blocking calls
 
 These run in a worker, as the modules of the names above do:
 
+rescue/       saves the last finished step when a round breaks
 inprocess/    recovery inside the process
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
@@ -49,6 +51,7 @@ if TYPE_CHECKING:
     from rdzv.joining import join
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
+    from rdzv.rescue.point import rescue_point
     from rdzv.samples.sampler import StepSampler
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
@@ -77,6 +80,7 @@ __all__ = [
     "phase",
     "progress",
     "publish",
+    "rescue_point",
     "round",
     "rounds",
     "should_stop",
@@ -101,6 +105,7 @@ _HOMES = {
     "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
+    "rescue_point": ("rdzv.rescue.point", "rescue_point"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),
     "StepSampler": ("rdzv.samples.sampler", "StepSampler"),
     "Store": ("rdzv.store", "Store"),

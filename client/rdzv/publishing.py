@@ -105,10 +105,10 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
         if not temporary.exists():
             raise FileNotFoundError(f"rdzv.publish: the block has not written {temporary}")
         for written in (*temporary.rglob("*"), temporary):
-            _flush(written)
+            flush(written)
         confirm()
         temporary.replace(target)
-        _flush(target.parent)
+        flush(target.parent)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
 
@@ -121,7 +121,8 @@ def _remove_abandoned(target: Path) -> None:
                 shutil.rmtree(folder)
 
 
-def _flush(path: Path) -> None:
+def flush(path: Path) -> None:
+    """Write a file, or the names in a folder, to its disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         if path.is_dir():

@@ -208,6 +208,18 @@ def progress(
         page.write_text(FACTS, "\n".join(f"{name}={_short(value)}" for name, value in facts.items()), FACTS_BYTES)
 
 
+def report_step(step: int | None) -> None:
+    """Report a step for a script that calls `rdzv.rescue_point()`, unless it calls `progress` too."""
+    reporter = _reporter
+    if not reporter.called:
+        reporter.open()
+        try:
+            reporter.called = True  # or `progress` would forget when the last step ended
+            progress(step)
+        finally:
+            reporter.called = False
+
+
 def report_optimizer_step() -> None:
     """Report a step for a script that does not call `progress`. See `rdzvrun --progress=optimizer`.
 

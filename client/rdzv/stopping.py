@@ -95,6 +95,16 @@ def _answer(words: memoryview[int], call: int) -> bool:
     return True
 
 
+def calls() -> int:
+    """Return how often this worker has called `should_stop()` in its round."""
+    return 0 if _state.words is None else _state.words[_CALL]
+
+
+def has_stopped() -> bool:
+    """Return whether `should_stop()` has returned True. This is no call of it."""
+    return _state.stopped
+
+
 def on_stop(callback: F) -> F:
     """Call `callback` when `should_stop()` returns True for the first time, before it returns. Can be a decorator."""
     _state.callbacks.append(callback)

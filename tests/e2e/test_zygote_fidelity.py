@@ -149,7 +149,7 @@ class Runs:
                     command = WorkerCommand(
                         local_rank=number,
                         fork=way != STEPS,
-                        reports_steps=way == STEPS,
+                        hooks=("steps",) if way == STEPS else (),
                         argv=tuple(argv),
                         env=self._env,
                         stdin=stdin.fileno(),

@@ -18,6 +18,9 @@ ALLOWED = {
     # Workers of a job send each other their state, as torch's broadcast_object_list() does. All run the same script.
     *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "contents", "copies", "own", "sharing")),
     ("client/rdzv/inprocess/tracker.py", "pickle"),
+    *((f"client/rdzv/rescue/{name}.py", "pickle") for name in ("exchange", "tensors")),
+    # Only for its exception. A rescue is read with weights_only=True.
+    ("client/rdzv/rescue/resuming.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.
     ("client/rdzv/inprocess/saving.py", "pickle"),
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.

@@ -110,6 +110,11 @@ LINES: dict[str, list[str]] = {
         WARNINGS + messages.nothing_to_watch(600, reports_steps=reports_steps) for reports_steps in (False, True)
     ],
     "busy": [WARNINGS + messages.busy(63, 600, 1800)],
+    "not_rescued": [
+        WARNINGS + messages.not_rescued(it) for it in (messages.NO_ANSWER, messages.STALLED, messages.NO_WRITER)
+    ],
+    "rescue_dropped": [WARNINGS + messages.rescue_dropped("out/.rescue/ckpt.pt.dropped")],
+    "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],
     "traced": [WARNINGS + messages.traced(63)],
     "bug": [WARNINGS + messages.bug(AttributeError("no attribute 'spawned'"))],
     "ignored": [WARNINGS + messages.ignored(RuntimeError("Event loop is closed"))],

@@ -10,7 +10,7 @@ starting.py            starts a process by fork and exec
 zygote.py              has imported torch, and forks workers
 warm/                  all else that makes a restart quick
 script.py              runs a script like `python -u script.py`
-optimizer_steps.py     --progress=optimizer
+hooks.py               what --progress=optimizer and --rescue add to a script
 store_server.py        serves the bootstrap stores
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one
 prctl.py               Linux's prctl(2)

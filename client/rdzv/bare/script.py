@@ -62,10 +62,12 @@ class Command:
             else:
                 self._run_module(namespace)
         except BaseException as error:
+            _tell_rescue(error)
             self.on_end(error)
             if not isinstance(error, SystemExit):
                 sys.excepthook = _without_us(sys.excepthook, self.on_end)
             raise
+        _tell_rescue(None)
         self.on_end(None)
 
     def _run_module(self, namespace: dict[str, Any]) -> None:
@@ -86,6 +88,12 @@ class Command:
             )
             raise SystemExit(2) from None
         exec(compile(source, self.file, "exec", dont_inherit=True), namespace)
+
+
+def _tell_rescue(error: BaseException | None) -> None:
+    """Under --rescue, this does not return in a worker that is still needed."""
+    if (link := sys.modules.get("rdzv.rescue.link")) is not None:
+        link.script_ends(error)
 
 
 def _is_importable_from(path: str) -> bool:

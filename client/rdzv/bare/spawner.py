@@ -22,8 +22,8 @@ Messages from the launcher have a field `do`:
                                `prepare` is sent to the zygote. The other fields are those of ZygotePlan
     read_source {}             learn the imports from the script's source, if no worker has run
     fall_back {is_on}          do without learned imports, or use them again
-    start {id, kind: worker|helper, fork, argv, env, cpus, reports_steps} + descriptors, which become 0, 1, 2, ... of
-                               the new process. For `reports_steps` see optimizer_steps.py
+    start {id, kind: worker|helper, fork, argv, env, cpus, hooks} + descriptors, which become 0, 1, 2, ... of
+                               the new process. For `hooks` see hooks.py
     withdraw {}                cancel workers that still wait for the zygote
     stop {signal, grace_s, next_round, keep}   stop workers and everything else except helpers. `keep` has the ids of
                                workers that go on, with everything that they have started

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from .wire import Body
 
-_REPORTS_STEPS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "optimizer_steps.py")
+_WITH_HOOKS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "hooks.py")
 
 
 class Order:
@@ -42,8 +42,8 @@ def start(order: Order, given: Given) -> tuple[int, int]:
     """Fork and exec. Return the pid and a descriptor. It ends after a successful exec; otherwise it has an error text
     first. `given`: signal settings for the process. Raises OSError."""
     argv = [to_bytes(word) for word in order.body["argv"]]
-    if order.body.get("reports_steps"):
-        argv = [argv[0], b"-u", os.fsencode(_REPORTS_STEPS), *argv]
+    if hooks := order.body.get("hooks"):
+        argv = [argv[0], b"-u", os.fsencode(_WITH_HOOKS), ",".join(hooks).encode(), *argv]
     env = {to_bytes(name): to_bytes(value) for name, value in order.body["env"].items()}
     own_pid = os.getpid()
     exec_fd, child_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)

@@ -7,7 +7,7 @@ because a fork of such a process hangs or fails.
 
 The first message from the spawner is {argv, modules, ignored, blocked}: a worker's command line, the modules to import
 ("torch" first), and the workers' signal settings. {rehearse: true} announces a restart. Each other message requests a
-process: {argv, env, cpus, worker, reports_steps} with the descriptors for its 0, 1, 2, ..., that of a worker's import
+process: {argv, env, cpus, worker, hooks} with the descriptors for its 0, 1, 2, ..., that of a worker's import
 log, and one to which the process writes its pid, an error text, or CHANGED. {warm: task} requests a warm zygote, which
 imports more (preload/lesson.py), and {reserve: true} a process that waits for one request of a worker and becomes it.
 Their only other descriptor is their socket.
@@ -41,7 +41,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
         del sys.path[0]
 
 from . import prctl, proc_title
-from .optimizer_steps import OPTIMIZER, report_steps
+from .hooks import add_hooks
 from .script import Command
 from .signal_state import Given, set_for_worker
 from .warm import huge_pages
@@ -77,7 +77,7 @@ class Request:
         self.reserve: bool = body.get("reserve", False)
         self.worker: bool = body.get("worker", False)
         self.cpus: list[int] = body.get("cpus", [])
-        self.reports_steps: bool = body.get("reports_steps", False)
+        self.hooks: list[str] = body.get("hooks", [])
         self.argv = [to_bytes(word) for word in body.get("argv", ())]
         self.env = {to_bytes(name): to_bytes(value) for name, value in body.get("env", {}).items()}
 
@@ -239,8 +239,7 @@ class Forked:
             os.close(fd)
         proc_title.show(request.argv, request.env)
         _set_environment(request.env)
-        if request.reports_steps and (optimizer := hidden.get(OPTIMIZER)) is not None:
-            report_steps(optimizer)
+        add_hooks(request.hooks, hidden.get)
         _reopen_streams()
         command = Command([os.fsdecode(word) for word in request.argv])
         command.set_up(path)

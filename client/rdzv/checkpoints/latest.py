@@ -19,6 +19,8 @@ log = logging.getLogger(__name__)
 
 UNKNOWN_MAX = 20  # each of these files is opened
 
+_searched: set[str] = set()
+
 
 def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     """Return the path of the newest complete checkpoint in a directory, or None if there is none.
@@ -34,6 +36,7 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     if not text or "://" in text:
         raise ValueError(f"rdzv.latest_checkpoint needs a path on a mounted file system, not {text!r}")
     root = Path(text).expanduser()
+    _searched.add(os.path.realpath(root))
     candidates = _candidates(root)
     identified = _identified(candidates)
     checkpoints = identified if root in candidates else layouts.without_side_files(identified)
@@ -51,6 +54,11 @@ def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     if 0 < (ranks := layouts.random_states(newest.path)) < int(os.environ.get("WORLD_SIZE") or 1):
         _warn(f"resuming from {newest.path} with other random numbers: it has no random_states_{ranks}.pkl")
     return str(newest.path)
+
+
+def was_searched(directory: Path) -> bool:
+    """Return whether this process has asked for the newest checkpoint there. A rescue then counts as one."""
+    return os.path.realpath(directory) in _searched
 
 
 def _candidates(path: Path) -> list[Path]:

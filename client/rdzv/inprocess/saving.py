@@ -34,19 +34,20 @@ def save(tracker: Tracker, path: str | os.PathLike[str]) -> None:
             if rank == 0:
                 tracker.lint.compare([digests for _, digests in ranks])
                 values = {name: it for name, it in tracker.shared().items() if name not in tracker.remade.names}
-                saved = {
-                    FORMAT: VERSION,
-                    "step": values.pop("step"),
-                    "values": {name: contents.read(value) for name, value in values.items()},
-                    "layout": tracker.describe(),
-                    "ranks": [copy for copy, _ in ranks],
-                }
+                read = {name: contents.read(value) for name, value in values.items()}
+                saved = file_of(tracker, read, [copy for copy, _ in ranks])
                 with publish(path) as temporary:
                     torch.save(saved, temporary)
         finally:
             if tracker.mark is not None:
                 present.put_back(tracker.holder)
         gather(None)  # the file exists on return, and no collective of the next step waits for it
+
+
+def file_of(tracker: Tracker, read: dict[str, Any], copies: list[Any]) -> dict[str, Any]:
+    """Return what the file has. `read`: the contents of the values that all ranks share. A rescue writes it too."""
+    values = {name: it for name, it in read.items() if name != "step"}
+    return {FORMAT: VERSION, "step": read["step"], "values": values, "layout": tracker.describe(), "ranks": copies}
 
 
 def restore(tracker: Tracker, path: str | os.PathLike[str]) -> int:

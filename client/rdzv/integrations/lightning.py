@@ -35,12 +35,23 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
     def __init__(self, checkpoint: str | None = None) -> None:
         """`checkpoint`: where the state is saved when this node or another one is drained. All nodes must see this
         path. None: the workers do not save their state then, and are stopped at once."""
-        self._checkpoint = checkpoint
+        self.checkpoint = checkpoint
+        self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self._phase = CurrentPhase()
         self._total: dict[str, Any] = {}
         self._step = 0  # before the present batch
         self._parts: tuple[Keeper, Loop] | None = None  # during `fit()`
         self._state: dict[str, Any] = {}  # for a checkpoint that the script saves after `fit()`
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether the loop stops after the present batch, for a drain."""
+        return self._parts is not None and self._parts[1].must_stop
+
+    def end_restart(self) -> None:
+        """Let Lightning go on as in a run that was not interrupted. A rescue calls this before its blank step."""
+        if self._parts is not None:
+            self._parts[1].end_restart()
 
     def setup(self, trainer: Any, pl_module: Any = None, stage: str = "fit") -> None:
         if stage == "fit" and self._parts is None:
@@ -75,7 +86,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
     def on_train_start(self, trainer: Any, *_: Any) -> None:
         for part in self._parts or ():
             part.begin_training()
-        if self._checkpoint and trainer.is_global_zero and (line := lightning_loader.problem(trainer.train_dataloader)):
+        if self.checkpoint and trainer.is_global_zero and (line := lightning_loader.problem(trainer.train_dataloader)):
             log.warning("%s", line)
         self._step = trainer.global_step
         with suppress(Exception):  # it is unknown if the number of batches in a step changes, or without an end
@@ -88,14 +99,14 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         self._phase.end()  # a checkpoint has no callback at its end
 
     def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
-        progress(step=trainer.global_step, **self._total)
+        progress(step=trainer.global_step if self.numbers_steps else None, **self._total)
         has_stepped, self._step = trainer.global_step != self._step, trainer.global_step
         # A checkpoint has no gradients, so the loop stops only after an optimizer step.
-        if self._checkpoint is not None and should_stop() and has_stepped and self._parts is not None:
+        if self.checkpoint is not None and should_stop() and has_stepped and self._parts is not None:
             self._parts[1].must_stop = True
 
     def _save(self, trainer: Any) -> None:
-        trainer.save_checkpoint(self._checkpoint)  # on all ranks, because some strategies save together
+        trainer.save_checkpoint(self.checkpoint)  # on all ranks, because some strategies save together
 
     def on_validation_start(self, *_: Any, **__: Any) -> None:
         self._phase.begin("evaluation")

@@ -143,7 +143,8 @@ class Keeper:
         trainer = self._trainer
         loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
         batches, trained = getattr(loader, "batch_sampler", None), loop.batch_progress.current.processed
-        is_within = loop.restarting and 0 < trained < trainer.num_training_batches
+        is_begun = trained > 0 or self._saved.get("is_begun", False)  # a rescue repeats the first step of its epoch
+        is_within = loop.restarting and is_begun and trained < trainer.num_training_batches
         if not isinstance(batches, Batches) or not (is_within or trainer.current_epoch):
             return
         if type(batches.sampler) is DistributedSampler:  # loader processes have begun with the order of epoch 0

@@ -62,7 +62,7 @@ class Loop:
         if self._resumes_at:
             trainer.should_stop = saved["should_stop"]
         if self._resumes_at == AFTER_EPOCH:
-            self._end_restart()
+            self.end_restart()
         elif self._epoch.restarting and done.total.completed == done.total.processed - 1 and not done.is_last_batch:
             self._resumes_at = AFTER_BATCH  # ModelCheckpoint has saved at the end of a batch
 
@@ -72,10 +72,10 @@ class Loop:
         if resumes_at == AFTER_BATCH:
             if getattr(self._epoch, "restarted_on_train_batch_end", False):
                 self._epoch._batches_that_stepped -= 1  # Lightning has made up for the call below
-            self._end_restart()
+            self.end_restart()
             self._after_batch(fetcher)
 
-    def _end_restart(self) -> None:
+    def end_restart(self) -> None:
         """From here on, Lightning behaves as in a run that was not interrupted."""
         for loop in (self._fit, self._epoch, self._epoch.val_loop):
             loop._restarting = False

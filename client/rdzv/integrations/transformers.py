@@ -34,6 +34,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     """Reports steps, evaluations and checkpoints, saves and stops in a drain, and keeps the global batch."""
 
     def __init__(self) -> None:
+        self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self._phase = CurrentPhase()
         self._has_steps = False  # a training runs, and has made a step
         self._evaluated = 0  # batches of the present evaluation
@@ -62,7 +63,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
         self._has_steps = True
         self._phase.end()
-        progress(step=state.global_step)
+        progress(step=state.global_step if self.numbers_steps else None)
         if should_stop():
             control.should_save, self._drained = True, control
             self._ends_epoch = float(state.epoch).is_integer() or state.global_step >= state.max_steps
@@ -134,20 +135,31 @@ def _replace_save_on_sigterm(args: Any) -> None:
         sigterm.protect_worker(page)
 
 
+def callback_of(trainer: Any) -> RendezvousCallback | None:
+    return next((it for it in trainer.callback_handler.callbacks if isinstance(it, RendezvousCallback)), None)
+
+
+def train_with_callback(
+    train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any
+) -> Any:
+    """Call `Trainer.train`, and let a trainer that has the callback keep its global batch. Others run as before."""
+    if (ours := callback_of(trainer)) is None:
+        return train(trainer, resume_from_checkpoint, *more, **named)
+    checkpoint = resume_from_checkpoint or None
+    if checkpoint is True:
+        checkpoint = get_last_checkpoint(trainer.args.output_dir)
+    with keeping(trainer, checkpoint) as ours._keeper:
+        return train(trainer, resume_from_checkpoint, *more, **named)
+
+
 @functools.cache
 def _wrap_train() -> None:
-    """Let each trainer that has the callback keep its global batch. Other trainers run as before."""
     original: Callable[..., Any] = Trainer.train
+    if hasattr(original, "rdzv_rescues"):  # that wrapper calls `train_with_callback`, once it knows the checkpoint
+        return
 
     @functools.wraps(original)
-    def train(trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
-        ours = next((it for it in trainer.callback_handler.callbacks if isinstance(it, RendezvousCallback)), None)
-        if ours is None:
-            return original(trainer, resume_from_checkpoint, *more, **named)
-        checkpoint = resume_from_checkpoint or None
-        if checkpoint is True:
-            checkpoint = get_last_checkpoint(trainer.args.output_dir)
-        with keeping(trainer, checkpoint) as ours._keeper:
-            return original(trainer, resume_from_checkpoint, *more, **named)
+    def train(trainer: Any, *more: Any, **named: Any) -> Any:
+        return train_with_callback(original, trainer, *more, **named)
 
     Trainer.train = train

@@ -90,7 +90,7 @@ class Zygote:
         """Make it fork a process for the order's script. Return a descriptor that yields the pid or an error text.
         It ends without data if the process will never be forked. The order's descriptors are copied. `log`: that of
         a worker's import log. Raises Gone, OSError."""
-        body = {name: order.body[name] for name in ("argv", "env", "cpus", "reports_steps")}
+        body = {name: order.body[name] for name in ("argv", "env", "cpus", "hooks")}
         return self._request({**body, "worker": order.is_worker}, [*order.fds, *log])
 
     def _request(self, body: Body, fds: list[int]) -> int:

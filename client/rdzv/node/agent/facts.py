@@ -5,6 +5,7 @@ Instants (`..._at`, `now`) are seconds of this machine's monotonic clock. Durati
 
 from __future__ import annotations
 
+import enum
 from typing import TypeAlias
 
 from msgspec import Struct
@@ -12,7 +13,7 @@ from msgspec import Struct
 from rdzv.node.agent.hardware import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
-from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):
@@ -136,11 +137,34 @@ class SizesRequested(Struct, frozen=True, kw_only=True):
 
 
 class CollectiveFailed(Struct, frozen=True, kw_only=True):
-    """A worker that can survive its round has an error like a victim, and the round has not broken."""
+    """A worker has an error like a victim, and does not exit: it may survive its round, or rescue it."""
 
     round_uid: str
     local_rank: int
     text: str
+    kind: str = COLLECTIVE  # as in Failure
+
+
+class RescueWord(enum.Enum):
+    """What a worker reports under `--rescue`. The values are those of its messages."""
+
+    RESUMES = "resumes"  # from the rescue of the training that `text` names
+    ARMED = "armed"  # it is in this training, which can be rescued
+    ADVANCED = "advanced"  # it has made a new step in it
+    DISARMED = "disarmed"
+    HOLDS = "holds"  # the step `number`
+    HOLDS_NOTHING = "holds nothing"  # `text` says why; empty: nothing would be lost
+    WRITES = "writes"  # it has written `number` bytes
+    SAVED = "saved"
+    FAILED = "failed"
+
+
+class RescueNews(Struct, frozen=True, kw_only=True):
+    round_uid: str
+    local_rank: int
+    word: RescueWord
+    number: int = 0
+    text: str = ""
 
 
 class WorkersStopped(Struct, frozen=True, kw_only=True):
@@ -266,6 +290,7 @@ RoundFact: TypeAlias = (
     | WorkersBegan
     | SizesRequested
     | CollectiveFailed
+    | RescueNews
 )
 
 Fact: TypeAlias = (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
-from rdzv.node.agent.model import WORKER_HUNG, WorkerGroup
+from rdzv.node.agent.limits import Limits, Reading
+from rdzv.node.agent.model import WORKER_HUNG, Assignment, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence, Order
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import Hang
@@ -38,3 +39,9 @@ def stop_grace_s(agent: Agent) -> float:
     """Return how long the workers have to stop."""
     grace_s = agent.config.stop_grace_s
     return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s
+
+
+def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:
+    """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
+    is_chosen = not limits.for_rescue or not reading.changed or reading.sleeps
+    return not is_chosen and seat.restart_count >= seat.max_restarts

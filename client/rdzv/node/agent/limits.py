@@ -20,6 +20,10 @@ TICK_MAX_S = 3 * TICK_S
 # For --hang-timeout=auto. Undeclared checkpoints take minutes, and the first one is always the longest seen.
 LEARNT_MIN_S = 900.0
 LEARNT_FACTOR = 3
+# For --rescue without --hang-timeout. A false verdict costs one step there, so the limit can be short.
+RESCUE_MIN_S = 120.0
+RESCUE_FACTOR = 5
+DOUBLINGS_MAX = 16
 STEPS = ""  # the name of what is no phase
 FIRST_STEPS_FACTOR = 5  # for steps that may still compile, tune kernels or fill caches
 LOOP_CALLS = 2  # a script that has called should_stop() this often calls it in a loop
@@ -30,6 +34,7 @@ class Limits(Struct, frozen=True, kw_only=True):
 
     steps_s: float | None = None
     learns: bool = False  # --hang-timeout=auto: `steps_s` and limits of phases follow from the longest time seen
+    for_rescue: bool = False  # with `learns`: steps have the shorter limit of --rescue, which no user has chosen
     start_s: float | None = None  # until the first progress
     sleep_s: float | None = None  # in uninterruptible sleep, for any worker
 
@@ -73,6 +78,7 @@ class ProgressWatch(Struct):
     """Counts the time without progress of each worker, round after round."""
 
     limits: Limits
+    hangs: int = 0  # of the job so far
     _at: float | None = None  # of the last poll
     _idle: dict[int, tuple[Reading, float]] = field(default_factory=dict)  # by local rank
     _slept: dict[int, float] = field(default_factory=dict)  # by local rank: seconds without interruption
@@ -128,10 +134,15 @@ class ProgressWatch(Struct):
             return self._learnt_s(reading.phase) if self.limits.learns and reading.phase in self._longest else 0.0
         if reading.stage is Stage.FIRST_STEPS and self.limits.steps_s is not None:
             return max(FIRST_STEPS_FACTOR * self.limits.steps_s, self.limits.start_s or 0.0)
+        if reading.stage is Stage.FIRST_STEPS and self.limits.for_rescue:
+            return max(FIRST_STEPS_FACTOR * RESCUE_MIN_S, self.step_limit_s(), self.limits.start_s or 0.0)
         return self.step_limit_s()
 
     def step_limit_s(self) -> float:
         """Return the limit of an ordinary step: --hang-timeout, or its learnt value; 0: none."""
+        if self.limits.for_rescue:
+            limit_s = max(RESCUE_MIN_S, RESCUE_FACTOR * self._longest.get(STEPS, 0.0))
+            return limit_s * (1 << min(self.hangs, DOUBLINGS_MAX))
         return self._learnt_s(STEPS) if self.limits.learns else self.limits.steps_s or 0.0
 
     def _learnt_s(self, phase: str) -> float:

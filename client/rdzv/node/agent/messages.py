@@ -392,3 +392,22 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     ended = f"was killed by signal {failure.signal}" if failure.signal else f"exited with code {failure.exit_code}"
     cause = Cause(kind="", failure=failure, text=f"rank {failure.rank} {ended}")
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
+
+
+NO_ANSWER = "a worker did not answer"
+STALLED = "the write has stalled"
+NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
+
+
+def not_rescued(why: str) -> str:
+    return f"this node rescues nothing: {why}"
+
+
+def rescue_dropped(path: str) -> str:
+    return f"the last rescue is dropped: two rounds failed without a new step; it is now {path}"
+
+
+def only_warns_of_hang(rank: int, idle_s: float) -> str:
+    return (
+        f"rank {rank} has made no progress for {idle_s:.0f} s; with no restart left, only --hang-timeout would stop it"
+    )

@@ -12,7 +12,17 @@ from typing import TypeAlias
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rendezvousd.common.model import Hang, Health, JobWatermark, Outcome, StopPromise, WaitReason, WorkerGroupPhase
+from rendezvousd.common.model import (
+    Hang,
+    Health,
+    JobWatermark,
+    Outcome,
+    Rescue,
+    RescuePlan,
+    StopPromise,
+    WaitReason,
+    WorkerGroupPhase,
+)
 
 # ------------------------------------------------------------------------------------------------ daemon to node
 
@@ -125,6 +135,9 @@ class JobWork(Struct, frozen=True, kw_only=True):
     state_is_held: bool = False  # a worker waits for the next round with the whole state
     reached: tuple[int, int] | None = None  # the last round that has made steps, and its last step
     went_back: str = ""  # to print
+    rescue: RescuePlan | None = None  # the last one
+    can_rescue: bool = False  # the daemon will name a writer
+    hangs: int = 0  # that have used a restart
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -185,6 +198,7 @@ class Work(Struct, frozen=True, kw_only=True):
     reached: tuple[int, int] | None = None  # round and step
     went_back: tuple[int, int] | None = None  # from which step, and to which
     world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
+    rescue: Rescue = Rescue()
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):

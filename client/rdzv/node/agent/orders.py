@@ -52,7 +52,8 @@ class Stop(Struct, frozen=True, kw_only=True):
     """End every process of the round. Each worker receives `signal`, and its leftovers receive TERM. What is alive
     after `grace_s` receives KILL. `next_round`: other nodes wait until this node is ready for the next round.
     `survivors`: the local ranks that are left alone. `given_up`: those that are killed without a grace, because they
-    have not left their round in time. `after_s`: see rdzv.node.agent.agreed_stop.ECHO_S."""
+    have not left their round in time, or have waited for a rescue. `after_s`: see rdzv.node.agent.agreed_stop.ECHO_S.
+    """
 
     round_uid: str
     signal: int
@@ -94,6 +95,22 @@ class GiveUp(Struct, frozen=True):
 
 class Dismiss(Struct, frozen=True):
     """Notify all workers that no round follows for them."""
+
+
+class AskHolders(Struct, frozen=True):
+    """Ask these workers which step they can rescue. They train no further. The answers are RescueNews."""
+
+    local_ranks: frozenset[int]
+
+
+class WriteRescue(Struct, frozen=True):
+    local_rank: int
+
+
+class DropRescue(Struct, frozen=True):
+    """Take back the last rescue of this training, before the stop ends."""
+
+    training: str
 
 
 class KillNow(Struct, frozen=True):
@@ -174,6 +191,7 @@ class Exit(Struct, frozen=True, kw_only=True):
 
 HealthOrder: TypeAlias = ReadHardware | RunHealthCommand | EndChecks
 SurvivorOrder: TypeAlias = LeaveRound | PeerFinished | GiveUp | Dismiss
+RescueOrder: TypeAlias = AskHolders | WriteRescue | DropRescue
 
 Order: TypeAlias = (
     OpenStore
@@ -186,6 +204,7 @@ Order: TypeAlias = (
     | SignalWorkers
     | SpareWorkers
     | SurvivorOrder
+    | RescueOrder
     | HealthOrder
     | KillNow
     | PrepareStop

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, messages, survivors, work
+from rdzv.node.agent import agreed_stop, messages, rescue, survivors, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
     HangSuspected,
     MasterReached,
     MasterUnreachable,
+    RescueNews,
     RoundFact,
     SizesRequested,
     SpawnFailed,
@@ -29,7 +30,7 @@ from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.model import ALONE, COLLECTIVE, HOPELESS, NO_PROGRESS, PRELOAD, SPAWN, WorkerGroupPhase
+from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, PRELOAD, SPAWN, WorkerGroupPhase
 from rendezvousd.common.text import cut
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
@@ -74,9 +75,10 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
         case WorkerEnded():
             orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
             agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
+            agent = rescue.forget(agent, fact.local_rank)
             return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
-        case SizesRequested():
-            return replace(agent, worker_group=replace(worker_group, world_sizes=fact.world_sizes)), []
+        case RescueNews():
+            return rescue.apply(agent, fact, now)
         case WorkersGone() | WorkersStopped():
             return _no_worker_left(agent, worker_group, fact, now)
         case _:
@@ -86,7 +88,13 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
 def _of_live_workers(
     agent: Agent,
     worker_group: WorkerGroup,
-    fact: HangSuspected | EvidenceCollected | StopPromised | WorkersSeen | WorkersBegan | CollectiveFailed,
+    fact: HangSuspected
+    | EvidenceCollected
+    | StopPromised
+    | WorkersSeen
+    | WorkersBegan
+    | SizesRequested
+    | CollectiveFailed,
     now: float,
 ) -> WorkerGroup:
     """Return the worker group with what its workers have replied, or what the launcher has seen of them."""
@@ -99,6 +107,8 @@ def _of_live_workers(
             return work.seen(worker_group, fact)
         case WorkersBegan():
             return work.began(agent, worker_group, fact, now)
+        case SizesRequested():
+            return replace(worker_group, world_sizes=fact.world_sizes)
         case CollectiveFailed():
             return _collective_failed(worker_group, fact, now)
         case _:
@@ -108,7 +118,7 @@ def _of_live_workers(
 def _collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: float) -> WorkerGroup:
     if worker_group.stop_at is not None or worker_group.terminated:
         return worker_group
-    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, COLLECTIVE, victim=True)
+    failure = worker_group.failure(fact.local_rank, cut(fact.text, TEXT_MAX), now, fact.kind, victim=True)
     return _failed(worker_group, failure)
 
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, survivors, work
+from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, survivors, work
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
@@ -136,8 +136,19 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and not agent.leaving_for_good
     ):
         return agent, []
-    if any(at is not None and now < at for at in (first_failure.due_at(agent), work.phases_due_at(agent))):
+    if (at := work.phases_due_at(agent)) is not None and now < at:
         return agent, []
+    waits = (at := first_failure.due_at(agent)) is not None and now < at
+    if waits and not agent.rescue.armed:
+        return agent, []
+    agent, orders = rescue.before_stop(agent, now)
+    if waits or not agent.rescue.is_over:
+        return agent, orders
+    agent, more = _order_stop(agent, worker_group, now)
+    return agent, [*orders, *more]
+
+
+def _order_stop(agent: Agent, worker_group: WorkerGroup, now: float) -> Step:
     stopping = {
         WorkerGroupPhase.STARTING: WorkerGroupPhase.STOPPING,
         WorkerGroupPhase.RUNNING: WorkerGroupPhase.STOPPING,
@@ -153,7 +164,7 @@ def _stop_workers(agent: Agent, now: float) -> Step:
     agent = replace(agent, phases_since=None)
     keep = next_round and agent.break_kind != RESTART_REQUESTED
     stop = Stop(round_uid=worker_group.round_uid, signal=int(number), grace_s=grace_s, next_round=next_round)
-    return survivors.stop(agent, stop, now, keep=keep)
+    return survivors.stop(agent, replace(stop, given_up=rescue.frozen(agent)), now, keep=keep)
 
 
 def _drop_hosted(agent: Agent, now: float) -> Step:
@@ -178,6 +189,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
     worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
+    agent = rescue.begin_round(agent)
     if last is not None:
         agent = replace(agent, steps=agent.steps.after(last, desired_state.cause))
     if agent.config.has_worker_lease:
@@ -343,7 +355,8 @@ def wakes_at(agent: Agent) -> float | None:
         agreed_stop.gate_opens_at(agent),
         agreed_stop.given_up_at(agent),
         survivors.due_at(agent),
-        first_failure.due_at(agent),
+        None if agent.rescue.asked_at is not None and not agent.rescue.is_over else first_failure.due_at(agent),
+        rescue.due_at(agent),
         gate.due_at(agent),
         _barrier_until(agent),
         work.phases_due_at(agent),

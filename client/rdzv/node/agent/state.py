@@ -15,6 +15,7 @@ from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.model import DesiredState, Ended, LoopPhase, NodeReport, Offer, Removed, Watch, Work, WorkerGroup
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
+from rdzv.node.agent.rescue_state import RoundRescue, Trials
 from rendezvousd.common.model import Health, JobWatermark, WorkerGroupPhase
 
 
@@ -94,6 +95,8 @@ class Agent(Struct, frozen=True, kw_only=True):
     loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
     holders: frozenset[int] = frozenset()  # those of them that have left their last round with the whole state
     held_stop: HeldStop | None = None
+    rescue: RoundRescue = RoundRescue()  # of `worker_group`
+    trials: Trials = Trials()
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
     went_back_printed: str = ""
@@ -209,14 +212,16 @@ def _work(agent: Agent) -> Work:
     if group is None:
         return Work()
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
+    writing = agent.rescue.writing
     return Work(
         answers=answers,
-        busy=group.busy[0] if group.busy and (answers or waits) else "",
+        busy=writing.text if writing is not None else group.busy[0] if group.busy and (answers or waits) else "",
         saves=group.saves,
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,
         went_back=group.went_back,
         world_sizes=group.world_sizes,
+        rescue=agent.rescue.report,
     )
 
 

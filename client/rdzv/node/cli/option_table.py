@@ -202,9 +202,16 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue",
+            None,
+            "when a round breaks, a surviving worker saves the last finished step, and the next round resumes there",
+            ours=True,
+        ),
+        Argument(
             "hang-timeout",
             "SECONDS|auto",
-            "restart all workers if one makes no progress for this long; see rdzv.progress() (never)",
+            "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "
+            "with --rescue, five times the longest step and at least 120 s)",
             ours=True,
         ),
         Argument(

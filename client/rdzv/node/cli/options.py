@@ -65,6 +65,7 @@ class Options(NodeOptions):
     duplicate_stderr_filters: tuple[str, ...] = ()
     start_method: Literal["zygote", "exec"] = "zygote"
     reports_steps: bool = False  # of torch's optimizers, as progress
+    rescue: bool = False  # a survivor of a broken round saves the last finished step
     learns_imports: bool = True  # the zygote preloads the installed packages that the script imports
     learn_packages: tuple[str, ...] = ()  # besides the tested ones
     preload: tuple[str, ...] = ()  # imported by the zygote besides torch ...
@@ -171,15 +172,23 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     if options.isolate and environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
         line.given["isolate"].refuse("give it without TORCHELASTIC_ENABLE_FILE_TIMER=1")
     forkable = bool(directory) and not no_python and (module or _is_source(line.script))
+    rescue = line.flag("rescue")
+    if rescue and options.recovery == "inprocess":
+        raise UsageError(
+            "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
+        )
+    if rescue and not forkable:
+        raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
     return replace(
         options,
+        rescue=rescue,
         module=module,
         no_python=no_python,
         run_path=run_path,
         start_method=_start_method(line, forkable, notes),
         reports_steps=_reports_steps(line, forkable, notes),
         learns_imports=not line.flag("no_learn_imports"),
-        hang_limits=_hang_limits(line, environ),
+        hang_limits=_hang_limits(line, environ, rescue=rescue),
     )
 
 
@@ -195,13 +204,15 @@ def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options
     return replace(options, warnings=(*options.warnings, note))
 
 
-def _hang_limits(line: CommandLine, environ: Mapping[str, str]) -> Limits:
+def _hang_limits(line: CommandLine, environ: Mapping[str, str], *, rescue: bool) -> Limits:
     """Return how long workers may make no progress."""
-    learns = line.text("hang_timeout") == "auto"
+    for_rescue = rescue and "hang_timeout" not in line.given
+    learns = for_rescue or line.text("hang_timeout") == "auto"
     sleep_s = number(environ.get("TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT", ""))
     return Limits(
         steps_s=None if learns else line.take("hang_timeout", None, as_hang_timeout),
         learns=learns,
+        for_rescue=for_rescue,
         start_s=line.take("start_timeout", None, as_timeout),
         sleep_s=sleep_s if sleep_s > 0 else None,  # torch takes any other text as no limit
     )

@@ -31,7 +31,7 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
-from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, WaitReason
+from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, RescuePlan, WaitReason
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 
@@ -167,7 +167,7 @@ def node_state(
 
 
 def _work_pb(work: Work) -> pb.Work:
-    reached, back, sizes = work.reached, work.went_back, work.world_sizes
+    reached, back, sizes, rescue = work.reached, work.went_back, work.world_sizes, work.rescue
     return pb.Work(
         answers=work.answers,
         busy=work.busy,
@@ -178,12 +178,25 @@ def _work_pb(work: Work) -> pb.Work:
         else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1], refused=sizes[2]),
         reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
         went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
+        rescue=pb.Rescue(state=pb.Rescue.State.ValueType(rescue.state), step=rescue.step, text=rescue.text)
+        if rescue.state
+        else None,
     )
 
 
 def _job_work(work: pb.JobWork) -> JobWork:
     reached = (work.reached.round, work.reached.step) if work.HasField("reached") else None
-    return JobWork(asks=work.asks, state_is_held=work.state_is_held, reached=reached, went_back=work.went_back)
+    it = work.rescue
+    plan = RescuePlan(round_uid=it.round_uid, writer=it.writer_uid, outcome=it.outcome, saved=it.saved)
+    return JobWork(
+        asks=work.asks,
+        state_is_held=work.state_is_held,
+        reached=reached,
+        went_back=work.went_back,
+        rescue=plan if work.HasField("rescue") else None,
+        can_rescue=work.can_rescue,
+        hangs=work.hangs,
+    )
 
 
 def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = None) -> DesiredState | None:

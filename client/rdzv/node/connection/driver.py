@@ -34,6 +34,7 @@ WorkerOrder: TypeAlias = (
     | orders.SignalWorkers
     | orders.SpareWorkers
     | orders.SurvivorOrder
+    | orders.RescueOrder
     | orders.HealthOrder
     | orders.KillNow
     | orders.PrepareStop

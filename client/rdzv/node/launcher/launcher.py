@@ -140,6 +140,8 @@ class Launcher(NodeDriver):
                 await self._prepare()
                 await self._ended()
                 await self._end_survivors()
+                if self._workers is not None and (end := self._exit.result()).is_outcome and not end.code:
+                    await self._workers.rescues.remove()
                 self._console.end_wait()
                 if self._host is not None:
                     await self._host.end()
@@ -187,12 +189,12 @@ class Launcher(NodeDriver):
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection that is closed
         from rdzv.node.connection.convert import identity
         from rdzv.node.connection.session import Session
+        from rdzv.node.launcher.rescues import Rescues
         from rdzv.node.launcher.survivors import Survivors
         from rdzv.node.launcher.workers import Workers
 
-        self._workers = Workers(
-            options, self._environ, self._console.writer, self._warn, Survivors(self._survivor_fact)
-        )
+        survivors, rescues = Survivors(self._survivor_fact), Rescues(self._apply_soon, self._warn)
+        self._workers = Workers(options, self._environ, self._console.writer, self._warn, survivors, rescues)
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
@@ -449,8 +451,17 @@ class Launcher(NodeDriver):
                 self._health.execute(order)
             case orders.PrepareStop() | orders.StopAt() | orders.OpenGate():
                 self._tasks.create_task(self._agree_on_stop(order))
+            case orders.AskHolders() | orders.WriteRescue() | orders.DropRescue():
+                self._tasks.create_task(self._rescue(self._workers, order))
             case _:
                 self._execute_on_survivors(self._workers, order)
+
+    async def _rescue(self, workers: Workers, order: orders.RescueOrder) -> None:
+        if not isinstance(order, orders.DropRescue):
+            workers.rescues.send(order)
+            return
+        async with self._processing:  # so the stop, and with it the next round, waits
+            await workers.rescues.drop(order)
 
     def _execute_on_survivors(self, workers: Workers, order: orders.SurvivorOrder) -> None:
         workers.survivors.execute(order)

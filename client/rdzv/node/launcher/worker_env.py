@@ -8,6 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from rdzv.bare.hooks import RESCUE_SOCKET
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli.nesting import marked
@@ -39,6 +40,7 @@ def worker_environment(
     token_file: str = "",
     virtual_local_rank: bool = False,
     page: str = "",
+    rescue: bool = False,
 ) -> dict[str, str]:
     """Return the environment of worker `local_rank`: `base` with torchrun's variables and ours.
 
@@ -51,7 +53,7 @@ def worker_environment(
     inherited.pop(_ERROR_FILE, None)
     found = {
         **inherited,
-        **standing_defaults(base, assignment.slots),
+        **standing_defaults(base, assignment.slots, rescue=rescue),
         **torchruns_variables(assignment, local_rank, role=role),
         **(_virtual(base, local_rank) if virtual_local_rank else {}),
         "TORCHELASTIC_RUN_ID": run_id,
@@ -78,6 +80,12 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
+def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
+    """Return what is added to the script. See rdzv.bare.hooks."""
+    wanted = {"steps": options.reports_steps, "rescue": options.rescue and has_rdzv(environ)}
+    return tuple(name for name, is_wanted in wanted.items() if is_wanted and is_recent(environ))
+
+
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.
 IN_PROCESS = (
     "rdzv.inprocess.rounds",
@@ -92,7 +100,7 @@ IN_PROCESS = (
 VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
-    *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH),
+    *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0
@@ -108,9 +116,10 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     if options.start_method != "zygote" or not is_recent(environ):
         return None
     in_process = options.recovery == "inprocess"
+    defaults = standing_defaults(environ, options.nproc_per_node, rescue=options.rescue)
     return ZygotePlan(
         worker_argv=worker_argv(options, environ, 0),
-        env={**credentials.without_token(environ), **standing_defaults(environ, options.nproc_per_node)},
+        env={**credentials.without_token(environ), **defaults},
         modules=("torch", *(IN_PROCESS if in_process and has_rdzv(environ) else ()), *options.preload),
         later=tuple(name for name in options.preload_later if name not in options.preload),
         reports=True,
@@ -124,9 +133,10 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     )
 
 
-def standing_defaults(base: Mapping[str, str], slots: int) -> dict[str, str]:
-    """Return defaults for variables that the user has not set."""
-    found = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": base.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")}
+def standing_defaults(base: Mapping[str, str], slots: int, *, rescue: bool = False) -> dict[str, str]:
+    """Return defaults for variables that the user has not set. With `rescue`, torch's watchdog must not end the worker
+    that writes."""
+    found = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": base.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0" if rescue else "1")}
     if slots > 1 and "OMP_NUM_THREADS" not in base:
         found["OMP_NUM_THREADS"] = "1"  # otherwise every worker starts as many threads as the host has CPUs
     return found

@@ -17,10 +17,17 @@ from rdzv.node.agent import facts, messages, model, orders
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.oom import moved, oom_kills
+from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import Pages
-from rdzv.node.launcher.worker_env import script_missing, torchruns_variables, worker_argv, worker_environment
+from rdzv.node.launcher.worker_env import (
+    script_missing,
+    torchruns_variables,
+    worker_argv,
+    worker_environment,
+    worker_hooks,
+)
 from rdzv.node.output.failure_report import (
     last_output,
     last_words,
@@ -33,7 +40,6 @@ from rdzv.node.output.relay import Stream, columns_variable
 from rdzv.node.output.stdio import Files, Stdio
 from rdzv.node.output.writer import Writer
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
-from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN
@@ -65,6 +71,7 @@ class Workers:
         stderr: Writer,
         warn: Callable[[str], None],
         survivors: Survivors,
+        rescues: Rescues,
     ) -> None:
         """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2."""
         self._options = options
@@ -74,7 +81,7 @@ class Workers:
         self.torch_events = TorchEvents(options, warn)
         drains = bool(options.drain_signals or options.drain_file or options.drain_notices)
         self.pages = Pages(evidence=options.hang_limits.exist, drains=drains)
-        self.survivors = survivors
+        self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False
         self._succeeded: set[int] = set()  # local ranks in this round
@@ -112,7 +119,7 @@ class Workers:
         environ = {**self._environ, **(await self._interface(address) if seat.group_size > 1 else {})}
         pages = self._open_pages(seat, survivors)
         stdio = self._stdio.open(seat, files)
-        self._continued = {}
+        self._continued, hooks = {}, worker_hooks(options, self._environ)
         for local_rank in range(seat.slots):
             env = worker_environment(
                 environ,
@@ -127,12 +134,15 @@ class Workers:
                 token_file=token_file,
                 virtual_local_rank=options.virtual_local_rank,
                 page=pages[local_rank],
+                rescue=options.rescue,
             )
             if local_rank in survivors:
                 self._continued[local_rank] = env
                 continue
             in_process = options.recovery == "inprocess"
             pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
+            if "rescue" in hooks:
+                pass_fds = self.rescues.connect(seat.round_uid, local_rank, env)
             stdout, stderr = stdio[local_rank]
             argv = worker_argv(options, self._environ, local_rank)
             commands.append(
@@ -142,7 +152,7 @@ class Workers:
                     argv=argv,
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
-                    reports_steps=options.reports_steps and is_recent(self._environ),
+                    hooks=hooks,
                     stdout=stdout,
                     stderr=stderr,
                     pass_fds=pass_fds,
@@ -246,11 +256,13 @@ class Workers:
         """Close this process's copies of the workers' files, after the start or its failure."""
         self._stdio.handed_over()
         self.survivors.connected()
+        self.rescues.connected()
 
     async def ended(self, fact: WorkerExited) -> facts.WorkerEnded:
         """Return the agent's fact for the end of a worker."""
         text, victim, kind, preceding = "", False, "", ""
         self.survivors.ended(fact.round_uid, fact.local_rank)
+        self.rescues.ended(fact.local_rank)
         self.pages.ended(fact.local_rank)
         if not fact.exit_code and not fact.signal:
             self._succeeded.add(fact.local_rank)
@@ -308,6 +320,7 @@ class Workers:
         """Show the last output of the workers, after all processes of the round have ended or wait for the next one.
         Return the held-back output of failed workers by local rank."""
         self.pages.drop(survivors)
+        await self.rescues.repair()
         folded, succeeded = await self._stdio.finish(keep=survivors), self._succeeded
         self._succeeded = set()
         for local_rank in succeeded & folded.keys():
@@ -322,6 +335,7 @@ class Workers:
             self._following.cancel()
         self.pages.close()
         self.survivors.close()
+        self.rescues.close()
         if self._scratch is not None and self._scratch.done() and self._scratch.exception() is None:
             scratch = self._scratch.result()
             try:

@@ -16,7 +16,7 @@ class WorkerCommand:
     argv: tuple[str, ...]  # argv[0] without a slash is searched in the PATH of `env`
     env: Mapping[str, str]  # the whole environment
     cpus: tuple[int, ...] = ()  # it may use only these; empty: all that this process may use
-    reports_steps: bool = False  # of torch's optimizers, as progress; argv is as for `fork`
+    hooks: tuple[str, ...] = ()  # see rdzv.bare.hooks; argv is as for `fork`
     stdin: int = 0
     stdout: int = 1
     stderr: int = 2

@@ -53,6 +53,8 @@ class Workload(Protocol):
     def start_method(self) -> str: ...
     @property
     def reports_steps(self) -> bool: ...
+    @property
+    def rescue(self) -> bool: ...
 
 
 def workers_python(environ: Mapping[str, str]) -> str:
@@ -82,10 +84,11 @@ def notes(options: Workload, environ: Mapping[str, str]) -> list[str]:
     older, recent = (".".join(map(str, version)) for version in (_about(python, environ).version, RECENT))
     if options.start_method == "zygote" and not is_recent(environ):
         found.append(f"PYTHON_EXEC is Python {older}: workers start without a zygote, which needs {recent}")
-    if options.reports_steps and not is_recent(environ):
-        found.append(f"PYTHON_EXEC is Python {older}: --progress=optimizer has no effect, because it needs {recent}")
-    elif options.reports_steps and not _about(python, environ).has_rdzv:
-        found.append(f"no rdzv in {python}: --progress=optimizer has no effect; install rendezvousd there")
+    for flag, is_given in (("--progress=optimizer", options.reports_steps), ("--rescue", options.rescue)):
+        if is_given and not is_recent(environ):
+            found.append(f"PYTHON_EXEC is Python {older}: {flag} has no effect, because it needs {recent}")
+        elif is_given and not _about(python, environ).has_rdzv:
+            found.append(f"no rdzv in {python}: {flag} has no effect; install rendezvousd there")
     return found
 
 

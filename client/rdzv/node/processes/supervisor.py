@@ -121,7 +121,7 @@ class Supervisor:
                 stdio,
                 fork=command.fork,
                 cpus=command.cpus,
-                reports_steps=command.reports_steps,
+                hooks=command.hooks,
             )
         try:
             results = await asyncio.gather(*(worker.started for worker in workers), return_exceptions=True)
@@ -375,7 +375,7 @@ class Supervisor:
         *,
         fork: bool,
         cpus: Sequence[int] = (),
-        reports_steps: bool = False,
+        hooks: Sequence[str] = (),
     ) -> None:
         self._number += 1
         self._children[self._number] = child
@@ -385,7 +385,7 @@ class Supervisor:
             "kind": "worker" if isinstance(child, WorkerProcess) else "helper",
             "fork": fork,
             "cpus": list(cpus),
-            "reports_steps": reports_steps,
+            "hooks": list(hooks),
             **_command(argv, env),
         }
         try:

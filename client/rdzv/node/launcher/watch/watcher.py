@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
-from rdzv.node.agent import facts, messages, work
+from rdzv.node.agent import facts, hangs, messages, work
 from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, all_save
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
 from rdzv.node.agent.state import Agent
@@ -92,13 +92,21 @@ class WorkerWatcher:
         states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
         readings = {rank: page.reading(sleeps=states.get(rank) == "D") for rank, page in pages.items()}
+        if (desired := self._agent().desired_state) is not None:  # a new daemon begins to count at 0
+            self._progress.hangs = max(self._progress.hangs, desired.work.hangs)
         self.idle = self._progress.update(readings, now)
-        suspected = any(it.is_overdue for it in self.idle.values())
+        seat = group.assignment
+        overdue = [rank for rank, it in self.idle.items() if it.is_overdue]
+        if overdue and hangs.only_warns(limits, seat, readings[overdue[0]]):
+            idle_s = self.idle[overdue[0]].idle_s
+            self.warn_once("hang", messages.only_warns_of_hang(seat.first_rank + overdue[0], idle_s))
+        suspected = any(not hangs.only_warns(limits, seat, readings[rank]) for rank in overdue)
         if suspected != self._suspected:
             self._suspected = suspected
             self._apply(facts.HangSuspected(round_uid=group.round_uid, suspected=suspected))
         limit_s = self._progress.step_limit_s()
-        if now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values()):
+        is_silent = now - self._started_at >= limit_s > 0 and not any(it.changed for it in readings.values())
+        if is_silent and not limits.for_rescue:  # a script may take long to start, and rdzv.rescue names a silent one
             self.warn_once("nothing", messages.nothing_to_watch(limit_s, reports_steps=self._options.reports_steps))
 
     def pids(self) -> dict[int, int]:

@@ -1,0 +1,216 @@
+"""The node's part in a rescue (`--rescue`): a surviving worker saves the last finished step before it is stopped.
+
+    the workers must stop → AskHolders → HOLDS → the daemon names this node → WriteRescue → SAVED or FAILED → Stop
+
+rendezvousd.core.rules.rescue chooses the node, and rdzv.rescue has the worker's part. Each wait has a limit here, so
+the daemon waits without one.
+"""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec.structs import replace
+
+from rdzv.node.agent import messages
+from rdzv.node.agent.facts import RescueNews, RescueWord
+from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG
+from rdzv.node.agent.no_progress import Steps
+from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
+from rdzv.node.agent.rescue_state import RoundRescue, Trials, Writing
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import Rescue, RescuePlan, RescueState
+
+ANSWER_S = 10.0  # a worker first finishes the update that it is in
+HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
+PLAN_S = 5.0  # after the answers; an older daemon never has a plan
+STALL_S = 60.0  # without progress of a write
+FLUSH_BYTES_A_S = 50e6  # what it has written may still be in the page cache, so this extends the limit
+PRINT_S = 5.0
+TRIALS = 2  # failed rounds without a new step, until a rescue is dropped
+
+
+class _Wait(enum.Enum):
+    ANSWERS = enum.auto()
+    WRITE = enum.auto()
+    DAEMON = enum.auto()
+    PLAN = enum.auto()
+    OTHERS = enum.auto()
+
+
+def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
+    """Return the agent after a message of a worker of its present round."""
+    it, rank, failures = agent.rescue, fact.local_rank, agent.trials.failures
+    match fact.word:
+        case RescueWord.ARMED:
+            trials = replace(agent.trials, training=fact.text)
+            is_late = it.asked_at is not None or it.is_over
+            return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
+        case RescueWord.RESUMES:
+            return replace(agent, trials=Trials(training=fact.text, failures={fact.text: 0, **failures})), []
+        case RescueWord.ADVANCED:
+            left = {name: count for name, count in failures.items() if name != agent.trials.training}
+            return replace(agent, trials=replace(agent.trials, failures=left)), []
+        case RescueWord.DISARMED:
+            return forget(agent, rank), []
+        case RescueWord.HOLDS if rank in it.armed:
+            it = replace(it, answered=it.answered | {rank}, steps={**it.steps, rank: fact.number})
+        case RescueWord.HOLDS_NOTHING:
+            it = replace(it, answered=it.answered | {rank}, why_not=it.why_not or fact.text)
+        case RescueWord.WRITES if rank in it.armed and not it.is_over:
+            return _writes(agent, fact, now)
+        case RescueWord.SAVED | RescueWord.FAILED if not it.is_over:
+            return _has_written(agent, fact)
+    return replace(agent, rescue=it), []
+
+
+def forget(agent: Agent, local_rank: int) -> Agent:
+    """Return the agent without this worker, which has ended or left its training. Another one takes its write over."""
+    it = agent.rescue
+    steps = {rank: step for rank, step in it.steps.items() if rank != local_rank}
+    writing = None if it.writing is not None and it.writing.local_rank == local_rank else it.writing
+    return replace(agent, rescue=replace(it, armed=it.armed - {local_rank}, steps=steps, writing=writing))
+
+
+def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Do the next step of the rescue. Call this when the workers must stop, and stop them once it `is_over`."""
+    it, group = agent.rescue, agent.worker_group
+    if it.is_over or group is None:
+        return agent, []
+    if not it.armed or agent.leaving_for_good or it.result is not None or _is_left_out(agent):
+        return _finish(agent, messages.not_rescued(it.why_not) if it.why_not and it.result is None else "")
+    if it.asked_at is None:
+        return replace(agent, rescue=replace(it, asked_at=now)), [AskHolders(it.armed)]
+    plan = _plan(agent)
+    if plan is not None and plan.outcome:
+        return _finish(agent, plan.outcome, saved=plan.saved)
+    if it.writing is not None and plan is not None and plan.writer not in ("", agent.config.node_uid):
+        return _finish(agent, "")  # this node was taken for lost, and another one has taken over
+    return _wait(agent, plan, now)
+
+
+def due_at(agent: Agent) -> float | None:
+    """Return when the present wait of the rescue ends. None: there is none, or another node has its limit."""
+    it = agent.rescue
+    if it.asked_at is None or it.is_over:
+        return None
+    match _waits_for(agent):
+        case _Wait.ANSWERS:
+            return it.asked_at + (HUNG_ANSWER_S if agent.break_kind == WORKER_HUNG else ANSWER_S)
+        case _Wait.WRITE if it.writing is not None:
+            return it.writing.due_at
+        case _Wait.DAEMON:
+            away = agent.away or agent.unstored
+            return max(it.asked_at, away.since if away is not None else 0.0) + agent.config.join_timeout_s
+        case _Wait.PLAN:
+            return it.asked_at + ANSWER_S + PLAN_S
+        case _:
+            return None
+
+
+def frozen(agent: Agent) -> frozenset[int]:
+    """Return the local ranks that no signal handler can end: their training thread waits for ever."""
+    return agent.rescue.answered - (agent.worker_group.ended if agent.worker_group is not None else frozenset())
+
+
+def _wait(agent: Agent, plan: RescuePlan | None, now: float) -> tuple[Agent, list[Order]]:
+    it, wait, at = agent.rescue, _waits_for(agent), due_at(agent)
+    is_due = at is not None and now >= at
+    if wait is _Wait.ANSWERS:
+        silent = replace(it, answered=it.answered | it.armed, why_not=it.why_not or messages.NO_ANSWER)
+        return _wait(replace(agent, rescue=silent), plan, now) if is_due else (agent, [])
+    if wait is _Wait.WRITE:
+        return _finish(agent, messages.not_rescued(messages.STALLED)) if is_due else (agent, [])
+    if not it.steps:
+        return _finish(agent, messages.not_rescued(it.why_not) if it.why_not else "")
+    if is_due:
+        return _finish(agent, messages.not_rescued(messages.NO_WRITER))
+    if plan is None or plan.writer != agent.config.node_uid or agent.away is not None:
+        return agent, []
+    rank = max(sorted(it.steps), key=lambda rank: it.steps[rank])
+    writing = Writing(local_rank=rank, due_at=now + STALL_S, printed_at=now)
+    return replace(agent, rescue=replace(it, writing=writing)), [WriteRescue(rank)]
+
+
+def _waits_for(agent: Agent) -> _Wait:
+    it, desired = agent.rescue, agent.desired_state
+    if it.writing is not None:
+        return _Wait.WRITE
+    if it.armed - it.answered:
+        return _Wait.ANSWERS
+    # The workers have the only copy of their steps, so they wait as long as the node would wait for a daemon.
+    if agent.away is not None or agent.unstored is not None or agent.is_current:
+        return _Wait.DAEMON
+    if _plan(agent) is not None:
+        return _Wait.OTHERS
+    return _Wait.DAEMON if desired is not None and desired.work.can_rescue else _Wait.PLAN
+
+
+def _plan(agent: Agent) -> RescuePlan | None:
+    plan = agent.desired_state.work.rescue if agent.desired_state is not None else None
+    group = agent.worker_group
+    return plan if plan is not None and group is not None and plan.round_uid == group.round_uid else None
+
+
+def _is_left_out(agent: Agent) -> bool:
+    """Return whether a later round may train already."""
+    group = agent.worker_group
+    return group is None or group.lease_expired or agent.watermark.round > group.assignment.round
+
+
+def _writes(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
+    printed_at = now if agent.rescue.writing is None else agent.rescue.writing.printed_at
+    prints = now >= printed_at + PRINT_S
+    writing = Writing(
+        local_rank=fact.local_rank,
+        due_at=now + STALL_S + fact.number / FLUSH_BYTES_A_S,
+        printed_at=now if prints else printed_at,
+        text=fact.text,
+    )
+    agent = replace(agent, rescue=replace(agent.rescue, writing=writing))
+    return agent, [LogLine(Topic.NEWS, fact.text)] if prints else []
+
+
+def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
+    """Before a stop, the worker has written by itself: for an agreed stop, or at the end of a training."""
+    saved = fact.word is RescueWord.SAVED
+    result = Rescue(state=RescueState.SAVED if saved else RescueState.FAILED, text=fact.text)
+    is_planned = agent.rescue.asked_at is not None
+    it = replace(agent.rescue, writing=None, result=result if is_planned else None)
+    agent = replace(_with_rescue(agent) if saved and not is_planned else agent, rescue=it)
+    return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, fact.text)] if fact.text else []
+
+
+def _with_rescue(agent: Agent) -> Agent:
+    """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again."""
+    trials = replace(agent.trials, failures={**agent.trials.failures, agent.trials.training: 0})
+    return replace(agent, trials=trials, steps=Steps())
+
+
+def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, list[Order]]:
+    """Let the workers be stopped. A round that has failed without a new step counts against the last rescue."""
+    agent = replace(agent, rescue=replace(agent.rescue, writing=None, is_over=True))
+    orders: list[Order] = [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
+    training, failures = agent.trials.training, dict(agent.trials.failures)
+    if training not in failures or agent.leaving_for_good or _is_left_out(agent):
+        return agent, orders
+    failures[training] += _has_failed(agent)
+    if failures[training] >= TRIALS:
+        del failures[training]
+        orders.append(DropRescue(training))
+    return replace(agent, trials=replace(agent.trials, failures=failures)), orders
+
+
+def _has_failed(agent: Agent) -> bool:
+    """Return whether a worker has broken the round. A lost node is no fault of the rescue."""
+    group, desired = agent.worker_group, agent.desired_state
+    failures = list(group.failures) if group is not None else []
+    if agent.break_kind == WORKER_FAILED and desired is not None and desired.cause and desired.cause.failure:
+        failures.append(desired.cause.failure)
+    return agent.break_kind == WORKER_HUNG or any(not it.victim for it in failures)
+
+
+def begin_round(agent: Agent) -> Agent:
+    """Return the agent for a new worker group. It still has the last one."""
+    is_rescued = (plan := _plan(agent)) is not None and plan.saved and bool(agent.trials.training)
+    return replace(_with_rescue(agent) if is_rescued else agent, rescue=RoundRescue())

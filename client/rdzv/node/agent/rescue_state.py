@@ -1,0 +1,51 @@
+"""What a node knows of the rescues of its workers. rdzv.node.agent.rescue changes it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec import Struct, field
+
+from rendezvousd.common.model import Rescue, RescueState
+
+
+class Writing(Struct, frozen=True, kw_only=True):
+    """A worker of this node writes a rescue."""
+
+    local_rank: int
+    due_at: float  # it is given up if it makes no progress until then
+    printed_at: float
+    text: str = ""  # its progress, for people
+
+
+class RoundRescue(Struct, frozen=True, kw_only=True):
+    """The rescue of the present worker group."""
+
+    armed: frozenset[int] = frozenset()  # local ranks that are in a training that can be rescued
+    asked_at: float | None = None  # when they were asked what they hold
+    answered: frozenset[int] = frozenset()
+    steps: Mapping[int, int] = field(default_factory=dict)  # that they hold, by local rank
+    why_not: str = ""  # one of them holds none
+    writing: Writing | None = None
+    result: Rescue | None = None  # of the write
+    is_over: bool = False  # the workers may be stopped
+
+    @property
+    def report(self) -> Rescue:
+        """Return what the daemon must know."""
+        if self.result is not None:
+            return self.result
+        if self.is_over or not self.armed:
+            return Rescue()
+        if self.writing is not None:
+            return Rescue(state=RescueState.WRITES)
+        if self.asked_at is None or self.armed - self.answered:
+            return Rescue(state=RescueState.ARMED)
+        return Rescue(state=RescueState.HOLDS, step=max(self.steps.values())) if self.steps else Rescue()
+
+
+class Trials(Struct, frozen=True, kw_only=True):
+    """The rescues after which the job has made no step yet. Each training has a name, which its workers give."""
+
+    training: str = ""  # the last one that a worker was in
+    failures: Mapping[str, int] = field(default_factory=dict)  # rounds that have failed since its rescue, by training

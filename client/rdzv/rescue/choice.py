@@ -1,0 +1,52 @@
+"""Whether a call of `train()` or `fit()` resumes from something else than its script has asked for. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, kw_only=True)
+class Asked:
+    """The checkpoint that the script has given to its trainer."""
+
+    path: str | None = None  # None: it starts afresh, or has found none
+    step: int = -1  # -1: none, or an incomplete one
+    written_ns: int = 0
+    is_newest: bool = False  # it has asked for the newest one of the folder
+    is_origin: bool = False  # this training began with the same request, earlier in this job
+
+
+@dataclass(frozen=True, kw_only=True)
+class Saved:
+    """A rescue of this training, or the last regular checkpoint that it has written."""
+
+    path: str
+    step: int
+    written_ns: int
+    is_rescue: bool
+    is_of_this_job: bool
+    is_final: bool = False  # the training has ended there
+
+
+def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
+    """Return what to resume from. None: what the script has asked for."""
+    usable = [it for it in saved if _is_wanted(asked, it) and _is_newer(it, asked)]
+    best = max(usable, key=lambda it: (it.step, it.is_rescue), default=None)
+    return None if best is not None and best.path == asked.path else best
+
+
+def unused(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
+    """Return a rescue that is left aside only because the script has not asked for it."""
+    return next((it for it in saved if it.is_rescue and not _is_wanted(asked, it)), None)
+
+
+def _is_wanted(asked: Asked, it: Saved) -> bool:
+    """Within a job, a script that repeats its first request has not decided anything: it has no code to resume."""
+    return asked.is_newest or (it.is_of_this_job and (asked.path is None or asked.is_origin))
+
+
+def _is_newer(it: Saved, asked: Asked) -> bool:
+    if it.is_of_this_job:  # the script's newest checkpoint may be that of its next training
+        return it.is_final or it.step >= asked.step
+    return it.step >= asked.step and it.written_ns >= asked.written_ns  # or a job in between has started afresh

@@ -1,0 +1,357 @@
+"""Rescue a Trainer of Lightning. All private names that this needs are in `PRIVATE`."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import time
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any
+
+from torch import Tensor
+
+from rdzv.integrations import lightning_loader
+from rdzv.integrations.lightning import RendezvousCallback
+from rdzv.rescue import link
+from rdzv.rescue.tensors import snapshot
+from rdzv.rescue.training import Training, missing_name, replaced, start_workers
+from rdzv.stopping import leave
+
+TESTED_MAJOR = 2
+PRIVATE = (
+    "trainer._checkpoint_connector._restore_modules_and_callbacks",
+    "trainer._logger_connector._callback_metrics",
+    "trainer.fit_loop._load_combined_loader_states",
+    "trainer.fit_loop._data_fetcher",
+    "trainer.fit_loop.restarted_mid_epoch",
+    "trainer.fit_loop.on_run_end",
+    "trainer.fit_loop.epoch_loop.advance",
+    "trainer.fit_loop.epoch_loop.on_advance_end",
+    "trainer.fit_loop.epoch_loop._results",
+    "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
+    "call._call_callback_hooks",
+    "call._call_lightning_module_hook",
+)
+# Of a ModelCheckpoint, of WeightAveraging, and of a logged value.
+PRIVATE_PARTS = ("_last_global_step_saved", "_swap_models", "_forward_cache", "_computed", "_defaults")
+ADVICE = 'ckpt_path="last" would use it'
+MTIME_S = 0.02  # the clock of a file system is this coarse
+_UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
+_folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # by trainer
+
+
+def fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named: Any) -> Any:
+    """Stands for `Trainer.fit` under `--rescue`; see rdzv.bare.hooks."""
+    package = stock.__module__.removesuffix(".trainer.trainer")
+    is_tuned = any(type(it).__name__.endswith("Finder") for it in trainer.callbacks)
+    if not link.is_open() or is_tuned:
+        if is_tuned:  # it trains and takes that back
+            link.name_obstacle("it searches for its learning rate or its batch size")
+        return stock(trainer, model, *more, **named)
+    base = importlib.import_module(package).Callback
+    added = []
+    if (callback := next((it for it in trainer.callbacks if isinstance(it, RendezvousCallback)), None)) is None:
+        added.append(callback := _subclass(RendezvousCallback, base)())
+    with ExitStack() as stack:
+        if why := _untested(trainer, package):
+            link.name_obstacle(why)
+        else:
+            asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
+            added.append(_subclass(Follower, base)(trainer, model, callback, stack, package, asks_newest=asks_newest))
+        trainer.callbacks.extend(added)  # Lightning moves those that save checkpoints behind them
+        try:
+            return stock(trainer, model, *more, **named)
+        finally:
+            trainer.callbacks = [it for it in trainer.callbacks if all(it is not ours for ours in added)]
+
+
+@functools.cache
+def _subclass(kind: type, base: type) -> Any:
+    """Lightning has two names, and a trainer of one package accepts only its own callbacks."""
+    return kind if issubclass(kind, base) else type(kind.__name__, (kind, base), {"__module__": kind.__module__})
+
+
+def _untested(trainer: Any, package: str) -> str:
+    """Return why nothing of this module may be applied to the trainer. Empty: it may."""
+    version = importlib.import_module(package).__version__
+    if int(version.partition(".")[0]) != TESTED_MAJOR:
+        return f"Lightning {version} is not tested, only version {TESTED_MAJOR}"
+    if "://" in _folder_of(trainer):
+        return "its checkpoints are not on a mounted file system"
+    return missing_name({"trainer": trainer, "call": importlib.import_module(f"{package}.trainer.call")}, PRIVATE)
+
+
+def _folder_of(trainer: Any) -> str:
+    """Without `dirpath`, each round would have another folder `version_N`. A first `fit()` sets it."""
+    return _folders.setdefault(
+        trainer, str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir)
+    )
+
+
+def _obstacle(trainer: Any) -> str:
+    strategies = {it.__name__ for it in type(trainer.strategy).__mro__}
+    if "DeepSpeedStrategy" in strategies:
+        return "DeepSpeed keeps the state of its optimizer"
+    if strategies.isdisjoint(("DDPStrategy", "SingleDeviceStrategy")):
+        return f"its model is sharded, or its strategy is not DDP ({type(trainer.strategy).__name__})"
+    if not trainer.lightning_module.automatic_optimization:
+        return "its optimisation is manual"
+    for callback in trainer.callbacks:
+        if any(it.__name__ in _UNSUPPORTED for it in type(callback).__mro__):
+            return f"{type(callback).__name__} rebuilds its model or its schedule"
+    if lightning_loader.problem(trainer.train_dataloader):
+        return "its loader cannot continue an epoch (torch's own samplers can, and torchdata's StatefulDataLoader)"
+    return ""
+
+
+class Follower:
+    """A callback of one call of `fit()`, and the `Framework` of its `Training`.
+
+    Lightning reads no file of a rescue. It gets the position of its loop, and the blank step restores all else.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        model: Any,
+        callback: RendezvousCallback,
+        stack: ExitStack,
+        package: str,
+        *,
+        asks_newest: bool,
+    ) -> None:
+        """`stack` takes all changes of the trainer back."""
+        self.training = Training(_folder_of(trainer), model)
+        self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
+        self._call = importlib.import_module(f"{package}.trainer.call")
+        self._epoch = trainer.fit_loop.epoch_loop
+        self._without_folder = [it for it in self._savers() if it.dirpath is None]
+        self._position: dict[str, Any] = {}  # of the loop, before the present step
+        self._repeats_since: float | None = None  # in the blank step and what follows it: when the original was made
+        self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
+        self._has_begun = self._has_validated = False
+        self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
+
+    def on_fit_start(self, *_: Any) -> None:
+        fit_loop = self._trainer.fit_loop
+        if self.training.saved is not None:
+            fit_loop.load_state_dict(self.training.own()["framework"]["position"]["loop"])
+            if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
+                fit_loop._load_combined_loader_states()
+                iter(fit_loop._data_fetcher)
+            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
+
+    def on_train_start(self, trainer: Any, module: Any) -> None:
+        stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
+            (self._epoch, "advance", self._advance),
+            (self._epoch, "on_advance_end", self._after_batch),
+            (trainer.strategy, "optimizer_step", self._update),
+            (trainer.fit_loop, "on_run_end", self._finish),
+            (trainer, "save_checkpoint", self._save),
+            *((it, "_swap_models", self._swap) for it in trainer.callbacks if hasattr(it, "_swap_models")),
+            *((it, "file_exists", partial(self._exists, it)) for it in self._savers()),
+        )
+        for target, name, method in stand_ins:
+            self._replace(target, name, method)
+
+    def on_before_optimizer_step(self, *_: Any) -> None:
+        self.training.begin_update()
+
+    def on_train_batch_end(self, *_: Any) -> None:
+        self.training.settle()
+
+    def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
+        self._has_validated = True
+        self.training.pause()
+
+    def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
+        self.training.fail(error)
+
+    def teardown(self, *_: Any, **__: Any) -> None:
+        self.training.close()
+
+    def read_own(self) -> dict[str, Any]:
+        logged = {key: _states(it) | {"_forward_cache": it._forward_cache} for key, it in self._epoch._results.items()}
+        return {
+            "position": self._position,
+            "batch": self._callback.state_dict(),
+            "callbacks": {it.state_key: state for it in self._declaring() if (state := it.state_dict())},
+            "logged": logged,
+            "metrics": {name: _states(it) for name, it in self._metrics},
+            "has_validated": self._has_validated,
+        }
+
+    def put_own(self, own: dict[str, Any]) -> None:
+        trainer, device = self._trainer, self._trainer.strategy.root_device
+        for callback in self._declaring():
+            if (state := own["callbacks"].get(callback.state_key)) is not None:
+                if callback in self._without_folder:
+                    callback.dirpath = state["dirpath"]
+                callback.load_state_dict(state)
+        results, metrics = self._epoch._results, dict(self._metrics)
+        pairs = [(results.get(key), it) for key, it in own["logged"].items()]
+        for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own["metrics"].items())):
+            if holder is not None:
+                moved = {
+                    name: it.to(device, copy=True) if isinstance(it, Tensor) else it for name, it in states.items()
+                }
+                vars(holder).update(moved, _computed=None)
+        trainer._logger_connector._callback_metrics.update(
+            {name: it.to(device) for name, it in own["batch"]["metrics"].items()}
+        )
+        trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
+
+    def read_more(self, _: Any) -> dict[str, Any]:
+        """Return what the script's hooks add to a checkpoint."""
+        checkpoint = self._skeleton()
+        stock = set(checkpoint)
+        for hook in self._hooks("on_save_checkpoint"):
+            hook(checkpoint)
+        return {name: it for name, it in checkpoint.items() if name not in stock}
+
+    def put_more(self, more: dict[str, Any]) -> None:
+        for hook in self._hooks("on_load_checkpoint") if more else ():
+            hook(self._skeleton() | more)
+
+    def stateful(self) -> Sequence[Any]:
+        return [*(it.scheduler for it in self._trainer.lr_scheduler_configs), self._trainer.precision_plugin]
+
+    def _replace(self, target: Any, name: str, method: Callable[..., Any]) -> None:
+        self._stack.enter_context(replaced(target, name, lambda stock: partial(method, stock)))
+
+    def _savers(self) -> list[Any]:
+        return [it for it in self._trainer.callbacks if hasattr(it, "_last_global_step_saved")]
+
+    def _declaring(self) -> list[Any]:
+        """Return the callbacks whose `state_dict` is read in each step. The others have their tensors in attributes."""
+        callbacks = (it for it in self._trainer.callbacks if it is not self._callback)
+        return [it for it in callbacks if not (_is_own(it.state_dict) and self.training.has_large_state(it))]
+
+    def _hooks(self, name: str) -> Iterator[Callable[[dict[str, Any]], None]]:
+        trainer, module = self._trainer, self._trainer.lightning_module
+        yield from (partial(hook, trainer, module) for it in trainer.callbacks if _is_own(hook := getattr(it, name)))
+        if _is_own(getattr(module, name)):
+            yield getattr(module, name)
+
+    def _skeleton(self) -> dict[str, Any]:
+        trainer = self._trainer
+        return {
+            "epoch": trainer.current_epoch,
+            "global_step": trainer.global_step,
+            "state_dict": trainer.lightning_module.state_dict(),
+            "optimizer_states": [it.state_dict() for it in trainer.optimizers],
+            "lr_schedulers": [it.scheduler.state_dict() for it in trainer.lr_scheduler_configs],
+            "callbacks": {},
+            "loops": {},
+        }
+
+    # ------------------------------------------------------------------------------------ stand-ins for methods
+
+    def _restore(self, stock: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
+        """Lightning reads its checkpoint here. The process group exists by now."""
+        trainer, training, asked = self._trainer, self.training, None if path is None else os.fspath(path)
+        chosen = training.choose(asked, asks_newest=self._asks_newest, advice=ADVICE)
+        if chosen != asked and chosen is not None and not chosen.startswith(str(training.folder.stem)):
+            for saver in self._without_folder:  # or it would forget its best models
+                saver.dirpath = os.path.dirname(chosen)
+        stock(chosen, *more, **named)
+        self._callback.numbers_steps = not training.has_ended_before
+        if self._leaves and training.is_shared:
+            self._callback.checkpoint = str(training.folder.file(".ckpt"))
+            self._stack.callback(setattr, self._callback, "checkpoint", None)
+        if training.saved is not None:
+            own = training.own()["framework"]
+            self._callback.load_state_dict(own["batch"] | {"is_begun": True})
+            if own["position"]["data"] and trainer.datamodule is not None:
+                trainer.datamodule.load_state_dict(own["position"]["data"])
+
+    def _begin(self) -> None:
+        """Call this after the module's own `on_train_start`."""
+        trainer, module, saved = self._trainer, self._trainer.lightning_module, self.training.saved
+        self._has_begun = True
+        self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
+        others = [it for it in trainer.callbacks if it is not self]
+        holders = [("model", module), *((type(it).__name__, it) for it in others)]
+        self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
+        if saved is None:
+            return
+        self._repeats_since = saved["made_at"]
+        for saver in self._savers():
+            saver._last_global_step_saved = trainer.global_step  # the weights are a step further
+        validation = self._epoch.val_loop._combined_loader
+        if self.training.own()["framework"]["has_validated"] or trainer.num_sanity_val_steps:
+            start_workers(validation.flattened if validation is not None else ())
+        if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
+            self._call._call_callback_hooks(trainer, "on_train_epoch_start")
+            self._call._call_lightning_module_hook(trainer, "on_train_epoch_start")
+        self._callback.end_restart()
+
+    def _advance(self, stock: Callable[..., None], *more: Any) -> None:
+        """A batch begins, and is not yet read from its loader."""
+        trainer = self._trainer
+        if not self._has_begun:
+            self._begin()
+        if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
+            self.training.begin_step(None)
+            self._repeats_since = self._repeats_since if self.training.is_blank else None
+            if self.training.is_armed:
+                data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
+                self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
+        stock(*more)
+
+    def _update(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        result = stock(*more, **named)  # it runs the forward and the backward pass too
+        self.training.end_update(self._trainer.global_step + 1)
+        return result
+
+    def _after_batch(self, stock: Callable[..., None], *more: Any) -> None:
+        if self.training.is_blank:
+            return  # a validation between two batches of this step is done, and had other weights
+        self.training.settle()
+        self.training.seal()
+        if self._callback.must_stop and self.training.save_now() and self._leaves:
+            leave()
+        stock(*more)
+
+    def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
+        if self.training.is_blank:
+            return
+        self.training.seal()
+        began_at = time.monotonic()
+        stock(filepath, *more, **named)
+        is_whole = not named.get("weights_only", more[0] if more else False)
+        if is_whole and not lightning_loader.problem(self._trainer.train_dataloader):
+            self.training.note_checkpoint(os.fspath(filepath), time.monotonic() - began_at)
+
+    def _exists(self, saver: Any, stock: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
+        """A checkpoint that is written again must replace the first one, and not get the name `-v1`."""
+        if not stock(filepath, trainer):
+            return False
+        if self._repeats_since is None or filepath in saver.best_k_models:
+            return True
+        is_older = True
+        with suppress(OSError):
+            is_older = os.stat(filepath).st_mtime < self._repeats_since - MTIME_S
+        return bool(trainer.strategy.broadcast(is_older))
+
+    def _swap(self, stock: Callable[[Any], None], module: Any) -> None:
+        self.training.swap(partial(stock, module))
+
+    def _finish(self, stock: Callable[[], None]) -> None:
+        self.training.finish()
+        stock()
+
+
+def _is_own(method: Any) -> bool:
+    """Return whether the script or a third package has defined this method."""
+    return getattr(method, "__module__", "").partition(".")[0] not in ("lightning", "pytorch_lightning", "rdzv")
+
+
+def _states(metric: Any) -> dict[str, Any]:
+    """Return the sums of a torchmetrics.Metric over this epoch. Lists of predictions would be too large."""
+    return {name: it for name in metric._defaults if isinstance(it := getattr(metric, name), Tensor)}

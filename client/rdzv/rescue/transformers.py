@@ -1,0 +1,252 @@
+"""Rescue a Trainer of Transformers, or of a subclass. All private names that this needs are in `PRIVATE`."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import json
+import os
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import transformers
+from transformers import TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
+
+from rdzv.inprocess import default_generators
+from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
+from rdzv.rescue import link
+from rdzv.rescue.tensors import snapshot
+from rdzv.rescue.training import TRAINER, Training, missing_name, replaced, start_workers
+from rdzv.stopping import has_stopped, leave
+
+TESTED_MAJOR = 5
+PRIVATE = (
+    "trainer._load_from_checkpoint",
+    "trainer._load_callback_state",
+    "trainer._save_checkpoint",
+    "trainer.get_batch_samples",
+    "trainer.callback_handler.on_optimizer_step",
+    "trainer.accelerator.scaler",
+)
+# Sums for the log. They exist during a training, and older versions keep some in local variables.
+PRIVATE_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+ADVICE = "resume_from_checkpoint=True would use it"
+
+
+def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+    """Stands for `Trainer.train` under `--rescue`; see rdzv.bare.hooks."""
+    if not link.is_open():
+        return train_with_callback(stock, trainer, resume_from_checkpoint, *more, **named)
+    handler, checkpoint = trainer.callback_handler, resume_from_checkpoint or None
+    with ExitStack() as stack:
+        callback = callback_of(trainer) or RendezvousCallback()
+        if is_implicit := callback not in handler.callbacks:
+            handler.callbacks.append(callback)
+            stack.callback(handler.remove_callback, callback)
+        if why := _untested(trainer, named.get("trial", more[0] if more else None)):
+            link.name_obstacle(why)
+            return train_with_callback(stock, trainer, checkpoint, *more, **named)
+        follower = Follower(trainer, stack, leaves=is_implicit)
+        try:
+            checkpoint = follower.choose(checkpoint)
+            callback.numbers_steps = not follower.training.has_ended_before
+            return train_with_callback(stock, trainer, checkpoint, *more, **named)
+        except BaseException as error:
+            follower.training.fail(error)
+            raise
+
+
+def _untested(trainer: Any, trial: Any) -> str:
+    """Return why nothing of this module may be applied to the trainer. Empty: it may."""
+    if int(transformers.__version__.partition(".")[0]) != TESTED_MAJOR:
+        return f"Transformers {transformers.__version__} is not tested, only version {TESTED_MAJOR}"
+    if trial is not None or trainer.args.auto_find_batch_size:
+        return "it searches for its batch size" if trial is None else "it is a trial of a search"
+    return missing_name({"trainer": trainer}, PRIVATE)
+
+
+def _obstacle(trainer: Any) -> str:
+    if trainer.is_deepspeed_enabled:
+        return "DeepSpeed keeps the state of its optimizer"
+    if trainer.is_fsdp_enabled:
+        return "its model is sharded"
+    return "with ignore_data_skip it would repeat samples" if trainer.args.ignore_data_skip else ""
+
+
+class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
+    """The last callback of one call of `train()`, and the `Framework` of its `Training`."""
+
+    def __init__(self, trainer: Any, stack: ExitStack, *, leaves: bool) -> None:
+        """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
+        samples = None
+        with suppress(TypeError):
+            samples = len(trainer.train_dataset)
+        self.training = Training(trainer.args.output_dir, trainer.model, samples)
+        self._trainer, self._stack, self._leaves = trainer, stack, leaves
+        self._resumes = self._has_evaluated = self._was_skipped = False
+        self._fetches = _Fetches()
+        trainer.callback_handler.callbacks.append(self)
+        stack.callback(trainer.callback_handler.remove_callback, self)
+        stack.enter_context(replaced(trainer.callback_handler, "on_optimizer_step", self._after_update))
+        stack.enter_context(replaced(trainer, "_save_checkpoint", self._saving))
+
+    def choose(self, asked: Any) -> Any:
+        """Return the value of `resume_from_checkpoint`."""
+        trainer, args, path = self._trainer, self._trainer.args, asked
+        if asked is True:
+            path = get_last_checkpoint(args.output_dir) if os.path.isdir(args.output_dir) else None
+        path = None if path is None else os.fspath(path)
+        chosen = self.training.choose(path, asks_newest=asked is True, advice=ADVICE)
+        saved = self.training.saved
+        self._resumes = saved is not None or chosen != path
+        if not self._resumes:
+            return asked
+        self._stack.enter_context(replaced(args, "eval_on_start", lambda _: False))
+        if saved is None:
+            return chosen
+        # The trainer gets only its position. The blank step restores all else.
+        for name in ("_load_from_checkpoint", "_load_callback_state"):
+            self._stack.enter_context(replaced(trainer, name, lambda _: lambda *_, **__: None))
+        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="rdzv-rescue-"))
+        Path(folder, "trainer_state.json").write_text(saved["more"]["state"])
+        return folder
+
+    def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
+        trainer, training = self._trainer, self.training
+        if self._resumes:  # by itself the trainer forgets the patience of early stopping
+            for name, callbacks in self._exportable().items():
+                states = state.stateful_callbacks.get(name, [])
+                states = states[-len(callbacks) :] if isinstance(states, list) else [states]
+                for callback, saved in zip(callbacks, states, strict=False):
+                    vars(callback).update(saved.get("attributes", {}))
+        others = [it for it in trainer.callback_handler.callbacks if it is not self]
+        holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
+        training.begin(self, trainer.model, trainer.optimizer, holders, _obstacle(trainer))
+        own = training.own()["framework"] if training.saved is not None else {}
+        if own.get("has_evaluated") and args.dataloader_persistent_workers:
+            names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
+            start_workers(trainer.get_eval_dataloader(name) for name in names)
+        loader = getattr(train_dataloader, "base_dataloader", None)
+        if loader is not None and not loader.num_workers:
+            self._fetches.resumed = own.get("before_prefetch")
+            self._stack.enter_context(replaced(loader, "collate_fn", self._fetches.collating))
+            self._stack.enter_context(replaced(trainer, "get_batch_samples", self._fetches.fetching))
+
+    def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+        mark = copy.copy(state)
+        mark.stateful_callbacks = state.stateful_callbacks | {
+            name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
+            for name, callbacks in self._exportable().items()
+        }
+        self.training.begin_step((mark, len(state.log_history)))
+
+    def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
+        self.training.begin_update()
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self.training.settle()
+        self.training.seal()
+        if has_stopped() and self.training.save_now() and self._leaves:
+            leave()
+
+    def on_prediction_step(self, *_: Any, **__: Any) -> None:
+        self._has_evaluated = True
+        self.training.pause()
+
+    def on_log(self, *_: Any, logs: dict[str, Any] | None = None, **__: Any) -> None:
+        if logs is not None and "train_runtime" in logs:  # then it loads the best model
+            self.training.finish()
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        self.training.close()
+
+    def read_own(self) -> dict[str, Any]:
+        sums = {name: it for name in PRIVATE_SUMS if (it := getattr(self._trainer, name, None)) is not None}
+        return {"sums": sums, "has_evaluated": self._has_evaluated, "before_prefetch": self._fetches.before_last}
+
+    def put_own(self, own: dict[str, Any]) -> None:
+        self._has_evaluated = own["has_evaluated"]
+        for name, value in own["sums"].items():
+            setattr(
+                self._trainer, name, value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
+            )
+
+    def read_more(self, mark: Any) -> dict[str, Any]:
+        state, logged = mark
+        state = dataclasses.replace(state, log_history=state.log_history[:logged])
+        return {"state": json.dumps(dataclasses.asdict(state), default=float), "was_skipped": self._was_skipped}
+
+    def put_more(self, more: dict[str, Any]) -> None:
+        """All of it was needed earlier."""
+
+    def stateful(self) -> Sequence[Any]:
+        return [it for it in (self._trainer.lr_scheduler, self._trainer.accelerator.scaler) if it is not None]
+
+    def _exportable(self) -> dict[str, list[Any]]:
+        found: dict[str, list[Any]] = {}
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, transformers.trainer_callback.ExportableState):
+                found.setdefault(type(callback).__name__, []).append(callback)
+        return found
+
+    def _after_update(self, hooks: Callable[..., Any]) -> Callable[..., Any]:
+        """The update has ended before any callback hears of it."""
+
+        def on_optimizer_step(args: Any, state: Any, *more: Any, **named: Any) -> Any:
+            optimizer, saved = self._trainer.optimizer, self.training.saved
+            if saved is not None and self.training.is_blank:  # after an overflow of fp16 the schedule makes no step
+                optimizer._is_overflow = saved["more"]["was_skipped"]
+            self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
+            self.training.end_update(state.global_step + 1)
+            return hooks(args, state, *more, **named)
+
+        return on_optimizer_step
+
+    def _saving(self, save: Callable[..., Any]) -> Callable[..., Any]:
+        def save_checkpoint(*more: Any, **named: Any) -> Any:
+            args, step, began_at = self._trainer.args, self._trainer.state.global_step, time.monotonic()
+            result = save(*more, **named)
+            if not args.save_only_model and not args.ignore_data_skip:
+                path = os.path.join(args.output_dir, f"checkpoint-{step}")
+                self.training.note_checkpoint(path, time.monotonic() - began_at)
+            return result
+
+        return save_checkpoint
+
+
+class _Fetches:
+    """Accelerate reads one batch ahead. If that draws random numbers in this process, as masking does, the blank step
+    must read the first batch of the next step with the random state that the original one had."""
+
+    def __init__(self) -> None:
+        self.before_last: default_generators.States | None = None  # before the batch that was read last
+        self.resumed: default_generators.States | None = None  # the same in the rescue
+        self._before_next: default_generators.States | None = None
+        self._left = 0  # batches of this step that are still to be read
+
+    def fetching(self, fetch: Callable[..., Any]) -> Callable[..., Any]:
+        def get_batch_samples(batches: Iterator[Any], count: int, *more: Any, **named: Any) -> Any:
+            self._before_next, self._left = default_generators.read(), count
+            try:
+                return fetch(batches, count, *more, **named)
+            finally:
+                self.resumed, self._left = None, 0
+
+        return get_batch_samples
+
+    def collating(self, collate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        def collate_fn(samples: Any) -> Any:
+            batch, self.before_last = collate(samples), self._before_next
+            self._left -= 1
+            if self._left == 0 and self.resumed is not None:
+                default_generators.put(self.resumed)
+            if self._left == 0 or self._left == 1:  # one more follows, if the loader had none in advance or had one
+                self._before_next = default_generators.read()
+            return batch
+
+        return collate_fn

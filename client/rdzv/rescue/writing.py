@@ -1,0 +1,119 @@
+"""Write the files of a rescue, and publish them only if they are whole and finite."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from rdzv.publishing import flush
+from rdzv.rescue import link
+from rdzv.rescue.folder import Folder, Refused
+from rdzv.rescue.tensors import leaves
+
+REPORT_S = 0.2  # between two reports of the progress
+GPU_S = 3.0  # for the kernels of the last update
+
+
+@dataclass(frozen=True)
+class Contents:
+    """`files` has a value for `torch.save` by name in a folder, or by "" for one file."""
+
+    files: Mapping[str, Any]
+    finite: Any  # the part whose tensors must be finite. A mask or a best loss need not be
+    check: Callable[[Path], object] = id  # raises Refused for what was written
+
+
+def who() -> str:
+    """Return this worker's name. The script may have destroyed its process group."""
+    return f"rank {os.environ.get('RANK', 0)}"
+
+
+def reason(error: Exception) -> str:
+    return str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}".partition("\n")[0]
+
+
+@contextmanager
+def beside_training(device: int | None, update: torch.cuda.Event | None) -> Iterator[None]:
+    """Use a new stream once the update is complete, because that of the training may wait in a collective for ever.
+
+    Only copies may run on it: CUDA loads a kernel at its first use, and may wait for all streams then. Raises Refused.
+    """
+    if device is None:
+        yield
+        return
+    with torch.cuda.device(device), torch.cuda.stream(torch.cuda.Stream(device)):
+        until = time.monotonic() + GPU_S
+        while update is not None and not update.query():
+            if time.monotonic() > until:
+                raise Refused("the GPU has not finished the optimizer's step")
+            time.sleep(0.005)
+        yield
+
+
+def write(folder: Folder, target: Path, step: int, contents: Contents, verify: Callable[[], None]) -> str:
+    """Write a rescue, and return a line about it. `verify` raises Refused if the state has changed."""
+    began_at = time.monotonic()
+    storages = {it.untyped_storage().data_ptr(): it.nbytes for it in leaves(dict(contents.files)) if not it.is_sparse}
+    total = sum(storages.values())
+    with folder.publish(target) as temporary:
+        if total > (free := shutil.disk_usage(temporary.parent).free):
+            raise Refused(f"it needs {_size(total)}, and the disk of {target} has {_size(free)} left")
+        paths = {temporary / name: value for name, value in contents.files.items()}
+        with _flushing(list(paths), f"{who()} rescues step {step}", total):
+            for path, value in paths.items():
+                path.parent.mkdir(exist_ok=True)
+                torch.save(value, path)
+            if not all(map(_is_finite, leaves(contents.finite))):  # only now, while the disk works
+                raise Refused(f"the state of step {step} is not finite")
+            verify()
+            contents.check(temporary)
+        for path in {*paths, temporary}:
+            flush(path)
+    return f"{who()} has rescued step {step}: {_size(total)} in {time.monotonic() - began_at:.1f} s, to {target}"
+
+
+@contextmanager
+def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
+    """Report the progress, and flush while the files grow. Otherwise the disk would begin only after the last byte."""
+    is_done = threading.Event()
+
+    def follow() -> None:
+        reported = -1
+        while True:
+            with suppress(OSError):
+                begun = [path for path in paths if path.exists()]
+                if (written := sum(path.stat().st_size for path in begun)) > reported:
+                    reported = written
+                    link.say("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
+                    for path in begun[-1:]:
+                        flush(path)
+            if is_done.wait(REPORT_S):
+                return
+
+    thread = threading.Thread(target=follow, name="rdzv-rescue-flush", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
+
+
+def _is_finite(tensor: torch.Tensor) -> bool:
+    if not tensor.is_floating_point() or not tensor.ndim or not tensor.numel() or tensor.element_size() == 1:
+        return True
+    tensor = tensor.detach().cpu()
+    return bool(tensor.sum().isfinite() or tensor.isfinite().all())  # a sum is quick, but may overflow
+
+
+def _size(count: int) -> str:
+    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
