@@ -1,0 +1,187 @@
+"""Seeded trainings with faults under --rescue, each compared with the same training without either.
+
+python -m tests.e2e.rescue_plans FIRST COUNT [KIND...]
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+import signal
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+from importlib.util import find_spec
+from itertools import count, groupby, pairwise
+from pathlib import Path
+
+from tests.e2e.harness import JobHarness, until
+
+KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
+PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
+SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
+PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
+FAULTS = ("kill", "kill", "kill", "kill", "raise", "node", "drain")
+
+
+def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **fixed) -> dict:
+    """Return a training and its faults. `fixed` overrides what the seed has chosen."""
+    chance = random.Random(seed)
+    kind = kind or KINDS[seed % len(KINDS)]
+    # A loop has no blank step, so with more than two workers DDP rounds the first sum of a round differently.
+    nodes, per_node = shape or (SHAPES[0] if kind == "loop" else chance.choice(SHAPES))
+    flags = ("batch_norm", "plateau", "by_epoch", "best", "average", "early")
+    plan = {"seed": seed, "kind": kind, "nodes": nodes, "per_node": per_node}
+    plan |= {name: chance.random() < 0.5 for name in flags}
+    plan |= {name: chance.random() < 0.25 for name in ("lora", "compile", "callback")}
+    plan |= {
+        "accumulation": chance.choice((1, 2, 3)),
+        "precision": chance.choice(("fp32", "fp32", "bf16", "fp16")),
+        "loaders": chance.choice((0, 0, 0, 1)),
+        "calls": 1 if kind == "loop" else chance.choice((1, 1, 2)),
+        "format": chance.choice(("dict", "state", "accelerate")),
+    }
+    plan["lora"] &= find_spec("peft") is not None
+    plan["samples"] = 4 * nodes * per_node * (5 * plan["accumulation"] + chance.choice((0, 1)))
+    plan["persistent"] = bool(plan["loaders"]) and chance.random() < 0.5
+    plan["noisy"] = not plan["loaders"] and chance.random() < 0.7  # loader processes draw new numbers in each round
+    plan["resumes"] = plan["calls"] == 1 and chance.random() < 0.5
+    plan["faults"] = sorted((_fault(chance, plan | fixed) for _ in range(4)), key=lambda it: (it["call"], it["step"]))
+    return plan | fixed
+
+
+def _fault(chance: random.Random, plan: dict) -> dict:
+    workers, kind = plan["nodes"] * plan["per_node"], chance.choice(FAULTS)
+    if kind == "drain" and plan["callback"] and plan["kind"] == "trainer":
+        kind = "kill"  # the script has asked for a regular checkpoint then
+    survivors = workers - (plan["per_node"] if kind == "node" else 1)
+    return {
+        "kind": kind,
+        "call": chance.randrange(plan["calls"]),
+        "step": chance.randint(1, 13),
+        "place": chance.choice(PLACES[:4] if plan["kind"] == "loop" or kind == "drain" else PLACES),
+        "rank": chance.randrange(workers),
+        "kills_writer": kind != "drain" and survivors > 1 and chance.random() < 0.3,
+    }
+
+
+def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Path:
+    """Run plans of one shape in one job, and do to its nodes what their faults ask for. Return their folder."""
+    folder = jobs.directory / name
+    folder.mkdir()
+    (folder / "plans.json").write_text(json.dumps(plans))
+    names, nodes = (f"{name}-{number}" for number in count()), {}
+    shape = (f"--nnodes={plans[0]['nodes']}", f"--nproc-per-node={plans[0]['per_node']}")
+    line = (
+        f"--rdzv-endpoint={jobs.daemons[-1].endpoint}",
+        f"--rdzv-id={name}",
+        *shape,
+        "--max-restarts=1000",
+        "--start-method=zygote",
+        "--rdzv-conf=short_rounds_max=1000",
+        *options,
+    )
+
+    line += (f"--preload={PRELOADED[plans[0]['kind']]}",)  # learning would wait for a free core
+
+    def start() -> None:
+        node = next(names)
+        nodes[node] = jobs.run(
+            node,
+            *line,
+            f"--node-name={node}",
+            "-m",
+            "tests.e2e.workers.rescued",
+            str(folder),
+            env={"OMP_NUM_THREADS": "1"},
+        )
+
+    def has_ended() -> bool:
+        for order in folder.glob("order-*"):
+            _, kind, node = order.name.split("-", 2)
+            nodes.pop(node).send(signal.SIGKILL if kind == "node" else signal.SIGUSR1)
+            order.unlink()
+            start()
+        return all(it.process.poll() is not None for it in nodes.values())
+
+    for _ in range(plans[0]["nodes"]):
+        start()
+    for plan in plans:  # each wait has the harness's limit
+        result = folder / str(plan["seed"]) / "result.json"
+        for number in range(len(plan["faults"])):
+            marker = result.with_name(f"fault-{number}")
+            until(lambda: has_ended() or result.exists() or marker.exists(), f"fault {number} of {plan}")  # noqa: B023
+        until(lambda: has_ended() or result.exists(), f"the result of {plan}")  # noqa: B023
+    until(has_ended, "the end of the job")
+    assert [it.ends() for it in nodes.values()] == [0] * len(nodes)
+    return folder
+
+
+def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[str]:
+    """Return what the faults have changed, and where more than one step was repeated."""
+    plain = run(jobs, [it | {"faults": []} for it in plans], "plain", "--max-restarts=0")
+    faulty = run(jobs, plans, "faulty", "--rescue", "--drain-signals=SIGUSR1", *options)
+    found = []
+    for seed in (str(it["seed"]) for it in plans):
+        wanted, got = (json.loads((it / seed / "result.json").read_text()) for it in (plain, faulty))
+        before, after = events(plain / seed), events(faulty / seed)
+        problems = [*_unequal(wanted, got), *_repeats(after)]
+        if not _evaluations(after) <= _evaluations(before):
+            problems.append("other evaluations")
+        problems += [f"left {it.name}" for it in (faulty / seed).rglob(".rescue")]
+        found += [f"seed {seed}: {it}" for it in problems]
+    return found
+
+
+def events(folder: Path) -> list[dict]:
+    return [json.loads(line) for line in (folder / "events").read_text().splitlines()]
+
+
+def _evaluations(of: list[dict]) -> set[tuple]:
+    return {(it["call"], it["evaluation"], it["loss"]) for it in of if "evaluation" in it}
+
+
+def _unequal(wanted, got, path: str = "") -> list[str]:
+    if isinstance(wanted, list) and isinstance(got, list):
+        wanted, got = dict(enumerate(wanted)), dict(enumerate(got))
+    if isinstance(wanted, dict) and isinstance(got, dict) and wanted.keys() == got.keys() and "weights" not in path:
+        return [it for key in wanted for it in _unequal(wanted[key], got[key], f"{path}/{key}")][:4]
+    return [] if wanted == got else [f"{path} differs"]
+
+
+def _repeats(of: list[dict]) -> list[str]:
+    """Return where a round began more than one step before the end of an earlier one, on any rank."""
+    steps = sorted((it["call"], it["round"], it["step"]) for it in of if "step" in it)
+    rounds = [(key, [it[2] for it in group]) for key, group in groupby(steps, key=lambda it: it[:2])]
+    return [
+        f"round {number} of call {call} repeated steps {now[0]} to {last[-1]}"
+        for ((earlier, _), last), ((call, number), now) in pairwise(rounds)
+        if call == earlier and now[0] < last[-1]
+    ]
+
+
+def main(first: int, seeds: int, kinds: Sequence[str]) -> int:
+    plans = [plan_of(seed) for seed in range(first, first + seeds)]
+    problems, faults = [], 0
+
+    def job_of(plan: dict) -> tuple:
+        return plan["kind"], plan["nodes"], plan["per_node"]
+
+    for key, group in groupby(sorted(plans, key=job_of), key=job_of):
+        if not kinds or key[0] in kinds:
+            folder = Path(tempfile.mkdtemp(prefix="rescue-"))
+            with redirect_stdout(io.StringIO()), JobHarness(folder) as jobs:
+                jobs.daemon()
+                problems += (found := differences(jobs, list(group)))
+            faults += sum(
+                "fault" in it for case in (folder / "faulty").glob("*/") if case.is_dir() for it in events(case)
+            )
+            print(key, folder, *found, sep="\n  ", flush=True)
+    print(f"{faults} faults, {len(problems)} problems")
+    return bool(problems)
+
+
+if __name__ == "__main__":
+    sys.exit(main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3:]))

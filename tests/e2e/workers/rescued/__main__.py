@@ -1,0 +1,26 @@
+"""python -m tests.e2e.workers.rescued FOLDER: run each plan of FOLDER/plans.json that has no result yet."""
+
+import importlib
+import json
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+from tests.e2e.workers.rescued.common import Case
+
+folder = Path(sys.argv[1])
+plans = json.loads((folder / "plans.json").read_text())
+trainings = {it["kind"]: importlib.import_module(f"{__package__}.with_{it['kind']}") for it in plans}
+torch.set_num_threads(1)
+dist.init_process_group("gloo")
+for plan in plans:
+    case = Case(folder / str(plan["seed"]), plan)
+    if not case.result.exists():
+        result = trainings[plan["kind"]].train(case)
+        dist.barrier()
+        if dist.get_rank() == 0:
+            case.result.write_text(json.dumps(result))
+        dist.barrier()
+dist.destroy_process_group()

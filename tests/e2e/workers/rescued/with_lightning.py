@@ -1,0 +1,121 @@
+"""A script for Lightning."""
+
+import logging
+import threading
+import warnings
+
+import pytorch_lightning as lightning
+import torch
+from pytorch_lightning.callbacks import EarlyStopping, EMAWeightAveraging, ModelCheckpoint
+from pytorch_lightning.plugins import MixedPrecision
+
+from tests.e2e.workers.rescued.common import Samples, digest, network, rank
+
+logging.getLogger("pytorch_lightning").setLevel(logging.ERROR)
+warnings.filterwarnings("ignore")
+
+
+class Model(lightning.LightningModule):
+    def __init__(self, case):
+        super().__init__()
+        self.body, self.plan, self.batches = network(case), case.plan, 0
+        if case["compile"]:
+            self.body.compile(backend="eager")
+
+    def _loss(self, batch):
+        return torch.nn.functional.mse_loss(self.body(batch["inputs"]).float(), batch["labels"])
+
+    def on_train_epoch_start(self):
+        self.body[3].p = 0.3 / (1 + self.current_epoch)
+
+    def training_step(self, batch):
+        self.batches += 1
+        loss = self._loss(batch) * min(1, self.batches / 9)
+        self.log("train", loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=4)
+        return loss
+
+    def validation_step(self, batch):
+        self.log("loss", self._loss(batch), sync_dist=True, batch_size=4)
+
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=0.03)
+        if self.plan["plateau"]:
+            schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.7, threshold=0.2)
+            return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "monitor": "train"}}
+        schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, self.trainer.estimated_stepping_batches)
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+
+
+class Faults(lightning.Callback):
+    def __init__(self, case):
+        self.case = case
+
+    def on_train_batch_start(self, trainer, *_):
+        self.case.at("begin", trainer.global_step + 1)
+
+    def on_before_optimizer_step(self, trainer, *_):
+        self.case.at("gradients", trainer.global_step + 1)
+
+    def on_train_batch_end(self, trainer, *_):
+        if not trainer.fit_loop._should_accumulate():
+            self.case.at("update", trainer.global_step)
+            self.case.at("end", trainer.global_step)
+
+    def on_validation_batch_end(self, trainer, *_):
+        if not trainer.sanity_checking:
+            self.case.at("evaluation", trainer.global_step)
+
+    def on_validation_end(self, trainer, _):
+        if not trainer.sanity_checking and rank() == 0:
+            self.case.note(evaluation=trainer.fit_loop.total_batch_idx, loss=trainer.callback_metrics["loss"].item())
+
+    def on_save_checkpoint(self, trainer, *_):
+        if threading.current_thread() is threading.main_thread():
+            self.case.at("save", trainer.global_step)
+
+
+def train(case):
+    model = Model(case)
+    torch.manual_seed(case["seed"] + rank())
+    options = {"batch_size": 4, "num_workers": case["loaders"], "persistent_workers": case["persistent"]}
+    results = []
+    for call in range(case["calls"]):
+        case.call = call
+        folder = case.output / str(case.call)
+        best = ModelCheckpoint(folder, monitor="loss", save_top_k=2, save_last=True)
+        callbacks = [Faults(case), best]
+        callbacks += [] if case["by_epoch"] else [ModelCheckpoint(folder, "every-{step}", every_n_train_steps=5)]
+        callbacks += [EMAWeightAveraging(decay=0.9)] * case["average"] + [EarlyStopping("loss", 0.3, 2)] * case["early"]
+        if case["callback"]:
+            from rdzv.integrations.lightning import RendezvousCallback
+
+            callbacks.append(RendezvousCallback())
+        precision = {"precision": "bf16-mixed"} if case["precision"] == "bf16" else {}
+        if case["precision"] == "fp16":  # the first steps overflow
+            scaler = torch.amp.GradScaler("cpu", init_scale=2.0**126, growth_interval=3, backoff_factor=2.0**-20)
+            precision = {"plugins": [MixedPrecision("16-mixed", "cpu", scaler)]}
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            strategy="ddp",
+            devices=case["per_node"],
+            num_nodes=case["nodes"],
+            max_epochs=3,
+            accumulate_grad_batches=case["accumulation"],
+            val_check_interval=1.0 if case["by_epoch"] else 3,
+            gradient_clip_val=1.0,
+            callbacks=callbacks,
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            **precision,
+        )
+        loader = torch.utils.data.DataLoader(Samples(case["samples"], 1, noisy=case["noisy"]), shuffle=True, **options)
+        validation = torch.utils.data.DataLoader(Samples(48, 2), **options)
+        trainer.fit(model, loader, validation, ckpt_path="last" if case["resumes"] else None)
+        torch.distributed.barrier()
+        kept = {path.name: digest(torch.load(path, weights_only=False)["state_dict"]) for path in folder.glob("*.ckpt")}
+        best_name = best.best_model_path.rpartition("/")[2]
+        results.append({"weights": digest(model.state_dict()), "steps": trainer.global_step, "best": best_name})
+        results[-1]["kept"] = kept
+        case.at("after", 10**6)
+    return {"calls": results}

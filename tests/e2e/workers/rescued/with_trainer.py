@@ -1,0 +1,135 @@
+"""A script for Transformers' Trainer."""
+
+import copy
+
+import torch
+import transformers
+from safetensors.torch import load_file
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_utils import get_last_checkpoint
+
+from tests.e2e.workers.rescued.common import Samples, digest, network, rank
+
+transformers.logging.set_verbosity_error()
+
+
+class Model(torch.nn.Module):
+    def __init__(self, case):
+        super().__init__()
+        self.body, self.half_precision = network(case), case["precision"] == "fp16"
+
+    def forward(self, inputs, labels):
+        with torch.autocast("cpu", torch.float16, enabled=self.half_precision or torch.is_autocast_enabled("cpu")):
+            outputs = self.body(inputs)
+        return {"loss": torch.nn.functional.mse_loss(outputs.float(), labels)}
+
+
+class Faults(TrainerCallback):
+    def __init__(self, case):
+        self.case = case
+
+    def on_step_begin(self, args, state, control, **_):
+        self.case.at("begin", state.global_step + 1)
+
+    def on_pre_optimizer_step(self, args, state, control, **_):
+        self.case.at("gradients", state.global_step + 1)
+
+    def on_optimizer_step(self, args, state, control, **_):
+        self.case.at("update", state.global_step + 1)
+
+    def on_step_end(self, args, state, control, **_):
+        self.case.at("end", state.global_step)
+
+    def on_prediction_step(self, args, state, control, **_):
+        self.case.at("evaluation", state.global_step)
+
+
+class Average(TrainerCallback):
+    """As people write it: no checkpoint has its state."""
+
+    def __init__(self, model, as_module):
+        self.updates = 0
+        self.module = copy.deepcopy(model).requires_grad_(False) if as_module else None
+        self.shadow = {} if as_module else {name: it.detach().clone() for name, it in model.named_parameters()}
+
+    def weights(self):
+        return self.shadow or dict(self.module.named_parameters())
+
+    @torch.no_grad()
+    def on_step_end(self, args, state, control, model, **_):
+        self.updates += 1
+        for average, weight in zip(self.weights().values(), model.parameters(), strict=True):
+            average.lerp_(weight, max(0.1, 1 / self.updates))
+
+
+class Saving(Trainer):
+    def _save_optimizer_and_scheduler(self, output_dir):
+        self.case.at("save", self.state.global_step)
+        super()._save_optimizer_and_scheduler(output_dir)
+
+
+def train(case):
+    model = Model(case)
+    if case["lora"]:
+        import peft
+
+        config = peft.LoraConfig(r=4, target_modules=["body.0", "body.4"], lora_dropout=0.1, modules_to_save=["body.6"])
+        model = peft.get_peft_model(model, config)
+    every = {"eval_strategy": "epoch", "save_strategy": "epoch"}
+    if not case["by_epoch"]:
+        every = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 6}
+    arguments = TrainingArguments(
+        case.output,
+        use_cpu=True,
+        ddp_backend="gloo",
+        per_device_train_batch_size=4,
+        gradient_accumulation_steps=case["accumulation"],
+        num_train_epochs=3,
+        learning_rate=0.03,
+        lr_scheduler_type="reduce_lr_on_plateau" if case["plateau"] else "cosine",
+        lr_scheduler_kwargs={"patience": 0, "factor": 0.7, "threshold": 0.2} if case["plateau"] else {},
+        bf16=case["precision"] == "bf16",
+        torch_compile=case["compile"],
+        torch_compile_backend="eager" if case["compile"] else None,
+        dataloader_num_workers=case["loaders"],
+        dataloader_persistent_workers=case["persistent"],
+        save_total_limit=2,
+        load_best_model_at_end=case["best"],
+        metric_for_best_model="loss",
+        eval_on_start=case["seed"] % 5 == 0,
+        logging_steps=4,
+        label_names=["labels"],
+        remove_unused_columns=False,
+        disable_tqdm=True,
+        report_to=[],
+        seed=case["seed"],
+        **every,
+    )
+    average = Average(model, case["seed"] % 2) if case["average"] else None
+    callbacks = [Faults(case), *([average] if average else []), *([EarlyStoppingCallback(2, 0.3)] * case["early"])]
+    if case["callback"]:
+        from rdzv.integrations.transformers import RendezvousCallback
+
+        callbacks.append(RendezvousCallback())
+    data = {"train_dataset": Samples(case["samples"], 1, noisy=case["noisy"]), "eval_dataset": Samples(40, 2)}
+    trainer = Saving(model, arguments, callbacks=callbacks, **data)
+    trainer.case = case
+    trainer.remove_callback(transformers.PrinterCallback)
+    if case["precision"] == "fp16":  # Accelerate makes a scaler only for a GPU. The first steps overflow
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**17, growth_interval=3)
+        trainer.accelerator.native_amp, trainer.accelerator.state._mixed_precision = True, "fp16"
+    torch.manual_seed(case["seed"] + rank())
+    results = []
+    for call in range(case["calls"]):
+        case.call = call
+        last = get_last_checkpoint(case.output) if case["resumes"] and case.output.exists() else None
+        trainer.train(resume_from_checkpoint=last)
+        logs = [
+            {key: it for key, it in log.items() if "loss" in key or "rate" in key} for log in trainer.state.log_history
+        ]
+        results.append({"weights": digest(model.state_dict()), "logs": repr(logs), "best": trainer.state.best_metric})
+        case.at("after", 10**6)
+    trainer.accelerator.state._mixed_precision = "no"
+    torch.distributed.barrier()
+    kept = {path.name: digest(load_file(next(path.glob("*.safetensors")))) for path in case.output.glob("checkpoint-*")}
+    return {"calls": results, "kept": kept, "average": average and digest(average.weights())}
