@@ -130,9 +130,9 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
         problems = [*_unequal(wanted, got), *_repeats(after)]
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
-        problems += [f"left {it.name}" for it in (faulty / seed).rglob(".rescue")]
         found += [f"seed {seed}: {it}" for it in problems]
-    return found
+    # The launchers that knew of the earlier ones may all have been replaced.
+    return found + [f"{it} is left" for it in (faulty / str(plans[-1]["seed"])).rglob(".rescue")]
 
 
 def events(folder: Path) -> list[dict]:

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     Hook = Callable[[ModuleType], None]
 
 OPTIMIZER = "torch.optim.optimizer"
-RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"  # DESCRIPTOR:INODE of the worker's end
+RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"  # DESCRIPTOR:INODE of the worker's end; `add_hooks` adds :PID
 # By the module of a Trainer: its method, and the module with a function of that name that stands for it.
 TRAINERS = {
     "transformers.trainer": ("train", "rdzv.rescue.transformers"),
@@ -47,6 +47,7 @@ def add_hooks(names: Collection[str], preloaded: Callable[[str], ModuleType | No
         hooks.append((OPTIMIZER, functools.partial(_call_after_steps, "rdzv.reporting", "report_optimizer_step")))
     if "rescue" in names:
         os.set_inheritable(int(os.environ[RESCUE_SOCKET].partition(":")[0]), False)
+        os.environ[RESCUE_SOCKET] += f":{os.getpid()}"  # its children inherit the variable
         hooks.append((OPTIMIZER, functools.partial(_call_after_steps, "rdzv.rescue.link", "note_optimizer_step")))
         hooks += [(name, functools.partial(_wrap_trainer, *it)) for name, it in TRAINERS.items()]
     for name, hook in hooks:

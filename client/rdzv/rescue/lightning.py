@@ -63,7 +63,8 @@ def fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named
         else:
             asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
             added.append(_subclass(Follower, base)(trainer, model, callback, stack, package, asks_newest=asks_newest))
-        trainer.callbacks.extend(added)  # Lightning moves those that save checkpoints behind them
+        savers = trainer.checkpoint_callbacks  # Lightning has put them last
+        trainer.callbacks = [*(it for it in trainer.callbacks if it not in savers), *added, *savers]
         try:
             return stock(trainer, model, *more, **named)
         finally:

@@ -39,7 +39,7 @@ class Holder(Protocol):
 class _Link:
     def __init__(self) -> None:
         self.channel: Channel | None = None
-        self.is_opened = self.is_served = self.is_used = False
+        self.is_served = self.is_used = False
         self.sending = threading.Lock()
         self.holder: Holder | None = None
         self.steps = 0
@@ -49,10 +49,9 @@ _link = _Link()
 
 
 def _forget() -> None:
-    """A forked child, like that of a data loader, is no worker."""
+    """A forked child is another worker, or none: that of a data loader."""
     global _link
     _link = _Link()
-    _link.is_opened = _link.is_used = True
 
 
 os.register_at_fork(after_in_child=_forget)
@@ -60,12 +59,11 @@ os.register_at_fork(after_in_child=_forget)
 
 def is_open() -> bool:
     """Return whether this process is a worker under `--rescue`."""
-    if not _link.is_opened:
-        _link.is_opened = True
-        fd, _, inode = os.environ.get(RESCUE_SOCKET, "").partition(":")
+    if _link.channel is None and RESCUE_SOCKET in os.environ:
         with suppress(ValueError, OSError):
-            if os.fstat(int(fd)).st_ino == int(inode):
-                _link.channel = Channel(socket.socket(fileno=os.dup(int(fd))))
+            fd, inode, pid = map(int, os.environ[RESCUE_SOCKET].split(":"))
+            if pid == os.getpid() and os.fstat(fd).st_ino == inode:
+                _link.channel = Channel(socket.socket(fileno=os.dup(fd)))
     return _link.channel is not None
 
 
@@ -108,7 +106,7 @@ def disarm(holder: Holder) -> None:
 def note_optimizer_step() -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
     _link.steps += 1
-    if _link.steps == UNNOTICED_STEPS and not _link.is_used:
+    if _link.steps == UNNOTICED_STEPS and not _link.is_used and is_open():
         name_obstacle("it has no trainer of Transformers or Lightning, and its loop has not called rdzv.rescue_point()")
 
 

@@ -128,6 +128,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
         training.begin(self, trainer.model, trainer.optimizer, holders, _obstacle(trainer))
         own = training.own()["framework"] if training.saved is not None else {}
+        start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
             start_workers(trainer.get_eval_dataloader(name) for name in names)
