@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
-from rdzv.page import compiling, mine
+from rdzv.page import compiling, mine, tally
 from rdzv.page.layout import FACTS, FACTS_BYTES, NO_STEP, PACED, PHASE_NAME, PHASE_NAME_BYTES, STEPS, WAITS, Stage, Word
 from rdzv.page.mine import Page
 from rdzv.publishing import confirm
@@ -72,6 +72,7 @@ class _Reporter:
         words[Word.DONE] = self.done = done
         if not done:  # the script trains again
             self.reports = 0
+            tally.add_pause(words, time.monotonic_ns())
 
     def early_report(self, words: memoryview[int], step: int | None) -> None:
         """Count one of the first reports of a round. If steps have numbers, only new steps count."""
@@ -95,6 +96,7 @@ class _Reporter:
         if not self.step_at and not words[Word.FIRST_STEP_AT]:
             words[Word.FIRST_STEP_AT] = now
         self.step_at = now
+        tally.add_step(words, words[_STEP], now)
 
     def enter(self, page: Page, key: object, phase: tuple[str, int]) -> None:
         """Begin a phase, unless the launcher is about to stop this worker: its signal then comes during the wait."""
@@ -119,7 +121,8 @@ class _Reporter:
             page.write_text(PHASE_NAME, phase[0], PHASE_NAME_BYTES)
             words[Word.PHASE_LIMIT] = phase[1]
         words[Word.PHASE] = (words[Word.PHASE] | 1) + (2 if phase is not None else 1)
-        words[_CHANGED_AT] = time.monotonic_ns()
+        words[_CHANGED_AT] = now = time.monotonic_ns()
+        tally.turn_to(words, None if phase is None else phase[0], now)
         self.step_at = 0
 
 
@@ -149,9 +152,11 @@ def note_check() -> None:
 def note_state(step: int) -> None:
     """Note the step of this worker's `rdzv.State`, before and after each step. Raises StateLostError as `progress`."""
     if (page := mine.page()) is not None:
-        is_first, page.words[Word.STATE] = not page.words[Word.STATE], step + 1
-        if is_first:
+        before, page.words[Word.STATE] = page.words[Word.STATE], step + 1
+        if not before:
             _begin(page.words, step)
+        elif before != step + 1 and not _reporter.called and page.words[_STEP] == NO_STEP:
+            tally.add_step(page.words, step, time.monotonic_ns())
 
 
 def note_world_sizes(multiple_of: int, divisor_of: int) -> None:

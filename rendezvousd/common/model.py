@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from typing import NewType
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 RoundUid = NewType("RoundUid", str)
 JobUid = NewType("JobUid", str)
@@ -191,6 +192,31 @@ class Hang(Struct, frozen=True, kw_only=True):
     no_progress: bool = False  # if the round breaks, more restarts would not help
 
 
+class Tally(Struct, frozen=True, kw_only=True):
+    """What workers have done since the end of their first step in a round. Histories store it."""
+
+    round_uid: str = ""  # empty: the daemon has estimated it
+    age_s: float = 0.0  # until now
+    span_s: float = 0.0  # until their last step, or their last moment in a phase
+    worked_s: float = 0.0  # in steps, phases and rescues; the rest of the span was stalled
+    phases_s: float = 0.0
+    rescues_s: float = 0.0
+    intervals: int = 0  # between two reports of a step
+    advanced: int = 0  # the sum of the increases of the step's number
+    first_step: int | None = None  # None: the steps have no numbers
+    last_step: int | None = None
+    done: bool = False  # they will make no more steps
+
+    def merge(self, other: Tally) -> Tally:
+        """Return the tally of both. While one worker is in a phase, the others wait for it in their next step."""
+        return replace(
+            self if self.span_s > other.span_s else other,
+            worked_s=max(self.worked_s, other.worked_s),
+            phases_s=max(self.phases_s, other.phases_s),
+            rescues_s=max(self.rescues_s, other.rescues_s),
+        )
+
+
 class Progress(Struct, frozen=True, kw_only=True):
     """What the workers of one node have reported of their training. It decides nothing: people see it."""
 
@@ -202,6 +228,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     slowest_s: float = 0.0  # its median time
     phase: str = ""  # what a worker does instead of steps
     facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
+    tally: Tally | None = None  # only as the daemon has read it
 
 
 class Finding(Struct, frozen=True):

@@ -20,6 +20,7 @@ from rendezvousd.core.events import (
     RestartRequested,
 )
 from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Round
+from rendezvousd.core.rules import rescue
 from rendezvousd.core.rules.admit import DAEMON
 from rendezvousd.core.rules.steering import describe
 
@@ -55,15 +56,19 @@ class JobEvent(Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Activity(enum.Enum):
-    """What a job spends its time on, as in the protocol's Activity. The state of a job does not show REPEATING: see
-    History.progress."""
+    """What a job spends its time on, as in the protocol's Activity. The state of a job does not show the last four:
+    core/goodput.py splits them from TRAINING."""
 
     WAITING = "waiting for nodes"
     FORMING = "forming a round"
     STARTING = "starting workers"
     TRAINING = "training"
     STOPPING = "stopping workers"
+    RESCUING = "rescuing"
     REPEATING = "repeating steps"
+    SETTING_UP = "setting up"
+    IN_PHASES = "in phases"
+    STALLED = "stalled"
 
 
 def activity(job: Job) -> Activity | None:
@@ -77,6 +82,8 @@ def activity(job: Job) -> Activity | None:
     if job.running is not None:
         started = job.counts.training + job.running.done >= len(job.running.seats)
         return Activity.TRAINING if started else Activity.STARTING
+    if (plan := rescue.plan_of(job)) is not None and plan.writer and not plan.outcome:
+        return Activity.RESCUING
     if job.counts.busy:
         return Activity.STOPPING
     return Activity.FORMING if shape.usable(job) >= job.spec.min_nodes else Activity.WAITING

@@ -10,14 +10,15 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from msgspec import Struct
 
-from rendezvousd.common.model import JobUid
+from rendezvousd.common.model import JobUid, Tally
+from rendezvousd.core import goodput
 from rendezvousd.core.events import Event
+from rendezvousd.core.goodput import Doing, Ledger, Spent
 from rendezvousd.core.history import Activity, JobEvent, JobEventKind, activity, what_happened
-from rendezvousd.core.model import CauseKind, Job
+from rendezvousd.core.model import Job
 from rendezvousd.engine.timeline import Timeline
 
 EVENTS_MAX = 1000  # of one job
@@ -27,12 +28,8 @@ EVENT_BYTES = 200  # of an event without its texts
 BEHIND_MAX = 2 * EVENTS_MAX
 LASTING = (JobEventKind.ROUND_FORMED, JobEventKind.ROUND_BROKE, JobEventKind.JOB_ENDED)
 
-IN_ROUND = (Activity.STARTING, Activity.TRAINING, Activity.REPEATING)
-NO_STEP = -1
+IN_ROUND = (Activity.STARTING, Activity.TRAINING)
 STEPS_MAX = 100  # activities that are kept of one recovery
-
-Doing: TypeAlias = tuple[Activity, CauseKind | None]  # an activity, and what broke the round before
-Spent: TypeAlias = dict[Doing, float]  # seconds
 
 
 class Recorded(Struct, frozen=True, gc=False):
@@ -74,7 +71,7 @@ class JobHistory:
     job_uid: JobUid
     events: deque[Recorded] = field(default_factory=deque)
     seq: int = 0
-    spent: Spent = field(default_factory=dict)  # without the current activity
+    spent: Spent = field(default_factory=dict)  # by the state of the job, without the current activity
     current: Doing | None = None
     since: float = 0.0  # of `current`
     activity_at: float = 0.0  # when the current activity began; its cause may have changed since then
@@ -82,13 +79,15 @@ class JobHistory:
     broke_seq: int = 0  # the last event before it broke
     # the activities since the workers of all members ran, with their begin and end
     since_training: deque[tuple[Activity, float, float]] = field(default_factory=lambda: deque(maxlen=STEPS_MAX))
-    last_step: int = NO_STEP  # the greatest one that a worker has reported
-    repeats_until: int = NO_STEP  # the greatest step before this round, until the workers have passed it
-    repeats: bool = False  # workers have reported a step that an earlier round had finished
+    ledger: Ledger = field(default_factory=Ledger)
     timeline: Timeline = field(default_factory=Timeline)
 
     def time_spent(self, now: float) -> Spent:
         """Return what the time of the job was spent on, up to now."""
+        return goodput.time_spent(self.ledger, self.by_state(now))
+
+    def by_state(self, now: float) -> Spent:
+        """Return the same, as far as the state of the job shows it."""
         found = dict(self.spent)
         if self.current is not None:
             found[self.current] = found.get(self.current, 0.0) + now - self.since
@@ -96,7 +95,7 @@ class JobHistory:
 
     def turn_to(self, current: Doing | None, now: float) -> None:
         """Begin an activity."""
-        self.spent = self.time_spent(now)
+        self.spent = self.by_state(now)
         if self.current is None or current is None or self.current[0] is not current[0]:
             self._end_activity(now)
             self.activity_at = now
@@ -124,7 +123,7 @@ class JobHistory:
         )
 
     def _end_activity(self, now: float) -> None:
-        if self.current is not None and self.current[0] in (Activity.TRAINING, Activity.REPEATING):
+        if self.current is not None and self.current[0] is Activity.TRAINING:
             self.since_training.clear()
         elif self.current is not None:
             self.since_training.append((self.current[0], self.activity_at, now))
@@ -138,7 +137,7 @@ class History:
         self._jobs: dict[str, JobHistory] = {}
         self._bytes = 0
         self._readers: set[Reader] = set()
-        self._spent: Spent = {}  # of all jobs, also of forgotten ones, without the current activities
+        self._spent: Spent = {}  # of forgotten jobs, less what earlier daemons have recorded
         # For metrics and traces. They are called with each event, with each activity that has ended and its seconds,
         # and when a job trains again after a break.
         self.on_event: list[Callable[[Recorded], None]] = []
@@ -151,32 +150,24 @@ class History:
         history = self._of(job)
         history.timeline.follow(job, self.unix())
         cause = job.last_cause if job.running is not None or job.round is None else job.round.cause
-        if any(event.kind is JobEventKind.ROUND_FORMED for event in found):
-            history.repeats_until, history.repeats = history.last_step, False
         doing = activity(job)
-        if doing is Activity.TRAINING and history.repeats:
-            doing = Activity.REPEATING
         self._turn(history, None if doing is None else (doing, None if cause is None else cause.kind))
+        history.ledger = goodput.follow(history.ledger, job, history.by_state(self.now()))
         for event in found:
             self._add(job, history, event)
         return found
 
-    def progress(self, run_id: str, step: int) -> None:
-        """Note a step that the workers of a node have finished. From the first one that they repeat, until they have
-        passed the last step of the rounds before, the work is not new."""
-        history = self._jobs.get(run_id)
-        if history is None or history.current is None:
+    def progress(self, run_id: str, step: int | None, tally: Tally | None) -> None:
+        """Note the step that the workers of a node have finished, and their tally."""
+        if (history := self._jobs.get(run_id)) is None:
             return
-        history.last_step = max(history.last_step, step)
-        history.timeline.add_step(step, self.unix())
-        doing, cause = history.current
-        if step > history.repeats_until:
-            history.repeats_until, history.repeats = NO_STEP, False
-            if doing is Activity.REPEATING:
-                self._turn(history, (Activity.TRAINING, cause))
-        elif doing is Activity.TRAINING:
-            history.repeats = True
-            self._turn(history, (Activity.REPEATING, cause))
+        age_s = sum(history.by_state(self.now()).values())
+        if step is not None:
+            history.timeline.add_step(step, self.unix())
+        if tally is not None:
+            history.ledger = goodput.add_tally(history.ledger, tally, age_s)
+        elif step is not None:
+            history.ledger = goodput.add_step(history.ledger, step, age_s)
 
     def started(self, run_id: str, number: int, phases_ms: dict[str, int]) -> None:
         """Note how long the phases of a round's start took on one node."""
@@ -206,6 +197,7 @@ class History:
     def restore(self, job: Job, history: JobHistory) -> None:
         """Continue a history that an earlier daemon has recorded."""
         self._jobs[job.run_id] = history
+        self._spent = goodput.add(self._spent.items(), goodput.negated(history.time_spent(self.now()).items()))
         self._bytes += sum(it.size for it in history.events)
 
     def forget(self, job: Job) -> None:
@@ -220,13 +212,15 @@ class History:
         history = self._jobs.get(job.run_id)
         return {} if history is None or history.job_uid != job.uid else history.time_spent(self.now())
 
+    def is_measured(self, job: Job) -> bool:
+        """Return whether the job's workers have timed their steps. Otherwise its time in training is an upper bound."""
+        history = self._jobs.get(job.run_id)
+        return history is not None and history.job_uid == job.uid and history.ledger.is_measured
+
     def all_spent(self) -> Spent:
-        """Return what all jobs have spent their time on while this daemon led."""
-        found, now = dict(self._spent), self.now()
-        for history in self._jobs.values():
-            if history.current is not None:
-                found[history.current] = found.get(history.current, 0.0) + now - history.since
-        return found
+        """Return what all jobs have spent their time on while this daemon led. Only the sum never decreases."""
+        now = self.now()
+        return goodput.add(self._spent.items(), *(it.time_spent(now).items() for it in self._jobs.values()))
 
     def waits_s(self, job: Job) -> float:
         """Return how long the job has been waiting for nodes. 0: it does not wait."""
@@ -281,11 +275,9 @@ class History:
         if current == history.current:
             return
         now, before, broke_at = self.now(), history.current, history.broke_at
-        if before is not None:
-            self._spent[before] = self._spent.get(before, 0.0) + now - history.since
-            if current is None or current[0] is not before[0]:
-                for ended in self.on_activity:
-                    ended(before[0], now - history.activity_at)
+        if before is not None and (current is None or current[0] is not before[0]):
+            for ended in self.on_activity:
+                ended(before[0], now - history.activity_at)
         history.turn_to(current, now)
         if self.on_recovered and broke_at is not None and current is not None and current[0] is Activity.TRAINING:
             recovery = history.recovery(broke_at, now, self.unix())
@@ -294,6 +286,7 @@ class History:
 
     def _drop(self, history: JobHistory) -> None:
         self._turn(history, None)
+        self._spent = goodput.add(self._spent.items(), history.time_spent(self.now()).items())
         self._bytes -= sum(it.size for it in history.events)
 
     def _add(self, job: Job, history: JobHistory, event: JobEvent) -> None:

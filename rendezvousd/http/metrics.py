@@ -20,11 +20,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 import rendezvousd
 from rendezvousd.common.model import Outcome
+from rendezvousd.core import goodput
 from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
 from rendezvousd.core.history import Activity, JobEventKind
 from rendezvousd.core.model import CauseKind, Job, OfferState
 from rendezvousd.engine.actor import Engine
-from rendezvousd.engine.history import Recorded, Spent
+from rendezvousd.engine.history import Recorded
 from rendezvousd.engine.leader_gate import LeaderGate
 
 CONTENT_TYPE = CONTENT_TYPE_LATEST
@@ -35,7 +36,7 @@ HEALTH_CHECKS = sorted({*BUILT_IN, *CONSEQUENCES, "command"})
 PREFIX = "rendezvousd"
 _XID = re.compile(r"reported Xid ([0-9]{1,3})\b")  # in the event of a node
 # These activities delay a recovery. Training and waiting for nodes may take days.
-SHORT_ACTIVITIES = (Activity.STOPPING, Activity.FORMING, Activity.STARTING)
+SHORT_ACTIVITIES = (Activity.STOPPING, Activity.RESCUING, Activity.FORMING, Activity.STARTING)
 
 
 class Metrics:
@@ -46,7 +47,8 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._leader_gate = leader_gate
         self._streams = streams
-        self._past: Spent = {}  # what jobs have spent their time on in earlier terms
+        self._past: goodput.Spent = {}  # what jobs have spent their time on in earlier terms
+        self._counted: goodput.Spent = {}  # as it was last shown
         self._breaks = self._counter("round_breaks", "Rounds that broke, by the kind of the cause.", "cause")
         self._rounds = self._counter("rounds", "Rounds that were formed.")
         self._lost = self._counter("nodes_lost", "Nodes that were lost.")
@@ -121,13 +123,16 @@ class Metrics:
             "longest_wait_seconds", "Time that a job has been waiting for nodes; the longest of all jobs.", waits
         )
         yield self._time_spent(engine)
+        unmeasured = sum(engine is not None and not engine.history.is_measured(job) for job in jobs if job.running)
+        text = "Running jobs that have reported no steps, so that their time in training is an upper bound."
+        yield _gauge("jobs_without_steps", text, unmeasured)
 
     def _time_spent(self, engine: Engine | None) -> Metric:
         text = "Time that jobs have spent on each activity, by the kind of the cause that broke the round before."
         found = CounterMetricFamily(f"{PREFIX}_job_time_seconds", text, labels=["activity", "cause"])
-        for (activity, cause), seconds in _sum(
-            self._past, {} if engine is None else engine.history.all_spent()
-        ).items():
+        spent = goodput.add(self._past.items(), () if engine is None else engine.history.all_spent().items())
+        self._counted = goodput.catch_up(self._counted, spent)
+        for (activity, cause), seconds in self._counted.items():
             found.add_metric([activity.name.lower(), "" if cause is None else cause.value], seconds)
         return found
 
@@ -137,7 +142,7 @@ class Metrics:
         engine.history.on_activity.append(self._record_activity)
 
     def _end_term(self, engine: Engine) -> None:
-        self._past = _sum(self._past, engine.history.all_spent())
+        self._past = goodput.add(self._past.items(), engine.history.all_spent().items())
 
     def _record_activity(self, activity: Activity, seconds: float) -> None:
         if activity in SHORT_ACTIVITIES:
@@ -226,7 +231,3 @@ def _health(jobs: Sequence[Job]) -> Iterator[Metric]:
     yield _gauge(
         "distrusted_health_checks", "Checks that are ignored, because most nodes of a job fail them.", distrusted
     )
-
-
-def _sum(one: Spent, other: Spent) -> Spent:
-    return {doing: one.get(doing, 0.0) + other.get(doing, 0.0) for doing in {**one, **other}}

@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 
-from rendezvousd.engine.history import Recorded, Spent
+from rendezvousd.core.goodput import Spent
+from rendezvousd.engine.history import Recorded
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
@@ -30,6 +31,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "age": view.age_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
+        "stepsMeasured": view.steps_measured,
     }
 
 

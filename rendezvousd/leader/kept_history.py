@@ -22,14 +22,17 @@ from rendezvousd.backends.base import DurableStores
 from rendezvousd.backends.etcd_errors import EtcdError
 from rendezvousd.common import aio
 from rendezvousd.common.model import JobUid
+from rendezvousd.core import goodput
 from rendezvousd.core.errors import NotLeader
+from rendezvousd.core.goodput import Doing, Ledger
 from rendezvousd.core.history import Activity, JobEvent
 from rendezvousd.core.model import Job
-from rendezvousd.engine.history import NO_STEP, Doing, History, JobHistory, Recorded
+from rendezvousd.engine.history import History, JobHistory, Recorded
 
 log = logging.getLogger("rendezvousd.kept_history")
 
 INTERVAL_S = 1.0
+TALLY_S = 60.0  # of work between two writes of a tally; it is needed only if all nodes die with the leader
 LOAD_S = 2.0  # all histories together have about 10 MB at most
 END_S = 0.2  # for the last changes when a term ends
 CHUNK = 32  # events in a record; the last one is written again with each event
@@ -37,7 +40,7 @@ CHUNK = 32  # events in a record; the last one is written again with each event
 # those events resumes after them.
 SKIPPED = 1000
 STATE = "state"
-VERSION = (1, 1)  # major and minor, by the rules of core/records.py
+VERSION = (1, 2)  # major and minor, by the rules of core/records.py
 
 Events: TypeAlias = list[tuple[int, float, JobEvent]]  # number, unix time, event
 
@@ -57,8 +60,9 @@ class State(Versioned, frozen=True, kw_only=True):
     current: Doing | None
     activity_s: float  # since the current activity began
     broke_s: float | None  # since the last round broke; None: a round runs
-    last_step: int = NO_STEP
-    repeats_until: int = NO_STEP
+    last_step: int = -1  # only version 1.1 uses these two
+    repeats_until: int = -1
+    ledger: Ledger | None = None  # corrects `spent`; None: before version 1.2
 
 
 class KeptHistories:
@@ -67,7 +71,7 @@ class KeptHistories:
     def __init__(self, history: History, stores: DurableStores) -> None:
         self._history = history
         self._stores = stores
-        self._versions: dict[JobUid, tuple[int, float]] = {}  # of the histories that are written
+        self._versions: dict[JobUid, tuple[int, float, float]] = {}  # of the histories that are written
         self._chunks: dict[JobUid, dict[str, tuple[int, int]]] = {}  # by record: number of events, last number
         self._newer: set[JobUid] = set()  # histories that only a newer daemon can read; they stay unchanged
         self._failed = False
@@ -102,24 +106,23 @@ class KeptHistories:
             found = msgspec.json.decode(records[name], type=Events)
             events += [Recorded(job.run_id, job.uid, seq, unix_s, event) for seq, unix_s, event in found]
             chunks[name] = (len(found), found[-1][0])
-        self._chunks[job.uid], self._versions[job.uid] = chunks, (state.seq, 0.0)
+        self._chunks[job.uid], self._versions[job.uid] = chunks, (state.seq, 0.0, 0.0)
         now, gap_s = self._history.now(), max(0.0, self._history.unix() - state.unix_s)
         spent = dict(state.spent)
-        if state.current is not None:
-            spent[state.current] = spent.get(state.current, 0.0) + gap_s
+        if (current := state.current) is not None:
+            current = (Activity.TRAINING, current[1]) if current[0] is Activity.REPEATING else current  # of version 1.1
+            spent[current] = spent.get(current, 0.0) + gap_s
         return JobHistory(
             job_uid=job.uid,
             events=events,
             seq=state.seq + SKIPPED,
             spent=spent,
-            current=state.current,
+            current=current,
             since=now,
             activity_at=now - gap_s - state.activity_s,
             broke_at=None if state.broke_s is None else now - gap_s - state.broke_s,
             broke_seq=state.seq,
-            last_step=state.last_step,
-            repeats_until=state.repeats_until,
-            repeats=state.current is not None and state.current[0] is Activity.REPEATING,
+            ledger=state.ledger or goodput.adopt(spent),
         )
 
     @contextlib.asynccontextmanager
@@ -151,7 +154,8 @@ class KeptHistories:
             del self._versions[uid]
             self._chunks.pop(uid, None)
         for uid, history in histories.items():
-            version = (history.seq, history.since)
+            tally = None if history.ledger.round is None else history.ledger.round.tally
+            version = (history.seq, history.since, -1.0 if tally is None else tally.span_s // TALLY_S)
             if self._versions.get(uid) != version:
                 if uid not in self._newer:
                     await self._attempt(self._write(history))
@@ -192,12 +196,11 @@ class KeptHistories:
             version=VERSION,
             unix_s=self._history.unix(),
             seq=history.seq,
-            spent=list(history.time_spent(now).items()),
+            spent=list(history.by_state(now).items()),
             current=history.current,
             activity_s=now - history.activity_at,
             broke_s=None if history.broke_at is None else now - history.broke_at,
-            last_step=history.last_step,
-            repeats_until=history.repeats_until,
+            ledger=history.ledger,
         )
         return msgspec.json.encode(state)
 

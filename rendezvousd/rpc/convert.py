@@ -20,6 +20,7 @@ from rendezvousd.common.model import (
     RescueState,
     RoundUid,
     StopPromise,
+    Tally,
     WorkerEvidence,
 )
 from rendezvousd.core import model
@@ -387,4 +388,22 @@ def read_progress(it: pb.Progress) -> Progress:
             cut(name, FACT_BYTES, one_line=True): cut(value, FACT_BYTES, one_line=True)
             for name, value in islice(it.facts.items(), FACTS_MAX)
         },
+        tally=read_tally(it.tally) if it.HasField("tally") else None,
+    )
+
+
+def read_tally(it: pb.Tally) -> Tally:
+    """Return the values of a message, cut as in `read_progress`."""
+    return Tally(
+        round_uid=it.round_uid[:UID_BYTES],
+        age_s=min(it.age_us, NUMBER_MAX) / 1e6,
+        span_s=min(it.span_us, NUMBER_MAX) / 1e6,
+        worked_s=min(it.worked_us, NUMBER_MAX) / 1e6,
+        phases_s=min(it.phases_us, NUMBER_MAX) / 1e6,
+        rescues_s=min(it.rescues_us, NUMBER_MAX) / 1e6,
+        intervals=min(it.intervals, NUMBER_MAX),
+        advanced=min(it.advanced, NUMBER_MAX),
+        first_step=min(it.first_step, NUMBER_MAX) if it.HasField("first_step") else None,
+        last_step=min(it.last_step, NUMBER_MAX) if it.HasField("last_step") else None,
+        done=it.done,
     )

@@ -26,7 +26,7 @@ from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.logging_setup import LineLimit
 from rendezvousd.rpc.admission import Shares
 from rendezvousd.rpc.batches import Batches
-from rendezvousd.rpc.convert import read_end, read_report
+from rendezvousd.rpc.convert import read_end, read_report, read_tally
 from rendezvousd.rpc.permissions import check_job, refusal_of_open_call, token_name
 from rendezvousd.rpc.render import SEQ_BYTES, SEQ_TAG, Renderer
 from rendezvousd.rpc.shared_port import peer_host, real_peer
@@ -133,8 +133,8 @@ class JoinStream:
         row.progress, row.startup = progress, startup or row.startup
         if startup:
             note_startup(self._engine, self.run_id, startup)
-        if progress is not None and progress.step is not None:
-            self._engine.history.progress(self.run_id, progress.step)
+        if progress is not None:
+            self._engine.history.progress(self.run_id, progress.step, progress.tally)
         self.notify()
         return True
 
@@ -171,6 +171,8 @@ class JoinStream:
             return
         seen = (state.observed.term, state.observed.revision)
         self._row = self._engine.report(self.run_id, report, self, seen)
+        if state.HasField("tally"):
+            engine.history.progress(self.run_id, None, read_tally(state.tally))
 
     def _meet(self, report: NodeReport, *, may_host: bool) -> None:
         """Apply the first message of a stream. Raises NotServed."""

@@ -172,6 +172,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         busy=busy_worker(job),
         left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
+        steps_measured=engine.history.is_measured(job),
     )
     if round_ is not None:
         view.world_size = round_.world_size

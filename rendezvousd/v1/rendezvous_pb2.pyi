@@ -348,11 +348,19 @@ class _ActivityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     ACTIVITY_STARTING: _Activity.ValueType  # 3
     """workers are being started"""
     ACTIVITY_TRAINING: _Activity.ValueType  # 4
-    """the workers of all members run"""
+    """steps that were kept; without `steps_measured`, the workers of all members run"""
     ACTIVITY_STOPPING: _Activity.ValueType  # 5
     """workers of the last round are being stopped"""
     ACTIVITY_REPEATING: _Activity.ValueType  # 6
-    """workers repeat steps that an earlier round had finished, according to their progress"""
+    """steps that were lost, because a later round began before them"""
+    ACTIVITY_SETTING_UP: _Activity.ValueType  # 7
+    """from the start of the workers to their first step"""
+    ACTIVITY_IN_PHASES: _Activity.ValueType  # 8
+    """such as checkpoints and evaluations, and the time after the last step of a training"""
+    ACTIVITY_STALLED: _Activity.ValueType  # 9
+    """a hang, or the wait until a failure is noticed"""
+    ACTIVITY_RESCUING: _Activity.ValueType  # 10
+    """a worker saves the last finished step"""
 
 class Activity(_Activity, metaclass=_ActivityEnumTypeWrapper): ...
 
@@ -364,11 +372,19 @@ ACTIVITY_FORMING: Activity.ValueType  # 2
 ACTIVITY_STARTING: Activity.ValueType  # 3
 """workers are being started"""
 ACTIVITY_TRAINING: Activity.ValueType  # 4
-"""the workers of all members run"""
+"""steps that were kept; without `steps_measured`, the workers of all members run"""
 ACTIVITY_STOPPING: Activity.ValueType  # 5
 """workers of the last round are being stopped"""
 ACTIVITY_REPEATING: Activity.ValueType  # 6
-"""workers repeat steps that an earlier round had finished, according to their progress"""
+"""steps that were lost, because a later round began before them"""
+ACTIVITY_SETTING_UP: Activity.ValueType  # 7
+"""from the start of the workers to their first step"""
+ACTIVITY_IN_PHASES: Activity.ValueType  # 8
+"""such as checkpoints and evaluations, and the time after the last step of a training"""
+ACTIVITY_STALLED: Activity.ValueType  # 9
+"""a hang, or the wait until a failure is noticed"""
+ACTIVITY_RESCUING: Activity.ValueType  # 10
+"""a worker saves the last finished step"""
 global___Activity = Activity
 
 class _JobEventKind:
@@ -442,6 +458,7 @@ class NodeReport(google.protobuf.message.Message):
     PEERS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
     HEALTH_FIELD_NUMBER: builtins.int
+    TALLY_FIELD_NUMBER: builtins.int
     STARTUP_FIELD_NUMBER: builtins.int
     PROGRESS_FIELD_NUMBER: builtins.int
     SEQ_FIELD_NUMBER: builtins.int
@@ -519,6 +536,10 @@ class NodeReport(google.protobuf.message.Message):
         """absent: this node checks nothing"""
 
     @property
+    def tally(self) -> global___Tally:
+        """Only for people. As it was when the fields before it last changed, so the daemon learns how a round ended."""
+
+    @property
     def startup(self) -> global___Startup:
         """Only for people. A heartbeat has it, before `progress`, if it is new on this stream. At most 4,096 bytes."""
 
@@ -550,12 +571,13 @@ class NodeReport(google.protobuf.message.Message):
         peers: global___PeerReplies | None = ...,
         work: global___Work | None = ...,
         health: global___Health | None = ...,
+        tally: global___Tally | None = ...,
         startup: global___Startup | None = ...,
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "tally", b"tally", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "tally", b"tally", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
 
@@ -659,6 +681,7 @@ class Progress(google.protobuf.message.Message):
     SLOWEST_STEP_US_FIELD_NUMBER: builtins.int
     PHASE_FIELD_NUMBER: builtins.int
     FACTS_FIELD_NUMBER: builtins.int
+    TALLY_FIELD_NUMBER: builtins.int
     workers: builtins.int
     """that have reported anything"""
     step: builtins.int
@@ -677,6 +700,10 @@ class Progress(google.protobuf.message.Message):
     def facts(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """such as "loss" """
 
+    @property
+    def tally(self) -> global___Tally:
+        """only in a heartbeat"""
+
     def __init__(
         self,
         *,
@@ -688,12 +715,74 @@ class Progress(google.protobuf.message.Message):
         slowest_step_us: builtins.int = ...,
         phase: builtins.str = ...,
         facts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        tally: global___Tally | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "facts", b"facts", "idle_ms", b"idle_ms", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "step", b"step", "step_us", b"step_us", "workers", b"workers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "facts", b"facts", "idle_ms", b"idle_ms", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
+
+@typing.final
+class Tally(google.protobuf.message.Message):
+    """What the workers of a node have done since the end of their first step in a round. Each time is that of the worker with
+    the greatest one. Absent before that step.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ROUND_UID_FIELD_NUMBER: builtins.int
+    AGE_US_FIELD_NUMBER: builtins.int
+    SPAN_US_FIELD_NUMBER: builtins.int
+    WORKED_US_FIELD_NUMBER: builtins.int
+    PHASES_US_FIELD_NUMBER: builtins.int
+    RESCUES_US_FIELD_NUMBER: builtins.int
+    INTERVALS_FIELD_NUMBER: builtins.int
+    ADVANCED_FIELD_NUMBER: builtins.int
+    FIRST_STEP_FIELD_NUMBER: builtins.int
+    LAST_STEP_FIELD_NUMBER: builtins.int
+    DONE_FIELD_NUMBER: builtins.int
+    round_uid: builtins.str
+    age_us: builtins.int
+    """until now"""
+    span_us: builtins.int
+    """until their last step, or their last moment in a phase"""
+    worked_us: builtins.int
+    """in steps, phases and rescues; the rest of the span was stalled"""
+    phases_us: builtins.int
+    rescues_us: builtins.int
+    intervals: builtins.int
+    """between two reports of a step"""
+    advanced: builtins.int
+    """the sum of the increases of the step's number"""
+    first_step: builtins.int
+    """absent: the steps have no numbers"""
+    last_step: builtins.int
+    done: builtins.bool
+    """they will make no more steps"""
+    def __init__(
+        self,
+        *,
+        round_uid: builtins.str = ...,
+        age_us: builtins.int = ...,
+        span_us: builtins.int = ...,
+        worked_us: builtins.int = ...,
+        phases_us: builtins.int = ...,
+        rescues_us: builtins.int = ...,
+        intervals: builtins.int = ...,
+        advanced: builtins.int = ...,
+        first_step: builtins.int | None = ...,
+        last_step: builtins.int | None = ...,
+        done: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_first_step", b"_first_step", "_last_step", b"_last_step", "first_step", b"first_step", "last_step", b"last_step"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_first_step", b"_first_step", "_last_step", b"_last_step", "advanced", b"advanced", "age_us", b"age_us", "done", b"done", "first_step", b"first_step", "intervals", b"intervals", "last_step", b"last_step", "phases_us", b"phases_us", "rescues_us", b"rescues_us", "round_uid", b"round_uid", "span_us", b"span_us", "worked_us", b"worked_us"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_first_step", b"_first_step"]) -> typing.Literal["first_step"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_last_step", b"_last_step"]) -> typing.Literal["last_step"] | None: ...
+
+global___Tally = Tally
 
 @typing.final
 class Startup(google.protobuf.message.Message):
@@ -2569,6 +2658,7 @@ class JobView(google.protobuf.message.Message):
     BUSY_FIELD_NUMBER: builtins.int
     WENT_BACK_FIELD_NUMBER: builtins.int
     LEFT_OVER_FIELD_NUMBER: builtins.int
+    STEPS_MEASURED_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -2600,6 +2690,8 @@ class JobView(google.protobuf.message.Message):
     """the last time that a round began at an earlier step, for people; empty: none did"""
     left_over: builtins.int
     """fit nodes that complete no multiple and no segment, even if the round had room for all"""
+    steps_measured: builtins.bool
+    """its workers have timed steps with numbers; otherwise ACTIVITY_TRAINING is an upper bound"""
     @property
     def watermark(self) -> global___JobWatermark: ...
     @property
@@ -2663,9 +2755,10 @@ class JobView(google.protobuf.message.Message):
         busy: builtins.str = ...,
         went_back: builtins.str = ...,
         left_over: builtins.int = ...,
+        steps_measured: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

@@ -6,7 +6,16 @@ in `rendezvousd.rpc.convert`, because it must bound every field.
 
 from __future__ import annotations
 
-from rendezvousd.common.model import Grow, OnDaemonLoss, Outcome, Progress, WaitReason, WorkerEvidence, WorkerGroupPhase
+from rendezvousd.common.model import (
+    Grow,
+    OnDaemonLoss,
+    Outcome,
+    Progress,
+    Tally,
+    WaitReason,
+    WorkerEvidence,
+    WorkerGroupPhase,
+)
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # A member has its name in the protocol too, so a member that the protocol lacks fails at import.
@@ -35,6 +44,22 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         slowest_step_us=round(it.slowest_s * 1e6),
         phase=it.phase,
         facts=it.facts,
+    )
+
+
+def tally_pb(it: Tally) -> pb.Tally:
+    return pb.Tally(
+        round_uid=it.round_uid,
+        age_us=round(it.age_s * 1e6),
+        span_us=round(it.span_s * 1e6),
+        worked_us=round(it.worked_s * 1e6),
+        phases_us=round(it.phases_s * 1e6),
+        rescues_us=round(it.rescues_s * 1e6),
+        intervals=it.intervals,
+        advanced=it.advanced,
+        first_step=it.first_step,
+        last_step=it.last_step,
+        done=it.done,
     )
 
 

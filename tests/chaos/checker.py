@@ -14,7 +14,7 @@ from typing import Any, TypeAlias
 
 from tests.chaos.history import Event
 
-TRAINING = ("training", "repeating")  # activities in which workers make steps
+TRAINING = ("training", "repeating", "in_phases", "stalled")  # the activities between two steps of a round
 LOSS_TOLERANCE = 1e-9  # the order of a sum varies; the losses are around 1
 EXCUSED_S = 15.0  # after a fault a node may learn late that its round is over: a lease, a stop, and a margin
 # The daemon's record of a job's time may differ from the clock by this share, and by the age of a view.

@@ -138,6 +138,8 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
     assert page.locator("#node-table tbody td").all_inner_texts()[:6:5] == [names[1], "1"]
     assert (page.locator("main img, main b").count(), problems) == (0, [])
     assert colours_differ(page)
+    assert "stalled" in page.locator("#spent-legend").inner_text()
+    assert page.locator("#upper-bound").is_hidden()
 
 
 def test_the_table_of_ten_thousand_nodes_is_searched_and_shows_trouble_first(browser, tmp_path):

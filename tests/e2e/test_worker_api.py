@@ -26,6 +26,7 @@ def test_the_daemon_shows_the_progress_of_the_workers(jobs: JobHarness) -> None:
     job = jobs.until(shown, "both nodes show their progress")
     assert (job.straggler.rank, job.straggler.ratio) == (1, 5.0)
     assert dict(job.nodes[0].progress.facts) == {"loss": "0.25"}
+    assert job.steps_measured
     ask(jobs.daemons[0].endpoint, "Restart", pb.RestartRequest(run_id="job"), pb.RestartReply)
     jobs.until(
         lambda: any(spent.activity == pb.ACTIVITY_REPEATING for spent in jobs.job().time_spent),

@@ -92,25 +92,6 @@ def test_the_time_spent_adds_up_to_the_age_of_the_job() -> None:
     assert activity(sim.job) is Activity.TRAINING
 
 
-def test_steps_that_are_repeated_after_a_break_are_not_training() -> None:
-    sim = RecordedSim("1", max_restarts=1)
-    (a,) = sim.run("a")
-    for step in (0, 50):
-        sim.history.progress(sim.job.run_id, step)
-    a.fail(sim.now, failure(rank=0))
-    sim.report(a)
-    sim.exchange()
-    before = sim.history.time_spent(sim.job)
-    for step, seconds in ((40, 10), (50, 1), (51, 100), (49, 1000)):  # another worker is two steps behind
-        sim.history.progress(sim.job.run_id, step)
-        sim.wait(seconds)
-    spent = sim.history.time_spent(sim.job)
-    training = (Activity.TRAINING, CauseKind.WORKER_FAILED)
-    assert spent[Activity.REPEATING, CauseKind.WORKER_FAILED] == pytest.approx(11, abs=1)
-    assert spent[training] - before[training] == pytest.approx(1100, abs=1)
-    assert sum(spent.values()) == pytest.approx(sim.now - sim.job.began_at)
-
-
 def test_the_oldest_events_are_dropped_but_not_the_newest_round(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(histories, "EVENTS_MAX", 5)
     sim = RecordedSim("1:20")

@@ -45,6 +45,7 @@ def test_jobs_and_nodes_are_shown_to_people_and_to_programs(served: DaemonProces
         await pair(make, "shown")
         out = await rdzvctl.shows("2-3    running", "status", "shown")
         assert out.startswith("shown is running: round 1, 2 of 2 nodes, 4 ranks, for ")
+        assert (await rdzvctl("goodput", "shown")).out.startswith("shown trained for at most ")
         assert "round 1 runs: 2 nodes, 4 ranks" in (await rdzvctl("jobs")).out
         assert (await rdzvctl("nodes", "shown", "-o", "name")).out.split() == ["shown-a", "shown-b"]
         for command in ("jobs", "status", "nodes", "why", "goodput", "daemon"):

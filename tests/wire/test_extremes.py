@@ -41,7 +41,7 @@ QUICK = (
 FREE = {"seq", "worker_group.failures.text", "worker_group.failures.kind", "leaving.reason", "spec.stop_grace_ms"}
 FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal", "worker_group.failures.preceding"}
 # People see these, and they decide no more than which worker or option is named.
-CUT = ("progress.", "health.", "work.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
+CUT = ("progress.", "tally.", "health.", "work.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
 SERVICES = {
     service.full_name: service
     for file in (pb.DESCRIPTOR, store.DESCRIPTOR)

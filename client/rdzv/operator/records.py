@@ -22,6 +22,10 @@ ACTIVITIES = {
     pb.ACTIVITY_TRAINING: "training",
     pb.ACTIVITY_STOPPING: "stopping workers",
     pb.ACTIVITY_REPEATING: "repeating steps",
+    pb.ACTIVITY_SETTING_UP: "setting up",
+    pb.ACTIVITY_IN_PHASES: "in phases",
+    pb.ACTIVITY_STALLED: "stalled",
+    pb.ACTIVITY_RESCUING: "rescuing",
 }
 
 
@@ -129,13 +133,14 @@ class Job(Struct, kw_only=True):
     round_age_s: float | None
     last_break: Cause | None
     exit_code: int | None
-    goodput: float | None  # part of its age that it trained
+    goodput: float | None  # the share of its age in steps that were kept
     time_spent: list[TimeSpent]
     nodes: list[Node] | None
     straggler: Straggler | None = None  # null in a list of jobs, and if all are about equally fast
     busy: str = ""  # the worker that a change of size or the next round waits for
     went_back: str = ""  # the last time that a round began at an earlier step than the job had reached
     left_over: int = 0  # fit nodes that complete no multiple and no segment
+    goodput_is_upper_bound: bool = False  # its workers have not timed steps with numbers
 
 
 class Event(Struct, kw_only=True):
@@ -235,6 +240,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         busy=view.busy,
         went_back=view.went_back,
         left_over=view.left_over,
+        goodput_is_upper_bound=not view.steps_measured,
     )
 
 

@@ -78,7 +78,7 @@ def summary(job: Job) -> list[str]:
     if job.state == "running":
         lasted = duration(job.round_age_s or 0)
         where = f"round {job.round}, {job.round_nodes} of {_span(job)} nodes, {job.ranks} ranks, for {lasted}"
-    goodput = f", goodput {100 * job.goodput:.1f} %" if job.goodput is not None else ""
+    goodput = f", goodput {_goodput(job)}" if job.goodput is not None else ""
     return [
         f"{job.id} is {job.state.replace('-', ' ')}: {where}",
         f"{job.restarts_used} of {job.max_restarts} restarts used, {duration(job.age_s)} old{goodput}",
@@ -168,10 +168,25 @@ def goodput(client: Client, options: Namespace, printer: Printer) -> None:
         printer.text(f"The daemon has no record of the time of {job.id}.")
         return
     columns = ["ACTIVITY", "TIME", "SHARE", "AFTER"]
-    spent = sorted(job.time_spent, key=lambda it: -it.seconds)
-    rows = [[it.activity, duration(it.seconds), f"{100 * it.seconds / total_s:.1f} %", it.after or "-"] for it in spent]
-    printer.text(f"{job.id} trained for {100 * (job.goodput or 0):.1f} % of {duration(total_s)}.")
+    totals = {
+        it.activity: sum(part.seconds for part in job.time_spent if part.activity == it.activity)
+        for it in job.time_spent
+    }
+    rows = []
+    for activity, seconds in sorted(totals.items(), key=lambda it: -it[1]):
+        after = (f"{it.after} {duration(it.seconds)}" for it in job.time_spent if it.activity == activity and it.after)
+        rows.append([activity, duration(seconds), f"{100 * seconds / total_s:.1f} %", ", ".join(after) or "-"])
+    printer.text(f"{job.id} trained for {_goodput(job)} of {duration(total_s)}.")
     printer.table(columns, rows)
+    if job.goodput_is_upper_bound:
+        printer.text(
+            "This is an upper bound: no worker has reported timed steps, so training may include set-up, checkpoints "
+            "and hangs. Call rdzv.progress(step=...) after each step."
+        )
+
+
+def _goodput(job: Job) -> str:
+    return f"{'at most ' * job.goodput_is_upper_bound}{100 * (job.goodput or 0):.1f} %"
 
 
 def daemon(client: Client, _: Namespace, printer: Printer) -> None:

@@ -2,6 +2,7 @@
 
 layout.py    where each value is
 mine.py      the page of this process, for `rdzv.progress` and its relatives
+tally.py     its time in steps and in phases
 evidence.py  how this process can say what it does while it hangs
 
 The launcher's end is rdzv.node.launcher.watch.pages.

@@ -16,6 +16,7 @@ BYTES = 4096
 NO_STEP = -1
 STEPS = 20  # steps whose times are kept
 WAITS = "waiting for the other workers"  # the name of the only phase that does no work
+RESCUE = "rescue"  # the name of the phase in which workers write a rescue
 PACED = -1  # as the limit of a phase: the worker reports progress in it, with the limit of a step
 
 
@@ -51,6 +52,19 @@ class Word(enum.IntEnum):
     STOP_AT = 10  # the call that returns True first; 0: none
     STOPPED = 11  # 1: a call has returned True
     SIGTERM = 40  # a Sigterm, which the launcher writes
+    # The tally: see rdzv.page.tally. Times are in ns, and instants are those of CLOCK_MONOTONIC.
+    TALLY_AT = 48  # when it began; 0: not yet
+    MARK_AT = 49  # the last step or change of the phase
+    MARK_SUM = 50  # the word that gets the time since then; 0: the next step does
+    IN_STEPS = 51
+    IN_PHASES = 52
+    IN_RESCUES = 53
+    IN_THIS_STEP = 54  # before the mark
+    USUAL = 55  # the time of a step
+    INTERVALS = 56  # between two reports of a step
+    ADVANCED = 57  # the sum of the increases of the step's number
+    FIRST_STEP = 58  # or NO_STEP
+    LAST_STEP = 59
     STEP_TIMES = 64  # the last STEPS times (ns), in a ring
 
 

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
+from rdzv.page.layout import RESCUE
 from rdzv.reporting import phase
 from rdzv.rescue import exchange, link, writing
 from rdzv.rescue.exchange import Exchange, Table
@@ -131,7 +132,7 @@ class Replica:
             return False
         point = self._point
         is_due = exchange.rank() == 0 and point is not None and not self._is_quicker_to_repeat(point)
-        with phase("rescue"):
+        with phase(RESCUE):
             return all(self._ranks.values(not is_due or self.write(is_quiet=is_quiet)))
 
     def close(self) -> None:

@@ -72,17 +72,30 @@ function showJob({ job, progress, nodes: rows, spent, events, health, timeline, 
   $("job-state").textContent = job.phase;
   $("job-state").className = `state ${tone(job.phase)}`;
   if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
-  const counted = job.min === job.max ? `${rows.length} of ${job.max}` : `${rows.length} of ${job.min} to ${job.max}`;
   showFacts({
-    Nodes: counted, Ranks: job.ranks || "none", Round: job.round || "none",
-    "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age), ...progress,
+    Nodes: nodeCount(job, rows), Ranks: job.ranks || "none", Round: job.round || "none",
+    "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
+    Goodput: `${job.stepsMeasured ? "" : "at most "}${percent(spent, "training")}`, ...progress,
   });
   showSpent(spent);
+  $("upper-bound").hidden = job.stepsMeasured;
   showPlot(timeline, now);
   showRounds(job.id, job.uid, timeline.rounds);
   showNodes(rows, events, health);
   if (isNew("events", [job.uid, events.at(-1)])) showEvents(events);
 }
+
+// Only nodes with a seat count. While no round runs, these are the nodes that could get one.
+function nodeCount(job, rows) {
+  const seated = rows.filter(([, , firstRank]) => firstRank >= 0).length;
+  const spares = rows.filter(([, state]) => state === "spare").length;
+  const wanted = job.min === job.max ? job.max : `${job.min} to ${job.max}`;
+  const more = spares ? `, ${spares} spare${spares > 1 ? "s" : ""}` : "";
+  return `${seated || Math.min(rows.length, job.max)} of ${wanted}${more}`;
+}
+
+const sum = (rows) => rows.reduce((total, [, , seconds]) => total + seconds, 0);
+const percent = (rows, activity) => `${(100 * sum(rows.filter(([it]) => it === activity)) / (sum(rows) || 1)).toFixed(1)} %`;
 
 function showFacts(facts) {
   $("facts").replaceChildren(...Object.entries(facts).map(([name, value]) => {
@@ -93,12 +106,12 @@ function showFacts(facts) {
 }
 
 function showSpent(rows) {
-  const total = rows.reduce((sum, [, , seconds]) => sum + seconds, 0) || 1;
+  const total = sum(rows) || 1;
   const byActivity = new Map();
   for (const [activity, , seconds] of rows) byActivity.set(activity, (byActivity.get(activity) ?? 0) + seconds);
   const parts = [...byActivity].sort((a, b) => b[1] - a[1]);
   fillBar($("spent"), parts.map(([activity, seconds]) => [activity, seconds / total]));
-  const texts = parts.map(([activity, seconds]) => [activity, `${activity} ${(100 * seconds / total).toFixed(1)} %, ${duration(seconds)}`]);
+  const texts = parts.map(([activity, seconds]) => [activity, `${activity} ${percent(rows, activity)}, ${duration(seconds)}`]);
   $("spent").ariaLabel = texts.map(([, text]) => text).join("; ");
   showLegend($("spent-legend"), texts);
 }

@@ -37,9 +37,9 @@ from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
 from rendezvousd.common.calls import JOIN, connection_error
 from rendezvousd.common.clock import boottime
-from rendezvousd.common.model import Progress
+from rendezvousd.common.model import Progress, Tally
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import progress_pb
+from rendezvousd.v1.values import progress_pb, tally_pb
 
 HEARTBEAT_S = 1.0  # until the daemon sets another interval
 RETRY_MIN_S = 0.2
@@ -117,13 +117,14 @@ class Session:
         on_refused: Callable[[str], None],
         progress: Callable[[], Progress | None] = lambda: None,
         startup: Callable[[], Startup | None] = lambda: None,
+        tally: Callable[[], Tally | None] = lambda: None,
         local_addr: str | None = None,
         retry_max_s: float | None = None,
         streams_before: int = 0,
         watch: LeaderWatch | None = None,
     ) -> None:
-        """`progress`, `startup`: return what heartbeats carry for people. `streams_before`: how many streams this
-        node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
+        """`progress`, `startup`, `tally`: return what messages carry for people. `streams_before`: how many streams
+        this node may have opened in an earlier process. `watch`: finds a daemon that moves, in place of `endpoints`."""
         self._watch = watch
         self._endpoints = tuple(endpoints)
         self._identity = identity
@@ -131,7 +132,7 @@ class Session:
         self._report = report
         self._began_at = began_at
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
-        self._read_progress, self._read_startup = progress, startup
+        self._read_progress, self._read_startup, self._read_tally = progress, startup, tally
         self._sent_startup: Startup | None = None  # on this stream
         self._leader = LeaderIdentity()
         self._probing: asyncio.Task[None] | None = None  # runs once, after the first daemon was found
@@ -419,6 +420,8 @@ class Session:
         progress, startup, end = self._read_progress(), self._read_startup(), pb.NodeReport()
         if progress is not None:
             end.progress.CopyFrom(progress_pb(progress))
+            if (tally := self._read_tally()) is not None:
+                end.progress.tally.CopyFrom(tally_pb(tally))
         if startup is not None and startup != self._sent_startup:
             self._sent_startup = startup
             end.startup.CopyFrom(convert.startup_pb(startup))
@@ -435,6 +438,8 @@ class Session:
 
         state = convert.node_state(self._identity, self._report, address=self._address, age_ms=age_ms)
         state.stream_no = self._stream_no
+        if (tally := self._read_tally()) is not None:
+            state.tally.CopyFrom(tally_pb(tally))
         if first:
             state.spec.CopyFrom(self._identity.spec)
             state.uptime_ms = max(0, round((now - self._began_at) * 1000))

@@ -207,6 +207,7 @@ class Launcher(NodeDriver):
             identity(options, self._node_uid),
             began_at=self._began_at,
             progress=self._workers.pages.progress,
+            tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages),
             local_addr=local_addr,
             watch=self._watch,

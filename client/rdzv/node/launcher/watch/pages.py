@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import mmap
 import os
 import statistics
 import time
 from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
 
 from rdzv.node.agent.limits import Reading
 from rdzv.node.processes.scratch import Scratch
@@ -28,7 +31,7 @@ from rdzv.page.layout import (
     Stage,
     Word,
 )
-from rendezvousd.common.model import Progress
+from rendezvousd.common.model import Progress, Tally
 
 SETTLE_S = 0.02  # until a processor has read what another one wrote, with much to spare
 # Words that count from the start of a round, so they must be equal in a new worker and in one that goes on.
@@ -48,6 +51,7 @@ _OF_ROUND = (
     Word.CHECKS,
     Word.STEP_MIN,
     Word.PHASE_GATE,
+    *range(Word.TALLY_AT, Word.LAST_STEP + 1),
 )
 BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the training with it
 
@@ -109,6 +113,30 @@ class WorkerPage:
         """Return the name of the phase that the worker is in; empty: none."""
         return self.text(PHASE_NAME, PHASE_NAME_BYTES) if self.words[Word.PHASE] & 1 else ""
 
+    def tally(self, round_uid: str) -> Tally | None:
+        """Return the worker's tally with its open phase. None: it has finished no step. See rdzv.page.tally."""
+        words, now = self.words, time.monotonic_ns()
+        if not (began_at := words[Word.TALLY_AT]):
+            return None
+        sums = {int(word): max(0, words[word]) for word in (Word.IN_STEPS, Word.IN_PHASES, Word.IN_RESCUES)}
+        open_sum, end = words[Word.MARK_SUM], words[Word.MARK_AT]
+        if open_sum in sums and now > end:
+            sums[open_sum], end = sums[open_sum] + now - end, now
+        first, last = words[Word.FIRST_STEP], words[Word.LAST_STEP]
+        return Tally(
+            round_uid=round_uid,
+            age_s=max(0, now - began_at) / 1e9,
+            span_s=max(0, end - began_at) / 1e9,
+            worked_s=sum(sums.values()) / 1e9,
+            phases_s=sums[Word.IN_PHASES] / 1e9,
+            rescues_s=sums[Word.IN_RESCUES] / 1e9,
+            intervals=max(0, words[Word.INTERVALS]),
+            advanced=max(0, words[Word.ADVANCED]),
+            first_step=max(0, first) if last > NO_STEP else None,
+            last_step=last if last > NO_STEP else None,
+            done=bool(words[Word.DONE]),
+        )
+
     def reading(self, *, sleeps: bool = False, is_halted: bool = False, in_loop: bool = False) -> Reading:
         """Return what the page shows. The arguments are the fields that it does not show."""
         words = self.words
@@ -143,13 +171,14 @@ class Pages:
         self._pages: list[WorkerPage] = []
         self._ended: set[int] = set()  # local ranks
         self.round_uid = ""  # of the pages
+        self._last_tally: tuple[Tally | None, float] | None = None  # when the workers were gone, and that instant
 
     def open(self, round_uid: str, slots: int, keep: Collection[int] = ()) -> list[str]:
         """Make new pages for the workers of a round, and return their paths by local rank. `keep`: local ranks whose
         workers go on, each with its page. Raises OSError."""
         kept = {local_rank: page for local_rank, page in enumerate(self._pages) if local_rank in keep}
         self.drop(keep)
-        self._pages, self.round_uid = [], round_uid
+        self._pages, self.round_uid, self._last_tally = [], round_uid, None
         if self._scratch is None or not os.path.isdir(self._scratch.path):  # systemd may remove it at a logout
             self._scratch = Scratch(BASE)
         for local_rank in range(slots):
@@ -165,6 +194,7 @@ class Pages:
     def drop(self, keep: Collection[int] = ()) -> None:
         """Remove the pages of the last round. A process that still has one mapped can go on writing to it. `keep`:
         local ranks whose pages stay."""
+        self._last_tally = self._last_tally or (self.tally(), time.monotonic())
         dropped = [page for local_rank, page in enumerate(self._pages) if local_rank not in keep]
         for path in (page.path + end for page in dropped for end in ("", STACK, SOCKET)):
             with contextlib.suppress(OSError):
@@ -256,6 +286,14 @@ class Pages:
     def first_step_at(self) -> float | None:
         """Return when the last worker finished its first step of this round, by time.monotonic. None: unknown."""
         return max((page.words[Word.FIRST_STEP_AT] for page in self._pages), default=0) / 1e9 or None
+
+    def tally(self) -> Tally | None:
+        """Return the tally of the last round, also after its end. None: no worker has finished a step."""
+        if self._last_tally is not None:
+            last, at = self._last_tally
+            return None if last is None else replace(last, age_s=last.age_s + time.monotonic() - at)
+        found = [it for page in self._pages if (it := page.tally(self.round_uid)) is not None]
+        return functools.reduce(Tally.merge, found) if found else None
 
     def progress(self) -> Progress | None:
         """Return what the workers have reported in this round. None: nothing."""
