@@ -253,7 +253,7 @@ class JoinStream:
             if data:
                 try:  # the reader handles the end of the stream, not the writer
                     await self._context.write(data)
-                except (grpc.RpcError, grpc.aio.UsageError, asyncio.InvalidStateError):
+                except (grpc.RpcError, grpc.aio.UsageError, grpc.aio.InternalError, asyncio.InvalidStateError):
                     return
 
 
