@@ -23,7 +23,7 @@ KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
 PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
-FAULTS = ("kill", "kill", "kill", "kill", "raise", "node", "drain")
+FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
 
 
 def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **fixed) -> dict:
@@ -54,6 +54,8 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
 
 def _fault(chance: random.Random, plan: dict) -> dict:
     workers, kind = plan["nodes"] * plan["per_node"], chance.choice(FAULTS)
+    if plan["nodes"] == 1 and kind in ("node", "drain"):
+        kind = "kill"  # no node would be left
     if kind == "drain" and plan["callback"] and plan["kind"] == "trainer":
         kind = "kill"  # the script has asked for a regular checkpoint then
     survivors = workers - (plan["per_node"] if kind == "node" else 1)
@@ -84,7 +86,8 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
         *options,
     )
 
-    line += (f"--preload={PRELOADED[plans[0]['kind']]}",)  # learning would wait for a free core
+    preloaded = ",".join({PRELOADED[it["kind"]]: None for it in plans})  # learning would wait for a free core
+    line += (f"--preload={preloaded}",)
 
     def start() -> None:
         node = next(names)

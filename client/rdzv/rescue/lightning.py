@@ -1,4 +1,4 @@
-"""Rescue a Trainer of Lightning. All private names that this needs are in `PRIVATE`."""
+"""Rescue a Trainer of Lightning. All private names that this needs are listed at the top."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from rdzv.stopping import leave
 TESTED_MAJOR = 2
 PRIVATE = (
     "trainer._checkpoint_connector._restore_modules_and_callbacks",
+    "trainer._signal_connector._sigterm_notifier_fn",
     "trainer._logger_connector._callback_metrics",
     "trainer.fit_loop._load_combined_loader_states",
     "trainer.fit_loop._data_fetcher",
@@ -37,8 +38,14 @@ PRIVATE = (
     "call._call_callback_hooks",
     "call._call_lightning_module_hook",
 )
-# Of a ModelCheckpoint, of WeightAveraging, and of a logged value.
-PRIVATE_PARTS = ("_last_global_step_saved", "_swap_models", "_forward_cache", "_computed", "_defaults")
+# Of a ModelCheckpoint, of WeightAveraging, and of a logged value. Only a test looks for these.
+PRIVATE_PARTS = (
+    "saver._last_global_step_saved",
+    "average._swap_models",
+    "logged._forward_cache",
+    "logged._computed",
+    "logged._defaults",
+)
 ADVICE = 'ckpt_path="last" would use it'
 MTIME_S = 0.02  # the clock of a file system is this coarse
 _UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
@@ -137,6 +144,7 @@ class Follower:
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._has_validated = False
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
+        self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
 
     def on_fit_start(self, *_: Any) -> None:
         fit_loop = self._trainer.fit_loop
@@ -339,6 +347,10 @@ class Follower:
         with suppress(OSError):
             is_older = os.stat(filepath).st_mtime < self._repeats_since - MTIME_S
         return bool(trainer.strategy.broadcast(is_older))
+
+    def _note_sigterm(self, *_: Any) -> None:
+        """Lightning would broadcast from its handler. That meets another collective of the peers, and aborts them."""
+        self._trainer._signal_connector.received_sigterm = True
 
     def _swap(self, stock: Callable[[Any], None], module: Any) -> None:
         self.training.swap(partial(stock, module))

@@ -1,4 +1,4 @@
-"""Rescue a Trainer of Transformers, or of a subclass. All private names that this needs are in `PRIVATE`."""
+"""Rescue a Trainer of Transformers, or of a subclass. All private names that this needs are listed at the top."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+import huggingface_hub.utils
 import transformers
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
@@ -20,6 +21,7 @@ from transformers.trainer_utils import get_last_checkpoint
 from rdzv.inprocess import default_generators
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
 from rdzv.rescue import link
+from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.tensors import snapshot
 from rdzv.rescue.training import TRAINER, Training, missing_name, replaced, start_workers
 from rdzv.stopping import has_stopped, leave
@@ -35,6 +37,7 @@ PRIVATE = (
 )
 # Sums for the log. They exist during a training, and older versions keep some in local variables.
 PRIVATE_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+PRIVATE_IN_TRAINING = (*(f"trainer.{it}" for it in PRIVATE_SUMS), "trainer.optimizer._is_overflow")  # for a test
 ADVICE = "resume_from_checkpoint=True would use it"
 
 
@@ -51,6 +54,7 @@ def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any =
         if why := _untested(trainer, named.get("trial", more[0] if more else None)):
             link.name_obstacle(why)
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
+        _keep_from_hub()
         follower = Follower(trainer, stack, leaves=is_implicit)
         try:
             checkpoint = follower.choose(checkpoint)
@@ -68,6 +72,12 @@ def _untested(trainer: Any, trial: Any) -> str:
     if trial is not None or trainer.args.auto_find_batch_size:
         return "it searches for its batch size" if trial is None else "it is a trial of a search"
     return missing_name({"trainer": trainer}, PRIVATE)
+
+
+def _keep_from_hub() -> None:
+    """`push_to_hub` uploads the whole output folder, and the rescue would publish the optimizer's state."""
+    patterns = getattr(huggingface_hub.utils, "DEFAULT_IGNORE_PATTERNS", [])
+    patterns += [it for it in (f"{HIDDEN}/*", f"*/{HIDDEN}/*") if it not in patterns]
 
 
 def _obstacle(trainer: Any) -> str:

@@ -1,0 +1,201 @@
+"""`rdzvrun --rescue` with the real trainers: a failure costs one step, and changes nothing."""
+
+import importlib
+import json
+import signal
+from itertools import groupby, pairwise
+
+import pytest
+
+from tests.e2e.rescue_plans import SHAPES, differences, plan_of
+from tests.e2e.test_frameworks import workers
+from tests.slow import SEED
+
+SCRIPT = "tests.e2e.workers.rescue_user"
+BOTH = pytest.mark.parametrize("kind", ["trainer", "lightning"])
+SLOW = pytest.mark.slow
+
+
+def test_seeded_faults_change_no_training(jobs):
+    """One node, so that the imports happen once."""
+    jobs.daemon()
+    kinds = {2: "trainer", 7: "trainer", 3: "lightning", 6: "lightning", 4: "loop"}
+    plans = [plan_of(seed, kind, (1, 2), loaders=0, persistent=False, compile=False) for seed, kind in kinds.items()]
+    assert differences(jobs, plans) == []
+
+
+@SLOW
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("kind", "shape"), [*((it, to) for it in ("trainer", "lightning") for to in SHAPES), ("loop", (2, 1))]
+)
+def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
+    jobs.daemon()
+    assert differences(jobs, [plan_of(SEED + it, kind, shape) for it in range(3)]) == []
+
+
+def launch(jobs, kind, names, *words, nnodes="2", options=(), output="out", **more):
+    worker = ("-m", SCRIPT, kind, str(jobs.directory / output), *words)
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}} | more
+    return [jobs.launch(it, nnodes, options=("--rescue", *options), worker=worker, **more) for it in names]
+
+
+def steps(jobs):
+    """Return the steps of each round that has made any."""
+    path = jobs.directory / "steps"
+    lines = [line.split() for line in path.read_text().splitlines()] if path.exists() else []
+    return [[int(step) for _, step in group] for _, group in groupby(lines, key=lambda it: it[0])]
+
+
+def reach(jobs, step):
+    jobs.until(lambda: any(step in it for it in steps(jobs)), f"step {step}")
+
+
+def assert_whole(jobs, nodes, *, repeated=1):
+    assert [it.ends() for it in nodes] == [0] * len(nodes)
+    assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96, "each sample is trained once in each epoch"
+    assert max(last[-1] - now[0] + 1 for last, now in pairwise(steps(jobs))) <= repeated
+    assert not list(jobs.directory.rglob(".rescue"))
+
+
+def printed(nodes, pattern):
+    return any(it.printed(pattern) or pattern in it.text() for it in nodes)
+
+
+@SLOW
+@BOTH
+def test_no_sample_is_lost_when_the_host_of_the_daemon_dies_and_nodes_join(jobs, kind):
+    (folder := jobs.directory / "meeting").mkdir()
+    where = {"endpoint": f"file://{folder}", "conf": {"trust_folder": "1", "last_call_timeout": "30"}, "nnodes": "1:2"}
+    a, b = launch(jobs, kind, "ab", "at=3,9", "pause=0.3", **where)
+    reach(jobs, 3)
+    host, other = (a, b) if b.printed("daemon.* a$|a hosts") else (b, a)
+    host.kill()
+    jobs.order("go-3")
+    reach(jobs, 9)
+    (c,) = launch(jobs, kind, "c", "at=3,9", "pause=0.3", **where)
+    other.prints("the workers stop after this step")
+    jobs.order("go-9")
+    assert_whole(jobs, [other, c])
+    assert len(steps(jobs)) == 3
+
+
+@SLOW
+@BOTH
+def test_the_survivor_of_a_hang_is_rescued(jobs, kind):
+    jobs.daemon()
+    nodes = launch(jobs, kind, "ab", "at=7", options=("--hang-timeout=3",))
+    reach(jobs, 7)
+    (hung,) = workers(jobs, "b", SCRIPT)
+    hung.send_signal(signal.SIGSTOP)
+    jobs.order("go-7")
+    assert_whole(jobs, nodes)
+    assert printed(nodes, "has rescued step")
+
+
+@SLOW
+@BOTH
+@pytest.mark.parametrize(("asks", "first"), [("newest", 8), ("from=checkpoint-5", 8), ("afresh", 1)])
+def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, asks, first):
+    jobs.daemon()
+    nodes = launch(jobs, kind, "ab", "at=8", options=("--drain-grace=60",))
+    reach(jobs, 8)
+    for node in nodes:
+        node.send(signal.SIGTERM)
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go-8")
+    assert all(it.ends() for it in nodes)
+    ((*_, last),) = steps(jobs)
+    (jobs.directory / "steps").unlink()
+    later = launch(jobs, kind, "cd", asks, run_id="later")
+    assert [it.ends() for it in later] == [0, 0]
+    assert steps(jobs)[0][0] == (last if first > 1 else 1)
+    assert printed(later, "starts afresh, so the rescue of step") is (first == 1)
+    assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96
+    assert not list(jobs.directory.rglob(".rescue"))
+
+
+@SLOW
+@BOTH
+def test_weights_that_are_not_finite_go_back_to_the_regular_checkpoint(jobs, kind):
+    jobs.daemon()
+    nodes = launch(jobs, kind, "ab", "nan=7", "at=8")
+    reach(jobs, 8)
+    workers(jobs, "b", SCRIPT)[0].kill()
+    jobs.order("go-8")
+    assert_whole(jobs, nodes, repeated=3)
+    assert printed(nodes, "is not finite")
+
+
+@SLOW
+def test_a_rescue_after_which_two_rounds_fail_is_dropped(jobs):
+    jobs.daemon()
+    nodes = launch(jobs, "trainer", "ab", "poison=8")
+    assert_whole(jobs, nodes, repeated=3)
+    assert [it[0] for it in steps(jobs)] == [1, 8, 8, 6]
+    assert printed(nodes, "the last rescue is dropped")
+
+
+@SLOW
+@pytest.mark.parametrize(
+    ("kind", "words", "output", "why"),
+    [
+        ("lightning", ["manual"], "out", "its optimisation is manual"),
+        ("trainer", ["no-skip"], "out", "with ignore_data_skip"),
+        ("trainer", [], "out-{node}", "its output folder is not one that all nodes share"),
+    ],
+)
+def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, output, why):
+    jobs.daemon()
+    nodes = launch(jobs, kind, "ab", *words, "at=2", output=output)
+    reach(jobs, 2)
+    jobs.until(lambda: printed(nodes, f"--rescue cannot save this training: {why}"), "the line")
+    jobs.until(lambda: jobs.job().progress.step, "progress")
+    jobs.order("go-2")
+    assert [it.ends() for it in nodes] == [0, 0]
+
+
+def test_each_private_name_of_a_framework_exists(tmp_path):
+    import accelerate
+    import pytorch_lightning as lightning
+    import torch
+    import transformers
+
+    from rdzv.rescue import lightning as for_lightning
+    from rdzv.rescue import loop_formats
+    from rdzv.rescue import transformers as for_trainer
+    from rdzv.rescue.training import missing_name
+
+    call = importlib.import_module("pytorch_lightning.trainer.call")
+    trainer = lightning.Trainer(logger=False, default_root_dir=tmp_path)
+    assert missing_name({"trainer": trainer, "call": call}, for_lightning.PRIVATE) == ""
+    result = importlib.import_module("pytorch_lightning.trainer.connectors.logger_connector.result")
+    logged = result._ResultMetric(result._Metadata("hook", "name"), is_tensor=True)
+    parts = {"saver": trainer.checkpoint_callback, "average": lightning.callbacks.WeightAveraging(), "logged": logged}
+    assert missing_name(parts, for_lightning.PRIVATE_PARTS) == ""
+
+    arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, max_steps=1, save_strategy="no", report_to=[])
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=4, n_layer=1, n_head=1, vocab_size=4))
+    trainer = transformers.Trainer(
+        model, arguments, train_dataset=[{"input_ids": torch.ones(2).long(), "labels": [1, 1]}]
+    )
+    assert missing_name({"trainer": trainer}, for_trainer.PRIVATE) == ""
+    trainer.train()
+    assert missing_name({"trainer": trainer}, for_trainer.PRIVATE_IN_TRAINING) == ""
+    assert missing_name({"it": trainer.accelerator}, [f"it.{name}" for name in loop_formats.PRIVATE]) == ""
+    assert "has no trainer.gone" in missing_name({"trainer": trainer}, ["trainer.gone"])
+    accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
+
+
+def test_the_hub_gets_no_rescue(tmp_path):
+    import huggingface_hub
+
+    from rdzv.rescue.transformers import _keep_from_hub
+
+    _keep_from_hub()
+    (tmp_path / ".rescue").mkdir()
+    for name in (".rescue/training.pt", "model.safetensors"):
+        (tmp_path / name).write_text("weights")
+    patterns = ["_*", *huggingface_hub.hf_api.DEFAULT_IGNORE_PATTERNS]  # as upload_folder() has them
+    files = [str(it.relative_to(tmp_path)) for it in tmp_path.rglob("*.*") if it.is_file()]
+    assert list(huggingface_hub.utils.filter_repo_objects(files, ignore_patterns=patterns)) == ["model.safetensors"]

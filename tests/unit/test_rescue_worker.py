@@ -1,0 +1,284 @@
+"""A worker under --rescue never writes a wrong checkpoint. This process is the worker, and the test its launcher."""
+
+import os
+import random
+import shutil
+import socket
+import threading
+from collections import namedtuple
+from pathlib import Path
+
+import pytest
+import torch
+
+import rdzv
+from rdzv.bare.hooks import RESCUE_SOCKET
+from rdzv.bare.wire import Channel
+from rdzv.rescue import link, loop, replica, resuming, writing
+from rdzv.rescue.attributes import Attributes
+from rdzv.rescue.exchange import Exchange
+from rdzv.rescue.folder import Folder, Refused
+from rdzv.rescue.tensors import SMALL, ModuleTensors
+
+
+class Worker:
+    def __init__(self, path, channel):
+        self.path, self._channel, self.step = path, channel, 0
+        self.model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+        self.optimizer = torch.optim.Adam(self.model.parameters())
+        self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+
+    def forward(self):
+        self.model(torch.randn(8, 4)).square().mean().backward()
+
+    def train(self, steps=1, **more):
+        for _ in range(steps):
+            self.forward()
+            self.optimizer.step()
+            self.schedule.step()
+            self.step += 1
+            rdzv.rescue_point(self.path, model=self.model, optimizer=self.optimizer, step=self.step, **more)
+
+    def ask(self, what):
+        """Return the last message after `hold` or `write`."""
+        link._link.holder.arrive()
+        getattr(link._link.holder, what)()
+        return self.messages()[-1]
+
+    def messages(self):
+        found = []
+        while frames := self._channel.receive():
+            found += [(body["is"], body["number"], body["text"]) for body, _ in frames]
+        return found
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    ours, theirs = socket.socketpair()
+    monkeypatch.setenv(RESCUE_SOCKET, f"{theirs.fileno()}:{os.fstat(theirs.fileno()).st_ino}:{os.getpid()}")
+    for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(link, "_link", link._Link())
+    yield Worker(tmp_path / "ckpt.pt", Channel(ours))
+    while loop._loops:
+        loop._loops.pop().close()
+    ours.close()
+    for thread in threading.enumerate():
+        if thread.name == "rdzv-rescue":
+            thread.join()
+    link._link.channel and link._link.channel.close()
+    theirs.close()
+
+
+def test_without_the_option_the_line_does_nothing(tmp_path):
+    rdzv.rescue_point(tmp_path / "ckpt.pt", model=object())
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_the_file_has_the_last_finished_step_and_nothing_of_the_next(worker):
+    losses = [1.0]
+    worker.train(3, schedule=worker.schedule, losses=losses)
+    wanted = {name: it.clone() for name, it in worker.model.state_dict().items()}
+    worker.forward()  # changes the statistics
+    worker.schedule.step()
+    losses.append(2.0)
+    assert worker.ask("hold")[:2] == ("holds", 3)
+    assert worker.ask("write")[0] == "saved"
+    saved = torch.load(worker.path)
+    torch.testing.assert_close(dict(saved["model"]), wanted, rtol=0, atol=0)
+    assert (saved["step"], saved["losses"], saved["schedule"]["last_epoch"]) == (3, [1.0], 3)
+    assert saved["optimizer"]["param_groups"][0]["lr"] == 1e-3 / 8
+    assert saved["optimizer"]["state"][0]["step"] == 3
+
+
+def test_a_point_between_two_micro_batches_is_no_step(worker):
+    worker.train(2)
+    rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=99)
+    assert worker.ask("hold")[:2] == ("holds", 2)
+
+
+def test_a_state_between_the_update_and_the_point_is_torn(worker):
+    worker.train(2)
+    worker.forward()
+    worker.optimizer.step()
+    assert worker.ask("hold") == ("holds nothing", 0, "on rank 0, the optimizer's step was not finished")
+
+
+def test_weights_that_a_script_has_swapped_are_refused(worker):
+    worker.train(2)
+    for parameter in worker.model.parameters():
+        parameter.data.mul_(0.5).add_(0.1)
+    assert "changed outside of the optimizer's step" in worker.ask("hold")[2]
+
+
+def test_weights_that_change_during_the_write_are_not_published(worker, monkeypatch):
+    worker.train(2)
+    save = torch.save
+    monkeypatch.setattr(torch, "save", lambda *it: (save(*it), worker.model[0].weight.data.add_(1)))
+    assert worker.ask("write")[0] == "failed"
+    assert not worker.path.exists()
+
+
+def _poison(worker, _):
+    worker.optimizer.state[worker.model[0].bias]["exp_avg_sq"][3] = float("inf")
+
+
+def _fill_disk(_, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: namedtuple("Usage", "free")(10))
+
+
+def _fill_disk_later(_, monkeypatch):
+    def save(_, path):
+        path.write_bytes(b"half")
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(torch, "save", save)
+
+
+def _begin_later_round(worker, _):
+    record = worker.path.parent / ".rescue/ckpt.pt.json"
+    record.write_text(record.read_text().replace('"round"}', '"later"}'))
+
+
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [
+        (_poison, "the state of step 2 is not finite"),
+        (_fill_disk, "has 0.0 MB left"),
+        (_fill_disk_later, "No space left on device"),
+        (_begin_later_round, "a later round trains already"),
+    ],
+)
+def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monkeypatch, fault, why):
+    worker.path.write_bytes(b"earlier")
+    worker.train(2)
+    fault(worker, monkeypatch)
+    word, _, text = worker.ask("write")
+    assert (word, why in text) == ("failed", True)
+    assert worker.path.read_bytes() == b"earlier"
+    assert not list(worker.path.parent.rglob("*.tmp"))
+
+
+def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
+    monkeypatch.setattr(replica, "BYTES_A_S", 1.0)
+    worker.train(2)
+    assert "repeating the steps is quicker" in worker.ask("hold")[2]
+
+
+def test_a_dropped_rescue_gives_the_earlier_checkpoint_back(worker):
+    worker.path.write_bytes(b"earlier")
+    worker.train(2)
+    worker.ask("write")
+    folder = Folder(worker.path.parent / ".rescue/ckpt.pt")
+    assert torch.load(folder.drop())["step"] == 2
+    assert worker.path.read_bytes() == b"earlier"
+    assert folder.drop() is None
+    folder.remove()
+    assert list(worker.path.parent.iterdir()) == [worker.path]
+
+
+def test_a_checkpoint_that_the_script_has_written_since_is_not_dropped(worker):
+    worker.train(2)
+    worker.ask("write")
+    worker.path.write_bytes(b"later")
+    os.utime(worker.path, ns=(1, 1))
+    assert Folder(worker.path.parent / ".rescue/ckpt.pt").drop() is None
+    assert worker.path.read_bytes() == b"later"
+
+
+def test_a_folder_that_a_killed_writer_had_moved_away_is_put_back(worker):
+    folder, target = Folder(worker.path.parent / ".rescue/state"), worker.path.parent / "state"
+    folder.write(".wrote", path=str(target), written_ns=1)
+    folder.file(".before").mkdir()
+    folder.repair()
+    assert target.is_dir()
+
+
+class Queue(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("queue", torch.zeros(SMALL + 100))
+
+    def forward(self, inputs):
+        self.queue[random.randrange(50, SMALL)] += 1
+        return inputs
+
+
+def test_a_large_buffer_that_changes_in_the_forward_pass_is_named(worker, caplog):
+    worker.model.append(Queue())
+    worker.train(5)
+    assert "--rescue cannot save this training: weights, their average or a large buffer change" in caplog.text
+    assert worker.messages()[-1][0] == "disarmed"
+
+
+@pytest.mark.parametrize(
+    ("values", "why"),
+    [
+        (lambda it: {"model": it.model.state_dict()}, "needs the model itself"),
+        (lambda it: {"model": it.model, "lock": threading.Lock()}, "cannot be copied"),
+    ],
+)
+def test_values_that_cannot_be_saved_are_named(worker, caplog, values, why):
+    rdzv.rescue_point(worker.path, **values(worker))
+    assert why in caplog.text
+
+
+def test_a_wrong_call_is_an_error(worker):
+    with pytest.raises(TypeError, match="needs values by name"):
+        rdzv.rescue_point(worker.path, worker.model)
+
+
+def test_a_rescue_that_could_run_code_is_not_read(worker, caplog):
+    folder = Folder(worker.path.parent / ".rescue/training")
+    folder.write()
+    torch.save(resuming.header(5, is_final=False) | {"more": Path("code")}, folder.file(".pt"))
+    assert resuming.agree(folder, Exchange(), None, asks_newest=True, advice="").rescue is None
+    assert "pathlib" in caplog.text
+
+
+@pytest.mark.parametrize(("content", "why"), [({resuming.FORMAT: 2}, "version 2 of the format"), (None, "cannot read")])
+def test_a_newer_or_damaged_rescue_is_named_and_left_alone(worker, caplog, content, why):
+    folder = Folder(worker.path.parent / ".rescue/training")
+    folder.write()
+    torch.save(content, folder.file(".pt")) if content else folder.file(".pt").write_bytes(b"PK")
+    assert resuming.agree(folder, Exchange(), None, asks_newest=True, advice="").rescue is None
+    assert why in caplog.text
+    assert folder.file(".pt").exists()
+
+
+def test_a_state_that_the_next_round_could_not_read_is_refused():
+    with pytest.raises(Refused, match="pathlib"):
+        resuming.check_readable({"folder": Path("out")})
+
+
+def test_large_sums_are_finite():
+    assert writing._is_finite(torch.full((9,), 6e4, dtype=torch.float16))
+
+
+class Helper:
+    def __init__(self):
+        self.shadow, self.updates = {"weight": torch.zeros(3)}, 0
+
+
+class Callback:
+    def __init__(self):
+        self.helper, self.best, self.rank, self.is_open, self.file, self.history = Helper(), None, 0, False, None, []
+
+
+def test_attributes_that_have_changed_are_carried_or_named():
+    model, old, new = (
+        ModuleTensors(torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(1, 1))),
+        Callback(),
+        Callback(),
+    )
+    new.rank = 1
+    before, after = Attributes(model, [("callback", old)]), Attributes(model, [("callback", new)])
+    old.helper.shadow["weight"] += 1
+    old.helper.updates, old.best, old.is_open, old.file = 7, 0.5, True, threading.Lock()
+    old.history.append(0.5)
+    model.module[0].p = 0.1
+    changed, model.module[0].p = before.changed(), 0.5
+    assert after.put(before.small() | before.tensors()) == set()
+    assert (new.helper.updates, new.best, new.helper.shadow["weight"].tolist()) == (7, 0.5, [1, 1, 1])
+    assert (new.rank, new.is_open) == (1, False), "these belong to the process"
+    assert after.differing(changed) == {"callback.history", "model.0.p"}
