@@ -1,8 +1,8 @@
 """A training on two nodes that survives faults: `make demo`.
 
 It starts a daemon and two nodes on this machine, each with two workers that learn handwritten digits. Then it kills a
-worker, kills a whole node, and starts that node again. At the end it prints how long each recovery took. Each step
-waits for the output of other processes, never for a fixed time.
+worker, kills a whole node, and starts that node again. At the end it prints how long each recovery took, and how many
+steps it repeated. Each step waits for the output of other processes, never for a fixed time.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ TRAINING = Path(__file__).with_name("digits_ddp.py")
 WORKERS = 2  # per node
 EPOCHS = 1000  # the demo ends the training sooner
 STEP_DELAY_S = 0.06  # makes an epoch last about 1.5 s, so that there is time for faults
+UNSAVED_STEPS = 10  # before a fault; an epoch has 23
 ACCURACY_MIN = 0.95
 
 START_BOUND_S = 120.0  # to import torch and scikit-learn four times on a busy machine
@@ -123,6 +124,7 @@ class Processes:
     def start_node(self, name: str) -> None:
         """Start one launcher, as on a separate machine."""
         options = [
+            "--rescue",
             "--nnodes=1:2",
             f"--nproc-per-node={WORKERS}",
             "--max-restarts=3",
@@ -136,8 +138,22 @@ class Processes:
             f"--step-delay={STEP_DELAY_S}",
             f"--checkpoint={self.checkpoint}",
             f"--stop-file={self.checkpoint.with_name('stop')}",
+            f"--step-log={self.checkpoint.with_name('steps')}",
         ]
         self._start(name, [command("rdzvrun"), *options, *script])
+
+    def last_step(self, in_round: int | None = None) -> int:
+        """Return the greatest step that any worker has finished, by the script's own log."""
+        lines = re.findall(r"(\d+) (\d+)\n", self.checkpoint.with_name("steps").read_text())
+        return max(int(step) for number, step in lines if in_round in (None, int(number)))
+
+    def wait_for_middle_of_epoch(self) -> None:
+        """The script has just saved its checkpoint. Wait until a fault would cost steps without a rescue."""
+        wanted, give_up_at = self.last_step() + UNSAVED_STEPS, time.monotonic() + AGAIN_BOUND_S
+        while self.last_step() < wanted:
+            if time.monotonic() > give_up_at:
+                raise DemoFailed(f"step {wanted}: not within {AGAIN_BOUND_S:.0f} s")
+            self.output.wait_for_more(0.02)
 
     def workers(self, name: str) -> list[psutil.Process]:
         """Return the node's training processes, oldest first."""
@@ -256,6 +272,7 @@ class Recovery:
     noticed_s: float | None  # until a launcher prints that the round is over
     ranks_s: float  # until a launcher has new ranks and starts its workers
     training_s: float  # until all workers have imported torch, connected, and loaded the checkpoint
+    repeated: int | None = None  # finished steps that were made again
 
 
 def run_steps(processes: Processes) -> list[str]:
@@ -301,6 +318,7 @@ def run_steps(processes: Processes) -> list[str]:
 def fail_worker(processes: Processes, name: str) -> Recovery:
     """Kill the youngest worker of a node. All workers restart and continue."""
     victim = processes.workers(name)[-1]
+    processes.wait_for_middle_of_epoch()
     killed_at = processes.output.demo(f"kill -9 {victim.pid}   (a worker of {name})")
     victim.kill()
     return wait_for_recovery(processes, f"a worker of {name} killed", killed_at, 2 * WORKERS)
@@ -309,6 +327,8 @@ def fail_worker(processes: Processes, name: str) -> Recovery:
 def fail_node(processes: Processes, name: str) -> Recovery:
     """Kill a node's launcher. Its workers die with it, and the other node continues alone."""
     orphans = processes.workers(name)
+    processes.wait_for("an epoch", r"epoch \d+/", time.monotonic(), AGAIN_BOUND_S)
+    processes.wait_for_middle_of_epoch()
     processes.output.demo(f"kill -9 {processes.running[name].pid}   (the launcher of {name}: the whole node)")
     killed_at = processes.kill_node(name)
     _, alive = psutil.wait_procs(orphans, timeout=NOTICE_BOUND_S)
@@ -322,7 +342,11 @@ def wait_for_recovery(processes: Processes, what: str, killed_at: float, world: 
     noticed = processes.wait_for("a launcher notices", r"round \d+ is over", killed_at, NOTICE_BOUND_S)
     ranks_at = wait_for_ranks(processes, killed_at)
     training = wait_for_training(processes, world, killed_at, AGAIN_BOUND_S)
-    return Recovery(what, noticed.at - killed_at, ranks_at - killed_at, training.at - killed_at)
+    broken = int(re.findall(r"round (\d+) is over", noticed.text)[0])
+    repeated = processes.last_step(broken) - int(training.text.rpartition(" ")[2])
+    if repeated > 1:
+        raise DemoFailed(f"{what}: {repeated} steps were repeated")
+    return Recovery(what, noticed.at - killed_at, ranks_at - killed_at, training.at - killed_at, repeated)
 
 
 def wait_for_ranks(processes: Processes, since: float) -> float:
@@ -341,10 +365,11 @@ def wait_for_training(processes: Processes, world: int, since: float, bound_s: f
 
 def table(recoveries: list[Recovery]) -> list[str]:
     """Return the lines of the final table."""
-    lines = [f"{'what happened':<26}{'noticed after':>16}{'new ranks after':>18}{'training after':>17}"]
+    lines = [f"{'what happened':<26}{'noticed after':>16}{'new ranks after':>18}{'training after':>17}  steps repeated"]
     for recovery in recoveries:
         noticed = "" if recovery.noticed_s is None else f"{recovery.noticed_s:.2f} s"
-        lines.append(f"{recovery.what:<26}{noticed:>16}{recovery.ranks_s:>16.2f} s{recovery.training_s:>15.2f} s")
+        times = f"{noticed:>16}{recovery.ranks_s:>16.2f} s{recovery.training_s:>15.2f} s"
+        lines.append(f"{recovery.what:<26}{times}{'' if recovery.repeated is None else recovery.repeated:>16}".rstrip())
     return lines
 
 

@@ -6,7 +6,8 @@ It runs under both launchers:
     rdzvrun  --nproc-per-node=2 examples/digits_ddp.py --checkpoint /tmp/digits.pt
 
 If a worker dies, the launcher restarts all of them. They continue after the last saved epoch, even if their number has
-changed. `rdzv.StepSampler` gives each step the same samples at each number.
+changed. `rdzv.StepSampler` gives each step the same samples at each number. With `rdzvrun --rescue` they continue after
+the last finished step.
 """
 
 from __future__ import annotations
@@ -39,19 +40,15 @@ class Training:
 
     model: nn.Module
     optimizer: torch.optim.Optimizer
-    epochs_done: int = 0
+    step: int = 0  # the number of finished ones
 
     def snapshot(self) -> dict[str, Any]:
         """Return the state for `restore`."""
-        return {
-            "epochs_done": self.epochs_done,
-            "model": self.model.state_dict(),
-            "optimizer": self.optimizer.state_dict(),
-        }
+        return {"step": self.step, "model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
 
     def restore(self, snapshot: dict[str, Any]) -> None:
         """Restore a saved state."""
-        self.epochs_done = snapshot["epochs_done"]
+        self.step = snapshot["step"]
         self.model.load_state_dict(snapshot["model"])
         self.optimizer.load_state_dict(snapshot["optimizer"])
 
@@ -84,13 +81,13 @@ def resume(training: Training, path: Path, device: torch.device) -> None:
     """Load the newest checkpoint that any rank can see, on all ranks.
 
     A rank on a new host may see no checkpoint, or an old one. So all ranks compare theirs, and the one with the most
-    epochs sends its state to the others.
+    steps sends its state to the others.
     """
     found = torch.load(path, map_location="cpu", weights_only=True) if path.exists() else None
-    mine = torch.tensor([found["epochs_done"] if found else 0], device=device)
+    mine = torch.tensor([found["step"] if found else 0], device=device)
     everyones = [torch.zeros_like(mine) for _ in range(dist.get_world_size())]
     dist.all_gather(everyones, mine)
-    done = [int(epochs.item()) for epochs in everyones]
+    done = [int(step.item()) for step in everyones]
     if max(done) == 0:
         return
     source = done.index(max(done))
@@ -100,21 +97,31 @@ def resume(training: Training, path: Path, device: torch.device) -> None:
     training.restore(parcel[0])
 
 
-def train_epoch(ddp: nn.Module, training: Training, images: TensorDataset, step_delay_s: float) -> float:
-    """Train for one epoch. Return the mean loss over all ranks."""
+def steps_per_epoch(images: TensorDataset) -> int:
+    return math.ceil(len(images) / GLOBAL_BATCH)
+
+
+def train_epoch(ddp: nn.Module, training: Training, images: TensorDataset, options: argparse.Namespace) -> float:
+    """Train to the end of the present epoch. Return the mean loss over all ranks."""
     device = next(ddp.parameters()).device
     total = torch.zeros(1, device=device)
-    sampler = rdzv.StepSampler(images, GLOBAL_BATCH, epochs=1, seed=SEED + training.epochs_done)
-    for step in sampler.steps(DataLoader(images, batch_sampler=sampler)):
+    epoch, done = divmod(training.step, steps_per_epoch(images))
+    sampler = rdzv.StepSampler(images, GLOBAL_BATCH, epochs=1, seed=SEED + epoch)
+    for step in sampler.steps(DataLoader(images, batch_sampler=sampler), done):
         training.optimizer.zero_grad()
         for (pixels, labels), weight in step.micro_batches(ddp):
             loss = nn.functional.cross_entropy(ddp(pixels.to(device)), labels.to(device)) * weight
             loss.backward()
             total += loss.detach()
         training.optimizer.step()
-        time.sleep(step_delay_s)
+        training.step += 1
+        rdzv.rescue_point(options.checkpoint, model=training.model, optimizer=training.optimizer, step=training.step)
+        if options.step_log is not None:
+            with options.step_log.open("a") as log:
+                log.write(f"{os.environ.get('RENDEZVOUSD_ROUND', 0)} {training.step}\n")
+        time.sleep(options.step_delay)
     dist.all_reduce(total)
-    return float(total.item() / math.ceil(len(images) / GLOBAL_BATCH) / dist.get_world_size())
+    return float(total.item() / (steps_per_epoch(images) - done) / dist.get_world_size())
 
 
 def accuracy(model: nn.Module, held_out: TensorDataset, device: torch.device) -> float:
@@ -126,7 +133,7 @@ def accuracy(model: nn.Module, held_out: TensorDataset, device: torch.device) ->
 
 
 def train(options: argparse.Namespace, device: torch.device) -> None:
-    """Train until the last epoch, starting after the last saved one."""
+    """Train until the last epoch, starting after the last saved step."""
     rank, world = dist.get_rank(), dist.get_world_size()
     torch.manual_seed(SEED)
     model = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, 10)).to(device)
@@ -135,11 +142,11 @@ def train(options: argparse.Namespace, device: torch.device) -> None:
     ddp = DistributedDataParallel(model, device_ids=[device.index] if device.type == "cuda" else None)
 
     learn, held_out = digits()
+    first = training.step // steps_per_epoch(learn)
     if rank == 0:
-        print(f"world of {world}: training from epoch {training.epochs_done + 1}", flush=True)
-    for epoch in range(training.epochs_done, options.epochs):
-        loss = train_epoch(ddp, training, learn, options.step_delay)
-        training.epochs_done = epoch + 1
+        print(f"world of {world}: training from epoch {first + 1}, after step {training.step}", flush=True)
+    for epoch in range(first, options.epochs):
+        loss = train_epoch(ddp, training, learn, options)
         if rank == 0:
             save(training, options.checkpoint)
             print(f"epoch {epoch + 1}/{options.epochs}: loss {loss:.4f}, world of {world}", flush=True)
@@ -160,6 +167,7 @@ def main() -> None:
     parser.add_argument("--checkpoint", type=Path, default=Path("digits.pt"), help="file to save to and resume from")
     parser.add_argument("--step-delay", type=float, default=0.0, metavar="S", help="extra seconds per step (0)")
     parser.add_argument("--stop-file", type=Path, metavar="FILE", help="end early when this file exists")
+    parser.add_argument("--step-log", type=Path, metavar="FILE", help="each rank appends its round and its step")
     options = parser.parse_args()
     if torch.cuda.is_available():
         device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))

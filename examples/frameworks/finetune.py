@@ -1,9 +1,10 @@
 """Fine-tune a pretrained masked language model from the Hugging Face hub, with an ordinary Trainer script.
 
-    rdzvrun --nproc-per-node=2 --max-restarts=10 examples/frameworks/finetune.py
+    rdzvrun --rescue --nproc-per-node=2 --max-restarts=10 examples/frameworks/finetune.py
 
-Kill workers whenever you like. The final weights are those of a run without kills, bit for bit. Only the choice of the
-checkpoint uses rdzv. The default text is the language reference that comes with Python. All nodes must see --output.
+Kill workers whenever you like. The final weights are those of a run without kills, bit for bit. The script does not
+know of rdzv, and has no code to resume. The default text is the language reference that comes with Python.
+All nodes must see --output.
 """
 
 from __future__ import annotations
@@ -13,29 +14,25 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 import torch
-from transformers import AutoModelForMaskedLM, AutoTokenizer, Trainer, TrainingArguments, set_seed
-
-import rdzv
+from transformers import (
+    AutoModelForMaskedLM,
+    AutoTokenizer,
+    DataCollatorForLanguageModeling,
+    PreTrainedTokenizerBase,
+    Trainer,
+    TrainingArguments,
+    set_seed,
+)
 
 TOKENS = 32  # of one example
-MASKED = 0.15
 
 
-def examples(text: str, model: str) -> list[dict[str, torch.Tensor]]:
-    """Return the paragraphs of a text with some tokens masked.
-
-    They are masked once, here. Trainer fetches the first batches before it restores the random state, so a collator
-    that masks would draw other numbers after a restart.
-    """
-    tokenizer = AutoTokenizer.from_pretrained(model)
+def examples(text: str, tokenizer: PreTrainedTokenizerBase) -> list[dict[str, list[int]]]:
+    """Return the beginnings of the paragraphs of a text."""
     paragraphs = [paragraph for paragraph in text.split("\n\n") if len(paragraph.split()) >= TOKENS]
     if not paragraphs:
         raise SystemExit(f"the text has no paragraph of at least {TOKENS} words")
-    tokens = tokenizer(paragraphs, truncation=True, max_length=TOKENS, return_tensors="pt").input_ids
-    masked = torch.rand(tokens.shape) < MASKED
-    masked[:, [0, -1]] = False
-    inputs, labels = tokens.masked_fill(masked, tokenizer.mask_token_id), tokens.masked_fill(~masked, -100)
-    return [{"input_ids": row, "labels": label} for row, label in zip(inputs, labels, strict=True)]
+    return [{"input_ids": row} for row in tokenizer(paragraphs, truncation=True, max_length=TOKENS).input_ids]
 
 
 def main() -> None:
@@ -49,6 +46,7 @@ def main() -> None:
 
     set_seed(0)
     text = options.text.read_text(encoding="utf-8") if options.text else "\n\n".join(topics.values())
+    tokenizer = AutoTokenizer.from_pretrained(options.model)
     trainer = Trainer(
         model=AutoModelForMaskedLM.from_pretrained(options.model),
         args=TrainingArguments(
@@ -64,9 +62,10 @@ def main() -> None:
             report_to=[],
             disable_tqdm=True,
         ),
-        train_dataset=examples(text, options.model),
+        train_dataset=examples(text, tokenizer),
+        data_collator=DataCollatorForLanguageModeling(tokenizer),
     )
-    trainer.train(resume_from_checkpoint=rdzv.latest_checkpoint(options.output))
+    trainer.train()
     trainer.save_model()
 
 

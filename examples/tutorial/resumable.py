@@ -29,6 +29,7 @@ for step in sampler.steps(DataLoader(dataset, batch_sampler=sampler), start):
         (loss * weight).backward()
     optimizer.step()
     state.step += 1
+    rdzv.rescue_point("tutorial.pt", state)  # if a worker or a node dies, a survivor saves this step
     rdzv.progress(step=state.step, loss=loss)
     if rdzv.should_stop() or state.step % 50 == 0:
         state.save("tutorial.pt")

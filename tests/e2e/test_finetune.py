@@ -11,21 +11,23 @@ from tests.e2e.test_frameworks import workers
 from tests.slow import SEED
 
 SCRIPT = "examples/frameworks/finetune.py"
-KILLS, STEPS, SAVE_STEPS = 10, 100, 2
+KILLS, STEPS, SAVE_STEPS = 10, 100, 4
 
 
-def start(jobs, name, restarts):
+def start(jobs, name, restarts, *options):
     worker = (SCRIPT, f"--output={jobs.directory / name}", f"--steps={STEPS}", f"--save-steps={SAVE_STEPS}")
     env = {"PET_START_METHOD": "zygote", "OMP_NUM_THREADS": "1"}
     return [
-        jobs.launch(node, "2", run_id=name, restarts=restarts, options=(f"--node-rank={rank}",), worker=worker, env=env)
+        jobs.launch(
+            node, "2", run_id=name, restarts=restarts, options=(f"--node-rank={rank}", *options), worker=worker, env=env
+        )
         for rank, node in enumerate("ab")
     ]
 
 
 def kill_a_worker(jobs, nodes, number, chance):
-    """Kill a worker of this round, at a random moment soon after one of its first steps. Each second step saves."""
-    wanted = chance.choice((1, 2, 2, 3))
+    """Kill a worker of this round, at a random moment soon after one of its first steps. Each fourth step saves."""
+    wanted = chance.choice((2, 3, 4, 5))
     nodes[0].prints(rf"^round {number}: ")
     jobs.until(lambda: nodes[0].text().rpartition(f"] round {number}: ")[2].count("{'loss'") >= wanted, "steps")
     (victim,) = workers(jobs, chance.choice("ab"), SCRIPT)
@@ -45,10 +47,11 @@ def test_ten_kills_do_not_change_the_weights(jobs, monkeypatch):
     assert sum(losses[-20:]) < 0.9 * sum(losses[:20]), "the model learns"
 
     chance = random.Random(SEED)
-    nodes = start(jobs, "killed", KILLS)
+    nodes = start(jobs, "killed", KILLS, "--rescue")
     for number in range(1, KILLS + 1):
         kill_a_worker(jobs, nodes, number, chance)
     assert [node.ends() for node in nodes] == [0, 0]
     assert nodes[0].printed(f"restart {KILLS}/{KILLS}")
-    assert nodes[0].text().rpartition(f"] round {KILLS + 1}: ")[2].count("{'loss'") < STEPS, "the last round resumed"
+    assert sum(node.text().count("{'loss'") for node in nodes) <= STEPS + KILLS, "a kill repeats at most one step"
+    assert {it.name for it in killed.iterdir()} == {"rdzv_batch.json", *(it.name for it in calm.iterdir())}
     assert filecmp.cmp(calm / "model.safetensors", killed / "model.safetensors", shallow=False)
