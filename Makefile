@@ -124,7 +124,7 @@ test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Pytho
 test-tutorial: $(VENV)/.installed  ## follow docs/tutorial.md in a shell
 	$(BIN)/python -m pytest --no-skips tests/docs/test_tutorial.py
 
-test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills
+test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
 
 $(VENV)/.installed-packages: $(VENV)/.installed
@@ -163,8 +163,8 @@ chaos: $(VENV)/.installed  ## cause random faults in a real job for MINUTES (60)
 bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
 	$(BIN)/python -m tests.bench all
 
-bench-programs: $(VENV)/.installed-packages newest-torch  ## only the restarts of three public programs, and the plot (10 minutes)
-	$(WITH_PACKAGES) $(BIN)/python -m tests.bench sft torchtitan deepspeed --repeat 2 --plot docs/restarts.svg
+bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (25 minutes)
+	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2 --plot docs/failure.svg
 
 lease-schedules: $(VENV)/.installed  ## run 200,000 schedules of --on-daemon-loss=stop (15 minutes)
 	SCHEDULES=200000 $(BIN)/python -m pytest -s --timeout=0 -o faulthandler_timeout=0 tests/sim/test_worker_lease.py -k beside

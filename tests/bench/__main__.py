@@ -19,6 +19,7 @@ from tests.bench import (
     plot,
     public_programs,
     real_scripts,
+    rescue,
     scale,
     scenarios,
     siege,
@@ -36,9 +37,12 @@ OTHERS = {
     **ask.BENCHES,
     **state_costs.BENCHES,
     **gpu.BENCHES,
+    **rescue.BENCHES,
 }
+PUBLIC = rescue.PUBLIC_BENCHES | public_programs.BENCHES
 HELP = """\
 benchmarks:
+  failure     a worker or a node dies -> back at the same step, with --rescue and under torchrun (15 minutes)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
@@ -66,7 +70,8 @@ benchmarks:
   state_step       what world.step() adds to a step, with a state of 500 MB
   state_transfer   this state to a new worker, against one tensor of its size; time and memory
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
-  all         each of them except the first three, which need the newest torch (make bench-programs)
+  rescue      what --rescue adds to a step and to the memory of GPT-2 124M; a rescue against Trainer's own checkpoint
+  all         each of them except the first four, which need the newest torch (make bench-programs)
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a
 quiet machine.
@@ -84,7 +89,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "names",
         nargs="+",
-        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, *public_programs.BENCHES, "all"],
+        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, *PUBLIC, "all"],
         metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
@@ -107,7 +112,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--idle", type=float, default=20.0, metavar="S", help="scale, watch: seconds of idling (20)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write everything that was measured to FILE")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw sft, torchtitan and deepspeed as an SVG file")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the result of failure as an SVG file")
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
@@ -142,7 +147,7 @@ def main(arguments: list[str] | None = None) -> int:
                 tables["scale"] = measured
             elif name == "watch":
                 tables["watch"] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
-            elif bench := OTHERS.get(name) or public_programs.BENCHES.get(name):
+            elif bench := OTHERS.get(name) or PUBLIC.get(name):
                 cases += bench(options.repeat)
             else:
                 cases += scenarios.run(name, options.repeat, options.peer_repeat, options.side)
@@ -154,7 +159,7 @@ def main(arguments: list[str] | None = None) -> int:
     if options.json:
         write_json(options.json, cases, tables)
     if options.plot and not plot.draw(cases, options.plot):
-        print(f"{options.plot} is not drawn: it needs the results of sft, torchtitan or deepspeed", file=sys.stderr)
+        print(f"{options.plot} is not drawn: it needs the result of failure", file=sys.stderr)
         failed = True
     return int(failed)
 

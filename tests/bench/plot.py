@@ -1,47 +1,39 @@
-"""Draw the restart times of public programs as an SVG file, for the README."""
+"""Draw the cost of a failure under both launchers as an SVG file, for the README."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.bench.public_programs import OWN
+from tests.bench.rescue import FAULTS, PARTS
 
-TITLES = {"sft": "TRL's SFT script", "torchtitan": "torchtitan's debug model", "deepspeed": "TRL's DPO with DeepSpeed"}
-SIDES = {"torchrun": ("torchrun", "#8c959f"), "ours": ("rdzvrun", "#2da44e")}
+SIDES = {"torchrun": "torchrun", "ours": "rdzvrun --rescue"}
+COLOURS = ("#bf8700", "#2da44e", "#0969da", "#8c959f")  # of PARTS
 
 
 def draw(cases, path: Path) -> bool:
     """Write the plot. Return False if the cases have no complete measurement."""
-    rows = {
-        title: case
-        for name, title in TITLES.items()
-        for case in cases
-        if case.title.startswith(f"public, {name}, ") and case.values.keys() >= SIDES.keys()
-    }
-    if not rows:
+    by_title = {case.title: case for case in cases if case.values.keys() >= SIDES.keys()}
+    if any(f"cost of a failure, {part}: {fault}" not in by_title for part in PARTS for fault in FAULTS):
         return False
     from matplotlib import figure, rc_context  # only `make bench` installs it
 
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "", "font.family": "sans-serif", "font.size": 11}):
-        plot = figure.Figure(figsize=(8.5, 2.9), layout="constrained")
-        axes = plot.subplots()
-        for offset, (side, (label, colour)) in zip((-0.2, 0.2), SIDES.items(), strict=True):
-            for at, case in enumerate(rows.values()):
-                median, values = case.median(side), case.values[side]
-                spread = [[median - min(values)], [max(values) - median]]
-                axes.barh(at + offset, median, 0.38, xerr=spread, color=colour, label=label * (at == 0))
-                axes.annotate(
-                    f"{median:.1f} s", (max(values), at + offset), (5, 0), textcoords="offset points", va="center"
-                )
-        own = [
-            case.median(OWN) for name in TITLES for case in cases if f" {name}:" in case.title and OWN in case.values
-        ]
-        axes.barh([at + 0.2 for at in range(len(own))], own, 0.38, color="#0f5323", label=f"of which {OWN}")
-        axes.set_yticks(range(len(rows)), list(rows))
-        axes.set_xlabel("seconds from a killed worker to the next training step (median and range)")
-        axes.invert_yaxis()
-        axes.margins(x=0.08)
-        axes.spines[["top", "right"]].set_visible(False)
-        plot.legend(loc="outside upper center", ncols=3, frameon=False)
+        plot = figure.Figure(figsize=(8.5, 3.4), layout="constrained")
+        for axes, fault in zip(plot.subplots(len(FAULTS), sharex=True), FAULTS, strict=True):
+            for row, side in enumerate(SIDES):
+                times = [by_title[f"cost of a failure, {part}: {fault}"].median(side) for part in PARTS]
+                for at, (part, colour) in enumerate(zip(PARTS, COLOURS, strict=True)):
+                    is_first = (row, fault) == (0, FAULTS[0])
+                    axes.barh(row, times[at], 0.7, left=sum(times[:at]), color=colour, label=part * is_first)
+                parts = " + ".join(f"{it:.1f}" for it in times)
+                text = f"{sum(times):.1f} s = {parts}" if side == "ours" else f"{sum(times):.0f} s"
+                axes.annotate(text, (sum(times), row), (5, 0), textcoords="offset points", va="center")
+            axes.set_yticks(range(len(SIDES)), list(SIDES.values()))
+            axes.set_title(fault, loc="left", fontsize=11)
+            axes.invert_yaxis()
+            axes.margins(x=0.08)
+            axes.spines[["top", "right"]].set_visible(False)
+        axes.set_xlabel("seconds from the fault until the job is back at the step that it had reached")
+        plot.legend(loc="outside upper center", ncols=len(PARTS), frameon=False)
         plot.savefig(path, metadata={"Date": None, "Creator": None})
     return True

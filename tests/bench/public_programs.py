@@ -41,16 +41,11 @@ def restarts(repeat, names=tuple(PROGRAMS)):
     """Kill a worker of one job again and again. Ours has learned before the first kill."""
     cases = []
     with scenario() as inputs:
-        _write_inputs(inputs.folder)
+        write_inputs(inputs.folder)
         for name in names:
             words = PROGRAMS[name].split()
             worker = tuple(it.format(inputs.folder, Path(__file__).with_name("workloads")) for it in words)
-            env = {
-                "HF_HOME": str(inputs.folder / "hf"),
-                "HF_HUB_OFFLINE": "1",
-                "WANDB_MODE": "disabled",
-                "PATH": f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}",  # for ninja
-            }
+            env = environment(inputs.folder)
             total = new_case(cases, f"public, {name}, 1 node x 2 workers: worker SIGKILL -> first step")
             phases = new_case(cases, f"public, {name}: the parts of this time under rdzvrun")
             learning = new_case(cases, f"public, {name}: first step -> learning is complete, without a free core")
@@ -72,7 +67,16 @@ def restarts(repeat, names=tuple(PROGRAMS)):
     return cases
 
 
-def _write_inputs(folder):
+def environment(folder):
+    return {
+        "HF_HOME": str(folder / "hf"),
+        "HF_HUB_OFFLINE": "1",
+        "WANDB_MODE": "disabled",
+        "PATH": f"{sysconfig.get_path('scripts')}:{os.environ['PATH']}",  # for ninja
+    }
+
+
+def write_inputs(folder):
     """Write two data sets, a tiny GPT-2 with its real tokenizer, and a tokenizer for the 2,048 tokens of torchtitan."""
     import transformers
 
