@@ -38,8 +38,10 @@ PRIVATE = (
     "call._call_callback_hooks",
     "call._call_lightning_module_hook",
 )
+PRIVATE_OF_SAVER = ("_last_checkpoint_saved", "_defer_save_until_validation")  # its state_dict() lacks them
 # Of a ModelCheckpoint, of WeightAveraging, and of a logged value. Only a test looks for these.
 PRIVATE_PARTS = (
+    *(f"saver.{name}" for name in PRIVATE_OF_SAVER),
     "saver._last_global_step_saved",
     "average._swap_models",
     "logged._forward_cache",
@@ -190,6 +192,9 @@ class Follower:
             "position": self._position,
             "batch": self._callback.state_dict(),
             "callbacks": {it.state_key: state for it in self._declaring() if (state := it.state_dict())},
+            "savers": [
+                {name: getattr(it, name) for name in PRIVATE_OF_SAVER if hasattr(it, name)} for it in self._savers()
+            ],
             "logged": logged,
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
@@ -202,6 +207,8 @@ class Follower:
                 if callback in self._without_folder:
                     callback.dirpath = state["dirpath"]
                 callback.load_state_dict(state)
+        for saver, values in zip(self._savers(), own["savers"], strict=False):
+            vars(saver).update(values)
         results, metrics = self._epoch._results, dict(self._metrics)
         pairs = [(results.get(key), it) for key, it in own["logged"].items()]
         for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own["metrics"].items())):

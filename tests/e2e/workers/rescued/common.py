@@ -44,15 +44,19 @@ class Case:
         """Cause the next fault if it is due: at this place, and at its step or later. A round has one."""
         if place == "end":
             self.note(step=step)
+        this_round, last = int(os.environ["RENDEZVOUSD_ROUND"]), (0, -1)
         for number, fault in enumerate(self["faults"] or ()):
             marker = self.folder / f"fault-{number}"
             if marker.exists():
-                if marker.read_text() in ("", os.environ["RENDEZVOUSD_ROUND"]):
+                in_round, *position = map(int, (marker.read_text() or str(this_round)).split())
+                if in_round == this_round:
                     return
+                last = max(last, (position[0], position[1] + 1))
                 continue
             is_due = (self.call, step) >= (fault["call"], fault["step"]) and place == fault["place"]
-            if is_due and rank() == fault["rank"]:
-                marker.write_text(os.environ["RENDEZVOUSD_ROUND"])
+            # Only the second one may hit a blank step, because two failures without a new step drop the rescue.
+            if is_due and rank() == fault["rank"] and (number == 1 or (self.call, step) > last):
+                marker.write_text(f"{this_round} {self.call} {step}")
                 self.note(fault=fault["kind"], place=place, at=step)
                 self._cause(fault)
             return
