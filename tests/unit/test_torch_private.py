@@ -47,6 +47,7 @@ NAMES = {
     "wrapper._comm_hooks": (2, 4),
     "static_wrapper._static_graph_delay_allreduce_enqueued": (2, 4),
     # outside of inprocess/
+    f"{C10D}:_new_process_group_helper": (2, 4),
     "torch.numa.binding:_get_logical_cpus_to_bind_to": (2, 9),
     "torch:_C._get_privateuse1_backend_name": (2, 4),
     "torch:_C._c10d_init": (2, 4),

@@ -2,6 +2,7 @@
 
     steps    report each step of a torch optimizer as progress, for `rdzvrun --progress=optimizer`
     rescue   pass `train()` and `fit()` of the trainers to rdzv.rescue, for `rdzvrun --rescue`
+    watchdog with `rescue`: the user has not chosen how torch handles errors of NCCL; see rdzv.rescue.watchdog
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     Hook = Callable[[ModuleType], None]
 
 OPTIMIZER = "torch.optim.optimizer"
+GROUPS = "torch.distributed.distributed_c10d"
 RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"  # DESCRIPTOR:INODE of the worker's end; `add_hooks` adds :PID
 # By the module of a Trainer: its method, and the module with a function of that name that stands for it.
 TRAINERS = {
@@ -49,12 +51,13 @@ def add_hooks(names: Collection[str], preloaded: Callable[[str], ModuleType | No
         os.set_inheritable(int(os.environ[RESCUE_SOCKET].partition(":")[0]), False)
         os.environ[RESCUE_SOCKET] += f":{os.getpid()}"  # its children inherit the variable
         hooks.append((OPTIMIZER, functools.partial(_call_after_steps, "rdzv.rescue.link", "note_optimizer_step")))
+        hooks.append((GROUPS, functools.partial(_wrap_groups, "watchdog" in names)))
         hooks += [(name, functools.partial(_wrap_trainer, *it)) for name, it in TRAINERS.items()]
     for name, hook in hooks:
         if (module := preloaded(name)) is not None:
             hook(module)
     # A learned module that does not fit this worker is imported again. torch never is.
-    if later := [(name, hook) for name, hook in hooks if name != OPTIMIZER or preloaded(name) is None]:
+    if later := [(name, hook) for name, hook in hooks if name not in (OPTIMIZER, GROUPS) or preloaded(name) is None]:
         sys.meta_path.insert(0, AfterImport(later))
 
 
@@ -83,6 +86,17 @@ def _wrap_trainer(method: str, adapter: str, module: ModuleType) -> None:
 
     vars(wrapper)["rdzv_rescues"] = True
     setattr(module.Trainer, method, wrapper)
+
+
+def _wrap_groups(is_default: bool, module: ModuleType) -> None:
+    if (stock := getattr(module, "_new_process_group_helper", None)) is None:
+        return  # torch's watchdog stays
+
+    @functools.wraps(stock)
+    def wrapper(*args: Any, **named: Any) -> Any:
+        return importlib.import_module("rdzv.rescue.watchdog").make_group(is_default, stock, *args, **named)
+
+    vars(module)[stock.__name__] = wrapper
 
 
 class AfterImport:

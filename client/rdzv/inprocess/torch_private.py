@@ -175,11 +175,31 @@ def forget_all_groups() -> None:
 
 def nccl_error(group: Any) -> str:
     """Return which error the watchdog of a group has found. Empty: none, or torch is older than 2.7."""
-    error = getattr(cuda_backend(group), "get_error", None)
+    error = getattr(_unwrapped(group), "get_error", None)
     kind = error().name if error is not None else "SUCCESS"
     if kind == "TIMEOUT":
         return "Watchdog caught collective operation timeout"
     return "" if kind == "SUCCESS" else f"NCCL communicator encountered error: {kind}"
+
+
+def is_aborted(group: Any) -> bool:
+    """Return whether a communicator of the backend up to torch 2.14 was aborted. `nccl_error` does not show that."""
+    try:
+        getattr(_unwrapped(group), "_comm_ptr", int)()
+    except RuntimeError as error:
+        return "aborted" in str(error)
+    return False
+
+
+def nccl_collectives(group: Any) -> int:
+    """Return how many collectives a group has begun on GPUs."""
+    backend = _unwrapped(group)
+    return int(backend._get_sequence_number_for_group()) if "NCCL" in type(backend).__name__ else 0
+
+
+def _unwrapped(group: Any) -> Any:
+    """TORCH_DISTRIBUTED_DEBUG=DETAIL wraps each backend."""
+    return getattr(backend := cuda_backend(group), "wrapped_pg", backend)
 
 
 def forget_meshes() -> None:

@@ -8,6 +8,7 @@ replica.py       which step this worker can save, and the lock that keeps it unc
 writing.py       writes and checks the files
 folder.py        the hidden folder; the launcher uses it too
 exchange.py      gives each rank the small state of all ranks
+watchdog.py      reports a failed collective of NCCL, for which torch would end the process
 tensors.py       copies of small tensors, and probes of large ones
 
 point.py         `rdzv.rescue_point()`

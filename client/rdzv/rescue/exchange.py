@@ -7,6 +7,7 @@ gradients are complete: it follows their all-reduce on the same communicator, an
 from __future__ import annotations
 
 import ctypes
+import itertools
 import pickle
 import struct
 import zlib
@@ -16,13 +17,18 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from rdzv.inprocess import torch_private
 from rdzv.publishing import wait_for_gpu
+from rdzv.rescue import watchdog
 from rdzv.rescue.folder import Refused
 from rdzv.rescue.tensors import to_bytes
 
 _HEADER = struct.Struct("<QII?")  # number of the exchange, length, checksum, whether the bytes are a problem's text
+_ABORTED = "NCCL communicator was aborted, so the results of this step are incomplete"
 BYTES_MAX = 4 << 20  # of one rank
 ROOM = 1024  # bytes more than the last exchange needed
+
+_numbers = itertools.count(1)  # of this process, because an aborted collective leaves the bytes of an earlier one
 
 
 def size() -> int:
@@ -55,8 +61,8 @@ class Exchange:
     """All ranks make the same calls on one such object, from the training thread."""
 
     def __init__(self) -> None:
-        self._number = 0
-        self._width = ROOM
+        self._width, self._size = ROOM, 1
+        self._confirmed = 0  # collectives of all groups
 
     def __call__(self, read: Callable[[], Any]) -> Table:
         """Return the values that `read` returns on all ranks.
@@ -64,6 +70,7 @@ class Exchange:
         Raises Refused on all ranks if it has raised on any, so that all of them stop exchanging at the same step.
         """
         wait_for_gpu()
+        self.confirm()
         try:
             data, is_problem = to_bytes(read()), False
         except Exception as error:  # noqa: BLE001  the state has objects of the script
@@ -84,9 +91,25 @@ class Exchange:
     def values(self, mine: Any) -> list[Any]:
         return self(lambda: mine).rows()
 
+    def confirm(self) -> None:
+        """Return when all collectives so far are complete. It waits for the GPU only if there are new ones.
+
+        An aborted collective of NCCL ends without an error, and leaves anything in its output. Raises DistBackendError
+        then, or Refused if the abort may have removed the group.
+        """
+        if not torch.cuda.is_initialized():
+            return
+        if (begun := _collectives()) != self._confirmed:
+            wait_for_gpu()
+            if watchdog.failure() or any(map(torch_private.is_aborted, torch_private.all_groups())):
+                raise dist.DistBackendError(watchdog.failure() or _ABORTED)
+        if size() < self._size:
+            raise Refused("its process group has ended")
+        self._confirmed, self._size = begun, size()
+
     def _gather(self, data: bytes, is_problem: bool) -> Table:
-        self._number += 1
-        header = _HEADER.pack(self._number, len(data), zlib.crc32(data), is_problem)
+        number = next(_numbers) if size() > 1 else 0
+        header = _HEADER.pack(number, len(data), zlib.crc32(data), is_problem)
         mine = bytearray((header + data)[: self._width].ljust(self._width, b"\0"))
         if size() == 1:
             return Table(memoryview(mine), self._width)
@@ -94,9 +117,13 @@ class Exchange:
         sent = torch.frombuffer(mine, dtype=torch.uint8).to("cuda" if is_on_gpu else "cpu")
         received = sent.new_empty(size() * self._width)
         dist.all_gather(list(received.split(self._width)), sent)
-        wait_for_gpu()
+        self.confirm()
         received = received.cpu()
         table = Table(memoryview(ctypes.string_at(received.data_ptr(), received.nbytes)), self._width)
-        if any(it[0] != self._number for it in table.headers):
-            raise dist.DistBackendError("NCCL communicator was aborted, so the gradients of this step are incomplete")
+        if any(it[0] != number for it in table.headers):
+            raise dist.DistBackendError(_ABORTED)
         return table
+
+
+def _collectives() -> int:
+    return sum(map(torch_private.nccl_collectives, torch_private.all_groups()))

@@ -10,9 +10,11 @@ import functools
 import os
 import time
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
@@ -49,7 +51,8 @@ class Loop:
         def before_update(optimizer: Optimizer, *_: object) -> None:
             is_ours = any(id(it) in weights for group in optimizer.param_groups for it in group["params"])
             if is_ours and self._table is None and self._replica is not None:  # rank 0 alone may train another model
-                self._table = self._replica.begin_update(self.kind.read_own)
+                with _on_gpu_of(self.kind):
+                    self._table = self._replica.begin_update(self.kind.read_own)
 
         vars(before_update)["_torchdynamo_disable"] = True
         self._hook = register_optimizer_step_pre_hook(before_update)
@@ -108,8 +111,17 @@ def reach(path: str, state: Any, values: dict[str, Any]) -> None:
     if _loops and not _loops[0].kind.take(state, values):
         _loops.pop().close()
     if not _loops:
-        _loops.append(Loop(target, format_of(state, values)))
-    _loops[0].reach(target, state, values)
+        with _on_gpu_of(kind := format_of(state, values)):
+            _loops.append(Loop(target, kind))
+    with _on_gpu_of(_loops[0].kind):
+        _loops[0].reach(target, state, values)
+
+
+def _on_gpu_of(kind: Format) -> torch.cuda.device:
+    """A script may move its model to a GPU without `torch.cuda.set_device()`. -1 changes nothing."""
+    return torch.cuda.device(
+        next((it.device.index for it in islice(kind.model.parameters.values(), 1) if it.is_cuda), -1)
+    )
 
 
 @functools.cache

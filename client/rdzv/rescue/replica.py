@@ -14,6 +14,7 @@ import torch
 from torch.nn import Module
 
 from rdzv.page.layout import RESCUE
+from rdzv.publishing import wait_for_gpu
 from rdzv.reporting import phase
 from rdzv.rescue import exchange, link, writing
 from rdzv.rescue.exchange import Exchange, Table
@@ -95,6 +96,12 @@ class Replica:
 
     def end_update(self, point: Point | None) -> None:
         """Unlock the state. Call it again if hooks have changed it since. None: the step is a blank one."""
+        try:
+            self._ranks.confirm()  # the script may have made a collective since the update
+        except Refused as why:
+            link.name_obstacle(str(why))
+            self.close()
+            return
         with self._turn:
             if not self._is_changing:
                 self._enter(is_changing=False)
@@ -107,6 +114,7 @@ class Replica:
         """Call a function that exchanges the weights for others. A second call takes that back."""
         self._enter(is_changing=True)
         swap()
+        wait_for_gpu()  # the writer takes it back on another stream
         self._undo = None if self._undo else swap
         self.end_update(self._point)
 

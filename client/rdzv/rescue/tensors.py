@@ -78,6 +78,15 @@ def sample(tensor: Tensor) -> Tensor:
     return tensor.detach().as_strided((count,), (1,))
 
 
+def on_cpu(tensor: Tensor) -> Tensor:
+    """Return the values of a tensor in host memory. For one with gaps, `cpu()` would run a kernel."""
+    tensor = tensor.detach()
+    if not tensor.is_cuda or tensor.layout != torch.strided or tensor.is_contiguous():
+        return tensor.cpu()
+    span = 1 + sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.as_strided((span,), (1,)).cpu().as_strided(tensor.shape, tensor.stride())
+
+
 class Probe:
     """Notices when tensors change. A change of a whole model, like a swap with its average, cannot escape it."""
 
@@ -164,7 +173,7 @@ class _Pickler(pickle.Pickler):
 
 
 def _bytes(tensor: Tensor) -> bytes:
-    tensor = tensor.detach().cpu().contiguous()
+    tensor = on_cpu(tensor).contiguous()
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes) if tensor.numel() else b""
 
 

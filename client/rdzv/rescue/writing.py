@@ -17,7 +17,7 @@ import torch
 from rdzv.publishing import flush
 from rdzv.rescue import link
 from rdzv.rescue.folder import Folder, Refused
-from rdzv.rescue.tensors import leaves
+from rdzv.rescue.tensors import leaves, on_cpu
 
 REPORT_S = 0.2  # between two reports of the progress
 GPU_S = 3.0  # for the kernels of the last update
@@ -111,7 +111,7 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
 def _is_finite(tensor: torch.Tensor) -> bool:
     if not tensor.is_floating_point() or not tensor.ndim or not tensor.numel() or tensor.element_size() == 1:
         return True
-    tensor = tensor.detach().cpu()
+    tensor = on_cpu(tensor)
     return bool(tensor.sum().isfinite() or tensor.isfinite().all())  # a sum is quick, but may overflow
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from rdzv.node.cli.options import Options
 
 _ERROR_FILE = "TORCHELASTIC_ERROR_FILE"
+_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 # Matches ${local_rank} and $local_rank. A second dollar sign escapes it, as in torchrun. All other dollar signs belong
 # to the script and stay (torchrun also turns each "$$" into "$").
 _LOCAL_RANK = re.compile(r"\$(\$)?(?:\{local_rank\}|local_rank(?![A-Za-z0-9_]))")
@@ -40,7 +41,6 @@ def worker_environment(
     token_file: str = "",
     virtual_local_rank: bool = False,
     page: str = "",
-    rescue: bool = False,
 ) -> dict[str, str]:
     """Return the environment of worker `local_rank`: `base` with torchrun's variables and ours.
 
@@ -53,7 +53,7 @@ def worker_environment(
     inherited.pop(_ERROR_FILE, None)
     found = {
         **inherited,
-        **standing_defaults(base, assignment.slots, rescue=rescue),
+        **standing_defaults(base, assignment.slots),
         **torchruns_variables(assignment, local_rank, role=role),
         **(_virtual(base, local_rank) if virtual_local_rank else {}),
         "TORCHELASTIC_RUN_ID": run_id,
@@ -82,7 +82,8 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
 
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return what is added to the script. See rdzv.bare.hooks."""
-    wanted = {"steps": options.reports_steps, "rescue": options.rescue and has_rdzv(environ)}
+    rescue = options.rescue and has_rdzv(environ)
+    wanted = {"steps": options.reports_steps, "rescue": rescue, "watchdog": rescue and _HANDLING not in environ}
     return tuple(name for name, is_wanted in wanted.items() if is_wanted and is_recent(environ))
 
 
@@ -116,7 +117,7 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     if options.start_method != "zygote" or not is_recent(environ):
         return None
     in_process = options.recovery == "inprocess"
-    defaults = standing_defaults(environ, options.nproc_per_node, rescue=options.rescue)
+    defaults = standing_defaults(environ, options.nproc_per_node)
     return ZygotePlan(
         worker_argv=worker_argv(options, environ, 0),
         env={**credentials.without_token(environ), **defaults},
@@ -133,10 +134,9 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     )
 
 
-def standing_defaults(base: Mapping[str, str], slots: int, *, rescue: bool = False) -> dict[str, str]:
-    """Return defaults for variables that the user has not set. With `rescue`, torch's watchdog must not end the worker
-    that writes."""
-    found = {"TORCH_NCCL_ASYNC_ERROR_HANDLING": base.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0" if rescue else "1")}
+def standing_defaults(base: Mapping[str, str], slots: int) -> dict[str, str]:
+    """Return defaults for variables that the user has not set."""
+    found = {_HANDLING: base.get(_HANDLING, "1")}
     if slots > 1 and "OMP_NUM_THREADS" not in base:
         found["OMP_NUM_THREADS"] = "1"  # otherwise every worker starts as many threads as the host has CPUs
     return found

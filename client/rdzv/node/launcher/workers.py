@@ -134,7 +134,6 @@ class Workers:
                 token_file=token_file,
                 virtual_local_rank=options.virtual_local_rank,
                 page=pages[local_rank],
-                rescue=options.rescue,
             )
             if local_rank in survivors:
                 self._continued[local_rank] = env

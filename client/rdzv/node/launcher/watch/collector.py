@@ -89,12 +89,13 @@ class EvidenceCollector:
         if timeouts.of_nccl2(texts):
             await asyncio.sleep(WATCHDOGS_S)
         first_rank, pids, outputs = group.assignment.first_rank, self._watcher.pids(), await self._workers.last_errors()
+        waiting = {it.local_rank for it in group.failures if it.victim}  # under --rescue, victims do not exit
 
         async def about(rank: int) -> WorkerEvidence | None:
             calls, answers = timeouts.pending(outputs[rank]), timeouts.of_nccl(outputs[rank])
             # A victim of gloo has printed its exception, and may need long to exit.
             is_victim = not is_nccl and looks_like_victim(last_output(outputs[rank].encode()))
-            if not calls and (rank not in pids or rank in survivors or is_victim):
+            if not calls and (rank not in pids or rank in survivors | waiting or is_victim):
                 return None
             found = await self._about(first_rank, rank, 0 if calls else pids[rank], may_signal=True)
             pending = tuple(replace(it, name="") for it in found.collectives if it.pending)  # of any process group
