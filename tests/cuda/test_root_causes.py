@@ -83,5 +83,7 @@ def test_the_self_test_passes_on_nccl(jobs, gpus, names):
     for node in nodes:
         assert node.ends() == 0
         assert re.search(
-            r"health +ok +. nodes? with 2 GPUs.*all-reduce +ok .* nccl, .* NCCL 2\.", node.text(), re.DOTALL
+            r"health +ok +. nodes? with 2 GPUs.*all-reduce +ok .* nccl, .*rescue +ok .* NCCL 2\.",
+            node.text(),
+            re.DOTALL,
         )

@@ -30,6 +30,7 @@ def test_two_nodes_pass(jobs):
         assert found == {
             "health": "ok 2 nodes with nothing to check",
             "ports": "ok 2 connections",
+            "rescue": "ok rank 1 on b was killed; no finished step was lost",
             "restart": "ok rank 1 on b was killed; all workers were started again",
             "in-process": "ok rank 1 on b was killed; all others kept their processes",
         }
@@ -40,7 +41,24 @@ def test_two_nodes_pass(jobs):
 def test_one_worker_skips_what_needs_two(jobs):
     node = jobs.run("a", *OPTIONS)
     assert node.ends() == 0
-    assert [step for step, text in results(node).items() if text.startswith("skipped")] == ["ports", "in-process"]
+    skipped = [step for step, text in results(node).items() if text.startswith("skipped")]
+    assert skipped == ["ports", "rescue", "in-process"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_the_rescue_needs_a_shared_folder_and_leaves_nothing_there(jobs, tmp_path, is_shared):
+    jobs.daemon()
+    nodes, folders = [], [tmp_path / "first", tmp_path / ("first" if is_shared else "second")]
+    for at, (name, folder) in enumerate(zip("ab", folders, strict=True)):
+        folder.mkdir(exist_ok=True)
+        options = [*OPTIONS, f"--node-rank={at}"]
+        nodes.append(jobs.launch(name, "2", options=options, worker=(), before=("env", "-C", str(folder))))
+    for node in nodes:
+        assert node.ends() == 0
+        found = results(node)["rescue"]
+        assert found.startswith("ok" if is_shared else f"skipped {folders[0]} of a is not shared with b")
+    assert [list(folder.iterdir()) for folder in folders] == [[], []]
 
 
 @pytest.mark.slow

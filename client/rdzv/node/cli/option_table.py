@@ -313,7 +313,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "self-test",
             None,
-            "in place of a script: check the nodes and their network, recover from two kills, and print a table",
+            "in place of a script: check the nodes and their network, recover from three kills, and print a table",
             boolean,
             variable=False,
             ours=True,

@@ -35,11 +35,11 @@ class Rescues:
         self._theirs: list[socket.socket] = []
         self._trainings: set[str] = set()  # of all rounds
 
-    def connect(self, round_uid: str, local_rank: int, env: dict[str, str]) -> tuple[int, ...]:
-        """As `Survivors.connect`."""
+    def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
+        """As `Survivors.connect`. `after`: how many descriptors come first; a worker of the self-test has both."""
         ours, theirs = socket.socketpair()
         self._theirs.append(theirs)
-        env[RESCUE_SOCKET] = f"{PLACE}:{os.fstat(theirs.fileno()).st_ino}"
+        env[RESCUE_SOCKET] = f"{PLACE + after}:{os.fstat(theirs.fileno()).st_ino}"
         self.ended(local_rank)
         self._links[local_rank] = Link(ours, partial(self._received, round_uid, local_rank), lambda: None)
         return (theirs.fileno(),)

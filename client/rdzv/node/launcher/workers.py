@@ -141,7 +141,7 @@ class Workers:
             in_process = options.recovery == "inprocess"
             pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
             if "rescue" in hooks:
-                pass_fds = self.rescues.connect(seat.round_uid, local_rank, env)
+                pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
             stdout, stderr = stdio[local_rank]
             argv = worker_argv(options, self._environ, local_rank)
             commands.append(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import shutil
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -23,7 +24,7 @@ from rdzv.node.launcher.self_test.report import FILE_NAMES, FILES, FOUND_FAULT, 
 from rendezvousd.common.model import WaitReason
 from rendezvousd.common.text import headline
 
-KILLS = 2
+KILLS = 3
 JOIN_S = 30.0
 # The causes of a broken round that fail the test, and the step that shows each.
 FAULTS = {
@@ -44,6 +45,7 @@ def for_self_test(options: Options) -> Options:
         rdzv_conf=conf,
         max_restarts=KILLS,
         recovery="inprocess",
+        rescue=True,  # users cannot have both, but these workers use one after the other
         no_retry_exit_codes=frozenset({FOUND_FAULT}),
         no_progress_restarts=0,
         shutdown_timeout_s=min(options.shutdown_timeout_s, STEP_S),
@@ -67,6 +69,7 @@ class SelfTestNode(Launcher):
 
     async def run(self) -> orders.Exit:
         end = await super().run()
+        self._remove_folder()
         rows = self._read_rows()
         if self._fault is not None:
             rows.append(self._fault)
@@ -91,6 +94,10 @@ class SelfTestNode(Launcher):
     async def _spawn(self, order: orders.Spawn) -> None:
         self._write_node()
         await super()._spawn(order)
+
+    def _remove_folder(self) -> None:
+        if folder := Path(self._files["folder"]).read_text():
+            shutil.rmtree(folder, ignore_errors=True)
 
     def _read_rows(self) -> list[report.Row]:
         return [report.Row(*json.loads(line)) for line in Path(self._files["rows"]).read_text().splitlines()]

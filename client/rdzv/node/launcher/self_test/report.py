@@ -9,11 +9,12 @@ from dataclasses import dataclass
 from rendezvousd.common.text import listed
 
 FILES = "RENDEZVOUSD_SELF_TEST"  # the variable with the paths of the files that the launcher shares with its workers
-FILE_NAMES = ("node", "rows", "killed")
+FILE_NAMES = ("node", "rows", "killed", "folder")
 FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
 STEP_S = 20.0  # the limit for one step
 
-HEALTH, PORTS, ALL_REDUCE, RESTART, IN_PROCESS = STEPS = ("health", "ports", "all-reduce", "restart", "in-process")
+STEPS = ("health", "ports", "all-reduce", "rescue", "restart", "in-process")
+HEALTH, PORTS, ALL_REDUCE, RESCUE, RESTART, IN_PROCESS = STEPS
 OK, FAILED, SKIPPED = "ok", "FAILED", "skipped"
 VERSIONS = "versions"
 TESTED = "tested"  # the nodes of the test, if the job may have more

@@ -1,8 +1,9 @@
 """The script of a self-test. Its workers share their results through the job's store, which outlives the kills.
 
-before the first kill   health, ports, an all-reduce
-after it                all workers are new; an all-reduce inside rdzv.rounds()
-after the second kill   the survivors have kept their processes; another all-reduce
+before the first kill   health, ports, an all-reduce, some steps with a rescue point
+after it                the rescue has the last of these steps
+after the second kill   all workers are new; an all-reduce inside rdzv.rounds()
+after the third kill    the survivors have kept their processes; another all-reduce
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from rdzv.node.launcher.self_test.report import (
     IN_PROCESS,
     OK,
     PORTS,
+    RESCUE,
     RESTART,
     SKIPPED,
     STEP_S,
@@ -46,11 +48,13 @@ from rdzv.node.launcher.self_test.report import (
     Row,
     versions,
 )
+from rdzv.rescue.folder import Folder
 from rendezvousd.common.text import listed
 
 CONNECT_S = 3.0
 PEERS_MAX = 64  # that one node connects to
 ELEMENTS = 1 << 20  # of the all-reduce, 4 bytes each
+STEPS = 4  # before the kill that is followed by a rescue
 
 
 class Test:
@@ -65,13 +69,21 @@ class Test:
         self._rank, self._size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
         self._problem, self._device = _find_device(self._local_rank)
         self._backend = "nccl" if self._device.type == "cuda" else "gloo"
+        self._checkpoint = Path(f".rdzv-self-test-{os.environ['RENDEZVOUSD_JOB_UID']}", "ckpt.pt")
 
     def run(self) -> None:
         if not self._store.add("kills", 0):
-            self._check_nodes()
-            with _limit("the first all-reduce"):
-                dist.init_process_group(self._backend)
-                self._time_all_reduce()
+            if self._store.add("rescues", 0):
+                self._check_rescue()
+            else:
+                self._check_nodes()
+                with _limit("the first all-reduce"):
+                    dist.init_process_group(self._backend)
+                    self._time_all_reduce()
+                if why := self._why_no_rescue():
+                    self._record(Row(RESCUE, SKIPPED, None, why))
+                else:
+                    self._train_until_killed()
             self._kill_last_rank()
             time.sleep(10 * STEP_S)  # until the launcher stops this process
         for earlier_rounds, world in enumerate(rdzv.rounds()):
@@ -134,10 +146,62 @@ class Test:
         if not numbers.cpu().eq(sum(rank % 8 + 1 for rank in range(self._size))).all() and checks:
             _give_up(f"the all-reduce has a wrong result on rank {self._rank}")
 
-    def _kill_last_rank(self) -> None:
+    def _why_no_rescue(self) -> str:
+        """Return why no rescue can be tested in the working directory. Empty: it can."""
+        if self._size == 1:
+            return "it needs two workers"
+        folder, problem = Folder(self._checkpoint.with_name("shared")), ""
+        if self._local_rank == 0:
+            self._files["folder"].write_text(str(self._checkpoint.parent.absolute()))
+        try:
+            if self._rank == 0:
+                folder.write()
+        except OSError as error:
+            problem = f"{self._node['name']} cannot write to {Path.cwd()} ({error.strerror})"
+        first = self._share("folder", {"problem": problem, "path": os.getcwd()})[0]
+        sees = folder.is_of_this_round() and first["path"] == os.getcwd()
+        workers = self._share("sees", {"name": self._node["name"], "sees": sees})
+        if blind := list(dict.fromkeys(it["name"] for it in workers if not it["sees"])):
+            problem = first["problem"] or f"{first['path']} of {workers[0]['name']} is not shared with {listed(blind)}"
+            return f"{problem}; run the test in the folder of your checkpoints"
+        return ""
+
+    def _train_until_killed(self) -> NoReturn:
+        """After step N, each weight is N times the number of ranks."""
+        model = torch.nn.ParameterDict({"weights": torch.zeros(4).to(self._device)})
+        optimizer = _Assign(model.parameters(), {})
+        with _limit("the steps before a rescue"):
+            for step in range(1, STEPS + 1):
+                model["weights"].grad = gradient = torch.full((4,), float(step)).to(self._device)
+                dist.all_reduce(gradient)
+                optimizer.step()
+                rdzv.rescue_point(self._checkpoint, model=model, optimizer=optimizer, step=step)
+        self._kill_last_rank("rescues")
+        with contextlib.suppress(RuntimeError):
+            self._all_reduce(1, checks=False)  # the survivors wait in a collective, as in a training
+        time.sleep(10 * STEP_S)
+        _give_up("the launcher has not stopped the survivors")
+
+    def _check_rescue(self) -> None:
+        """Each worker reads the rescue, as a script that resumes."""
+        killed, problem = self._files["killed"].read_text(), ""
+        try:
+            os.listdir(self._checkpoint.parent)  # NFS then forgets what it has cached of the folder
+            saved = torch.load(self._checkpoint, map_location="cpu", weights_only=True)
+            if (found := (saved["step"], saved["model"]["weights"].tolist())) != (STEPS, [STEPS * self._size] * 4):
+                problem = f"reads step {found[0]} with the weights {found[1]} from the rescue of step {STEPS}"
+        except (OSError, RuntimeError) as error:
+            problem = f"cannot read the rescue ({error})"
+        seconds = time.monotonic() - float(killed) if killed else None
+        workers = self._share(RESCUE, {"name": self._node["name"], "problem": problem, "seconds": seconds})
+        faults = list(dict.fromkeys(f"{it['name']} {it['problem']}" for it in workers if it["problem"]))
+        text = f"rank {self._size - 1} on {workers[-1]['name']} was killed; no finished step was lost"
+        self._record(Row(RESCUE, FAILED if faults else OK, workers[-1]["seconds"], listed(faults) if faults else text))
+
+    def _kill_last_rank(self, counter: str = "kills") -> None:
         self._share("before the kill", {})
         if self._rank == self._size - 1:
-            self._store.add("kills", 1)
+            self._store.add(counter, 1)
             self._files["killed"].write_text(repr(time.monotonic()))
             os.kill(os.getpid(), signal.SIGKILL)
 
@@ -172,6 +236,14 @@ class Test:
             with self._files["rows"].open("a") as file:
                 file.write(json.dumps(astuple(row)) + "\n")
         return row
+
+
+class _Assign(torch.optim.Optimizer):  # type: ignore[misc]
+    """Sets each weight to its gradient, so that the result is exact."""
+
+    def step(self, closure: Any = None) -> Any:
+        for weights in self.param_groups[0]["params"]:
+            weights.data.copy_(weights.grad)
 
 
 def _find_device(local_rank: int) -> tuple[str, torch.device]:
