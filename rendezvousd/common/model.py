@@ -79,6 +79,7 @@ class RescuePlan(Struct, frozen=True, kw_only=True):
     writer: str = ""  # uid of a node; empty: none is named yet
     outcome: str = ""  # for people; empty: there is none yet
     saved: bool = False
+    writers: int = 0  # that were named; only the daemon counts them
 
 
 class WaitReason(enum.Enum):

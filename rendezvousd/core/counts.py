@@ -160,7 +160,7 @@ def _counted_in(node: Node) -> tuple[str, ...]:
             fields.append("training")
     elif state is OfferState.BUSY:
         in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
-        fields += () if node.overdue else ("busy", *in_rescue)
+        fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)
     elif usable:
         fields.append("unready")
     if node.cooling_until_at is not None and node.leaving is None:

@@ -10,8 +10,8 @@ from rendezvousd.common.model import Outcome
 from rendezvousd.common.text import NAMES_MAX, first_few, listed
 from rendezvousd.core import shape
 from rendezvousd.core.differences import duration
-from rendezvousd.core.model import Job, Node, OfferState, Recovery, Round
-from rendezvousd.core.rules import ending, growth, health, recover, resize, sealing, work, worker_lease
+from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Recovery, Round
+from rendezvousd.core.rules import ending, growth, health, recover, rescue, resize, sealing, work, worker_lease
 
 
 class WaitsFor(enum.Enum):
@@ -85,10 +85,12 @@ def busy_worker(job: Job) -> str:
     """Return the worker that a change of size or the next round waits for. Empty: none."""
     if job.running is not None:
         node = resize.waits_for(job)
+    elif (plan := rescue.plan_of(job)) is not None and plan.writer and not plan.outcome:
+        node = job.nodes.get(NodeUid(plan.writer))
     else:
         waited_for = (it for it in job.nodes.values() if work.is_waited_for(job, it) and it.work and it.work.busy)
         node = next(waited_for, None) if job.counts.busy else None
-    return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy}"
+    return "" if node is None or node.work is None else f"on {node.name}, {node.work.busy or 'a rescue begins'}"
 
 
 def _ended(job: Job) -> str:

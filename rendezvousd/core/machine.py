@@ -93,10 +93,10 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = worker_lease.note_lease(job)
     job = _recover(job, limits, now)
     job = hangs.settle(job, now)  # a hang also ends an agreed stop
-    job = agreed_stop.advance(job, limits, now)
+    job = agreed_stop.advance(rescue.settle(job), limits, now)
     job = lost.release(lost.note_lost(job, now), now)  # the last node may just have left
     job = node_loss.give_up_overdue(job, now)
-    job = rescue.settle(job)
+    job = agreed_stop.advance(rescue.settle(job), limits, now)  # drained nodes leave when the rescue is over
     job = health.distrust(job, now)
     job = timeouts.blame(job)
     job = health.blame(job)

@@ -436,6 +436,7 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     holders: int = 0  # members with a worker that keeps the state for the next round
     armed: int = 0  # busy nodes that have not yet reported whether they can rescue their round
     rescuers: int = 0  # busy nodes that can
+    inherited: int = 0  # busy nodes that have not reported to this leader; one may write a rescue
     unfit: int = 0
     failing: Map[str, int] = Map()  # nodes that fail a built-in health check, by check
 

@@ -30,9 +30,15 @@ class Work(Struct, frozen=True, kw_only=True):
     rescue: Rescue = Rescue()
 
     @property
+    def rescues(self) -> bool:
+        """Whether the node has begun its part in a rescue. While its workers answer, it is armed and busy."""
+        state = self.rescue.state
+        return state in (RescueState.HOLDS, RescueState.WRITES) or (state is RescueState.ARMED and bool(self.busy))
+
+    @property
     def delays_stop(self) -> bool:
         """Whether the node keeps its workers on purpose after their round has broken."""
-        return bool(self.busy) or self.rescue.state in (RescueState.HOLDS, RescueState.WRITES)
+        return bool(self.busy) or self.rescues
 
 
 class Change(Struct, frozen=True, kw_only=True):

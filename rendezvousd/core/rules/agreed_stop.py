@@ -26,6 +26,7 @@ from rendezvousd.core.model import (
     Round,
     StopPlan,
 )
+from rendezvousd.core.rules import rescue
 from rendezvousd.core.rules.report import depart, leave
 from rendezvousd.core.rules.root_cause import add_cause, conclude, give_up_seat, give_up_surplus
 from rendezvousd.core.settings import Limits
@@ -35,8 +36,8 @@ GRACE_S = 300.0
 
 
 def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: Limits, now: float) -> Job:
-    """Return the job in which this node leaves after an agreed stop. Without workers in a running round, or without a
-    grace, it leaves at once."""
+    """Return the job in which this node leaves after an agreed stop. Without workers in a running round or a rescue, or
+    without a grace, it leaves at once."""
     node = job.nodes.get(uid)
     if node is None or node.leaving is not None or node.drain is not None or job.ending is not None:
         return job
@@ -54,12 +55,17 @@ def resume(job: Job, limits: Limits, now: float) -> Job:
 
 
 def _drain(job: Job, node: Node, departure: Departure, grace_s: float, limits: Limits, now: float) -> Job:
-    if job.running is None or not node.member or grace_s <= 0:
+    if _to_stop(job) is None or not node.member or grace_s <= 0:
         return leave(update_node(job, replace(node, drain=None), now), node.uid, departure, limits, now)
     job = update_node(job, replace(node, drain=departure), now)
     text = f"node {node.name} is drained" + (f": {departure.reason}" if departure.reason else "")
     kind = CauseKind.NODE_REMOVED if departure.removed else CauseKind.NODE_LEFT
     return want(job, Cause(kind=kind, at=now, text=text, uid=node.uid, name=node.name), grace_s, now)
+
+
+def _to_stop(job: Job) -> Round | None:
+    """Return the round whose workers get the grace of a drain: it runs, or is being rescued."""
+    return job.round if rescue.goes_on(job) else job.running
 
 
 def lose(job: Job, node: Node, cause: Cause, limits: Limits, now: float) -> Job:
@@ -77,7 +83,7 @@ def lose(job: Job, node: Node, cause: Cause, limits: Limits, now: float) -> Job:
 def want(job: Job, cause: Cause, grace_s: float, now: float) -> Job:
     """Return the job whose running round stops between two steps. `cause`: why it breaks then. If a stop was wanted
     before, it continues, and the earlier end of the two graces counts."""
-    round_, until_at = job.running, now + grace_s
+    round_, until_at = _to_stop(job), now + grace_s
     if round_ is None:
         return job
     if round_.stop is None:
@@ -94,7 +100,8 @@ def want_or_break(job: Job, cause: Cause, grace_s: float, now: float) -> Job:
 
 def due_at(job: Job) -> float | None:
     """Return when the workers are stopped in any case. None: no agreed stop is wanted."""
-    return None if job.running is None or job.running.stop is None else job.running.stop.until_at
+    round_ = _to_stop(job)
+    return None if round_ is None or round_.stop is None else round_.stop.until_at
 
 
 def grace_left_s(job: Job, now: float) -> float:
@@ -114,6 +121,8 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
         round_ = job.round
     if round_ is None or round_.stop is None or round_.done == len(round_.seats):
         return job  # a success is kept
+    if rescue.goes_on(job) and now < round_.stop.until_at:
+        return job  # a drained node may have the only copy of its step
     over = job.running is None or len(round_.ends) >= len(round_.seats)
     if over or counts.refused or now >= round_.stop.until_at:
         return _finish(job, round_, limits, now)
@@ -135,12 +144,17 @@ def _finish(job: Job, round_: Round, limits: Limits, now: float) -> Job:
     job = replace(job, round=replace(round_, stop=None))
     lost = any(end is MembershipEnd.LOST and uid not in job.gone for uid, end in round_.given_up.items())
     if drained and len(drained) == len(job.nodes) and not lost:
-        cause = cause if refusals else _with_loss(cause, round_, plan)
+        cause = cause if refusals or _is_rescued(job) else _with_loss(cause, round_, plan)
         return conclude(job, Ending(outcome=Outcome.DRAINED, at=now, exit_code=DRAINED, cause=cause), now)
     job = add_cause(job, cause, now) if job.running is not None else job
     for uid, departure in drained.items():
         job = leave(job, uid, departure, limits, now)
     return give_up_surplus(job, now)
+
+
+def _is_rescued(job: Job) -> bool:
+    plan = rescue.plan_of(job)
+    return plan is not None and plan.saved
 
 
 def _with_loss(cause: Cause, round_: Round, plan: StopPlan) -> Cause:

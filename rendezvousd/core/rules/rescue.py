@@ -14,6 +14,9 @@ from rendezvousd.common.model import RescuePlan, RescueState
 from rendezvousd.core.model import Job, Node, NodeUid, Round
 
 _ABLE = (RescueState.HOLDS, RescueState.WRITES)
+_ENDED = (RescueState.SAVED, RescueState.FAILED)
+# A file system that hangs, or a write that exhausts the memory, would cost its time once for each node.
+WRITERS_MAX = 3
 
 
 def plan_of(job: Job) -> RescuePlan | None:
@@ -22,38 +25,53 @@ def plan_of(job: Job) -> RescuePlan | None:
     return plan if plan is not None and job.round is not None and plan.round_uid == job.round.uid else None
 
 
+def goes_on(job: Job) -> bool:
+    """Return whether the last round has broken, and nodes keep their workers for its rescue."""
+    is_broken = job.round is not None and job.round.broken_at is not None and job.recovering is None
+    return is_broken and job.ending is None and job.counts.armed + job.counts.rescuers > 0
+
+
 def settle(job: Job) -> Job:
     """Return the job with the writer or the outcome of its rescue, as far as they can be known."""
-    round_, plan = job.round, plan_of(job)
-    if job.ending is not None or round_ is None or round_.broken_at is None or (plan is not None and plan.outcome):
+    round_, before = job.round, plan_of(job)
+    if job.ending is not None or round_ is None or round_.broken_at is None:
         return job
-    writer = job.nodes.get(NodeUid(plan.writer)) if plan is not None else None
+    plan = before or RescuePlan(round_uid=round_.uid)
+    writer = job.nodes.get(NodeUid(plan.writer))
     state = RescueState.NONE if writer is None else _state(writer, round_)
-    if state in _ABLE or (not job.counts.rescuers and (plan is None or not plan.writer)):
+    if plan.outcome or state in _ABLE or not (job.counts.rescuers or plan.writer):
         return job
-    if writer is not None and state in (RescueState.SAVED, RescueState.FAILED):
-        new = _ended_by(writer, round_)
+    if writer is not None and state in _ENDED:
+        plan = _ended_by(writer, plan)
+    elif job.counts.armed or job.counts.inherited or not job.counts.rescuers:
+        plan = replace(plan, writer="")
     else:
-        new = RescuePlan(round_uid=round_.uid) if job.counts.armed else _choose(job, round_)
-    return job if new == plan else replace(job, work=replace(job.work, rescue=new))
+        plan = _choose(job, round_, replace(plan, writer=""))
+    return job if plan == before else replace(job, work=replace(job.work, rescue=plan))
 
 
-def _choose(job: Job, round_: Round) -> RescuePlan:
-    """Return the plan after all armed nodes have answered. Looks at every node."""
-    nodes = [node for seat in round_.seats if (node := job.nodes.get(seat.uid)) is not None]
-    states = [(node, _state(node, round_)) for node in nodes]
-    for node, state in states:
-        if state in (RescueState.SAVED, RescueState.FAILED):
-            return _ended_by(node, round_)
-    for node, state in states:
-        if state is RescueState.WRITES:
-            return RescuePlan(round_uid=round_.uid, writer=node.uid)
-    holders = [node for node, state in states if state is RescueState.HOLDS]
-    if not holders or any(node.inherited and not node.overdue for node in nodes):  # such a node may be writing
-        return RescuePlan(round_uid=round_.uid)
-    # Survivors may be a step apart.
-    best = max(holders, key=lambda node: node.work.rescue.step if node.work is not None else 0)
-    return RescuePlan(round_uid=round_.uid, writer=best.uid)
+def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
+    """Return the plan after all armed nodes have answered. Looks at every node, once for each writer.
+
+    It does not go by seats: a daemon without memory has none for a member that returns late.
+    """
+    nodes = [node for node in job.nodes.values() if _state(node, round_) in (*_ABLE, *_ENDED)]
+    best = max(nodes, key=lambda node: _preference(node, round_), default=None)
+    if best is None:
+        return plan
+    if _state(best, round_) in _ENDED:
+        return _ended_by(best, plan)
+    if plan.writers >= WRITERS_MAX and _state(best, round_) is RescueState.HOLDS:
+        return replace(plan, outcome=f"nothing is rescued: {WRITERS_MAX} nodes have not finished the write")
+    return replace(plan, writer=best.uid, writers=plan.writers + 1)
+
+
+def _preference(node: Node, round_: Round) -> tuple[int, ...]:
+    """A result or a write stands. Otherwise the greatest step counts, because survivors may be a step apart."""
+    assert node.work is not None
+    it = node.work.rescue
+    seat = round_.index.get(node.uid, len(round_.seats) + node.arrival)
+    return it.state is RescueState.SAVED, it.state, it.step, node.drain is None, -seat
 
 
 def _state(node: Node, round_: Round) -> RescueState:
@@ -63,8 +81,7 @@ def _state(node: Node, round_: Round) -> RescueState:
     return node.work.rescue.state
 
 
-def _ended_by(node: Node, round_: Round) -> RescuePlan:
+def _ended_by(node: Node, plan: RescuePlan) -> RescuePlan:
     assert node.work is not None
-    rescue = node.work.rescue
-    outcome = f"on {node.name}, {rescue.text}"
-    return RescuePlan(round_uid=round_.uid, writer=node.uid, outcome=outcome, saved=rescue.state is RescueState.SAVED)
+    it = node.work.rescue
+    return replace(plan, writer=node.uid, outcome=f"on {node.name}, {it.text}", saved=it.state is RescueState.SAVED)

@@ -23,10 +23,12 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
     if before is not None and before.delays_stop and not work.delays_stop and node.due_at is not None:
         job = wait_again(job, node, now)  # its other workers still have to stop
-    if group is None or job.round is None or group.round_uid != job.round.uid:
+    if group is None or (round_ := job.round) is None or group.round_uid != round_.uid:
         return job
+    if node.overdue and work.rescues:  # it is late, and may have the only copy of its step
+        job = wait_again(job, replace(node, overdue=False), now)
     if work.world_sizes is not None:
-        job = _with_sizes(job, job.round, *work.world_sizes)
+        job = _with_sizes(job, round_, *work.world_sizes)
     if work.went_back is None or job.work.went_back_round == group.round:
         return job
     return _went_back(job, group.round, *work.went_back)
@@ -62,8 +64,11 @@ def note_reached(job: Job, reached: Reached | None) -> Job:
 
 def is_waited_for(job: Job, node: Node) -> bool:
     """Return whether the next round waits for this node without a deadline. Its launcher has the limits."""
-    is_busy = node.work is not None and node.work.delays_stop
-    return is_busy and node.member and node.offer_state is OfferState.BUSY and job.ending is None
+    work, group = node.work, node.worker_group
+    if work is None or node.offer_state is not OfferState.BUSY or job.ending is not None:
+        return False
+    is_of_last_round = group is not None and job.round is not None and group.round_uid == job.round.uid
+    return (work.delays_stop and node.member) or (work.rescues and is_of_last_round)  # a writer needs no seat
 
 
 def wait_again(job: Job, node: Node, now: float) -> Job:

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.node.agent.limits import Limits, Reading
-from rdzv.node.agent.model import WORKER_HUNG, Assignment, WorkerGroup
+from rdzv.node.agent.model import WORKER_HUNG, Assignment, DesiredState, WorkerGroup
 from rdzv.node.agent.orders import CollectEvidence, Order
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import Hang
@@ -41,7 +41,13 @@ def stop_grace_s(agent: Agent) -> float:
     return min(HUNG_GRACE_S, grace_s) if agent.break_kind == WORKER_HUNG else grace_s
 
 
+def count_hangs(agent: Agent, desired: DesiredState) -> Agent:
+    """Return the agent for a new round. It counts too, because a new daemon begins at 0; a new node has no count."""
+    has_hung = desired.cause is not None and desired.cause.kind == WORKER_HUNG
+    return replace(agent, hangs=max(agent.hangs + has_hung, desired.work.hangs))
+
+
 def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:
     """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
-    is_chosen = not limits.for_rescue or not reading.changed or reading.sleeps
+    is_chosen = not limits.for_rescue or reading.starts or reading.sleeps
     return not is_chosen and seat.restart_count >= seat.max_restarts

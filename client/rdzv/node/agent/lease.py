@@ -2,7 +2,8 @@
 
 A daemon's reply to a heartbeat names the active round. It lets the workers of this round run for one lease, counted
 from the moment when the heartbeat was *sent*. The daemon read the heartbeat later and counts from there, so the lease
-ends here first. Workers receive TERM before the lease ends, and KILL at its end. Nothing else ends or extends a lease.
+ends here first. Workers receive TERM before the lease ends, and KILL at its end. Replies also renew the lease during
+a rescue (rdzv.node.agent.rescue.keeps_lease). Nothing else ends or extends a lease.
 
 Instants are seconds of CLOCK_BOOTTIME, which also counts while the machine sleeps. Durations end in `_s`.
 """

@@ -61,6 +61,11 @@ class Reading(Struct, frozen=True, kw_only=True):
     sleeps: bool = False  # the process is in uninterruptible sleep
     is_halted: bool = False  # by a signal
 
+    @property
+    def starts(self) -> bool:
+        """Whether the limit of the start applies to it."""
+        return not self.changed or (self.stage is Stage.STARTING and not self.phase)
+
 
 class Idle(Struct, frozen=True, kw_only=True):
     """How long a worker has made no progress, and how long it may. Both in seconds; a limit of 0 is none."""
@@ -83,6 +88,7 @@ class ProgressWatch(Struct):
     _idle: dict[int, tuple[Reading, float]] = field(default_factory=dict)  # by local rank
     _slept: dict[int, float] = field(default_factory=dict)  # by local rank: seconds without interruption
     _longest: dict[str, float] = field(default_factory=dict)  # by phase: the longest time without progress
+    _first_step_s: float = 0.0  # with `for_rescue`: the last of the first steps
     _after_phase: dict[int, float] = field(default_factory=dict)  # by local rank: seconds since its last phase
 
     def begin_round(self) -> None:
@@ -96,8 +102,7 @@ class ProgressWatch(Struct):
         for rank, reading in readings.items():
             before, idle_s = self._idle.get(rank, (reading, 0.0))
             if before.changed != reading.changed:
-                if before.changed and (before.phase or before.stage is not Stage.STARTING):
-                    self._longest[before.phase] = max(self._longest.get(before.phase, 0.0), idle_s + passed_s)
+                self._learn(before, idle_s + passed_s)
                 idle_s = 0.0
             else:
                 idle_s += passed_s
@@ -109,6 +114,14 @@ class ProgressWatch(Struct):
             if self.limits.sleep_s is not None and slept_s >= self.limits.sleep_s:
                 found[rank] = Idle(idle_s=slept_s, limit_s=self.limits.sleep_s)
         return found
+
+    def _learn(self, reading: Reading, took_s: float) -> None:
+        if reading.starts:
+            return
+        if self.limits.for_rescue and reading.stage is Stage.FIRST_STEPS and not reading.phase:
+            self._first_step_s = took_s  # only the last one counts, because the others compile
+        else:
+            self._longest[reading.phase] = max(self._longest.get(reading.phase, 0.0), took_s)
 
     def _is_awaited(self, rank: int, reading: Reading, passed_s: float, limit_s: float) -> bool:
         """Return whether others may wait for this worker. After its phase, they get the time of a step."""
@@ -124,7 +137,7 @@ class ProgressWatch(Struct):
         """Return how long this worker may make no progress before it hangs; 0: no limit."""
         if reading.done:
             return 0.0
-        if not reading.changed or (reading.stage is Stage.STARTING and not reading.phase):
+        if reading.starts:
             return self.limits.start_s or 0.0
         if reading.is_paced:
             return self.step_limit_s()
@@ -135,15 +148,19 @@ class ProgressWatch(Struct):
         if reading.stage is Stage.FIRST_STEPS and self.limits.steps_s is not None:
             return max(FIRST_STEPS_FACTOR * self.limits.steps_s, self.limits.start_s or 0.0)
         if reading.stage is Stage.FIRST_STEPS and self.limits.for_rescue:
-            return max(FIRST_STEPS_FACTOR * RESCUE_MIN_S, self.step_limit_s(), self.limits.start_s or 0.0)
+            first_s = self._doubled(FIRST_STEPS_FACTOR * RESCUE_MIN_S)
+            return max(first_s, self.step_limit_s(), self.limits.start_s or 0.0)
         return self.step_limit_s()
 
     def step_limit_s(self) -> float:
         """Return the limit of an ordinary step: --hang-timeout, or its learnt value; 0: none."""
         if self.limits.for_rescue:
-            limit_s = max(RESCUE_MIN_S, RESCUE_FACTOR * self._longest.get(STEPS, 0.0))
-            return limit_s * (1 << min(self.hangs, DOUBLINGS_MAX))
+            longest_s = max(self._longest.get(STEPS, 0.0), self._first_step_s)
+            return self._doubled(max(RESCUE_MIN_S, RESCUE_FACTOR * longest_s))
         return self._learnt_s(STEPS) if self.limits.learns else self.limits.steps_s or 0.0
+
+    def _doubled(self, limit_s: float) -> float:
+        return limit_s * (1 << min(self.hangs, DOUBLINGS_MAX))
 
     def _learnt_s(self, phase: str) -> float:
         return max(LEARNT_MIN_S, LEARNT_FACTOR * self._longest.get(phase, 0.0))

@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import RescueNews, RescueWord
-from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG
+from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, DesiredState
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
-from rdzv.node.agent.rescue_state import RoundRescue, Trials, Writing
+from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
-from rendezvousd.common.model import Rescue, RescuePlan, RescueState
+from rendezvousd.common.model import Rescue, RescuePlan, RescueState, WorkerGroupPhase
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
@@ -28,6 +28,8 @@ STALL_S = 60.0  # without progress of a write
 FLUSH_BYTES_A_S = 50e6  # what it has written may still be in the page cache, so this extends the limit
 PRINT_S = 5.0
 TRIALS = 2  # failed rounds without a new step, until a rescue is dropped
+
+_TRAINS = (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING)
 
 
 class _Wait(enum.Enum):
@@ -47,7 +49,8 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
             is_late = it.asked_at is not None or it.is_over
             return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
         case RescueWord.RESUMES:
-            return replace(agent, trials=Trials(training=fact.text, failures={fact.text: 0, **failures})), []
+            trials = replace(agent.trials, training=fact.text, failures={fact.text: 0, **failures})
+            return replace(agent, trials=trials), []
         case RescueWord.ADVANCED:
             left = {name: count for name, count in failures.items() if name != agent.trials.training}
             return replace(agent, trials=replace(agent.trials, failures=left)), []
@@ -72,6 +75,23 @@ def forget(agent: Agent, local_rank: int) -> Agent:
     return replace(agent, rescue=replace(it, armed=it.armed - {local_rank}, steps=steps, writing=writing))
 
 
+def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
+    """End the rescue if its workers are stopped before it is over, as at the end of their lease."""
+    group, it = agent.worker_group, agent.rescue
+    if group is None or (group.stop_at is None and not group.terminated):
+        return agent, []
+    over = replace(it, is_over=True, writing=None if group.terminated else it.writing)
+    return (agent if over == it else replace(agent, rescue=over)), []
+
+
+def keeps_lease(agent: Agent, desired: DesiredState) -> bool:
+    """Return whether this reply renews the lease of workers whose round has broken. The daemon seals no round before
+    their rescue is over, or a lease after the last heartbeat of their node."""
+    group = agent.worker_group
+    is_last = group is not None and group.round_uid == desired.watermark.round_uid
+    return agent.rescue.goes_on and is_last and desired.work.can_rescue
+
+
 def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     """Do the next step of the rescue. Call this when the workers must stop, and stop them once it `is_over`."""
     it, group = agent.rescue, agent.worker_group
@@ -80,7 +100,10 @@ def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if not it.armed or agent.leaving_for_good or it.result is not None or _is_left_out(agent):
         return _finish(agent, messages.not_rescued(it.why_not) if it.why_not and it.result is None else "")
     if it.asked_at is None:
-        return replace(agent, rescue=replace(it, asked_at=now)), [AskHolders(it.armed)]
+        # These workers never train again, so a daemon without memory must not adopt their round as a running one.
+        group = group.moved(dict.fromkeys(_TRAINS, WorkerGroupPhase.STOPPING))
+        asked = replace(it, asked_at=now)
+        return replace(agent, worker_group=group, rescue=asked, phases_since=None), [AskHolders(it.armed)]
     plan = _plan(agent)
     if plan is not None and plan.outcome:
         return _finish(agent, plan.outcome, saved=plan.saved)
@@ -182,28 +205,34 @@ def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
 
 
 def _with_rescue(agent: Agent) -> Agent:
-    """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again."""
+    """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again. After a drop
+    it does not: the job may have repeated the same steps."""
+    steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps()
     trials = replace(agent.trials, failures={**agent.trials.failures, agent.trials.training: 0})
-    return replace(agent, trials=trials, steps=Steps())
+    return replace(agent, trials=trials, steps=steps)
 
 
 def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, list[Order]]:
     """Let the workers be stopped. A round that has failed without a new step counts against the last rescue."""
-    agent = replace(agent, rescue=replace(agent.rescue, writing=None, is_over=True))
+    agent = replace(agent, rescue=replace(agent.rescue, is_over=True))
     orders: list[Order] = [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
     training, failures = agent.trials.training, dict(agent.trials.failures)
-    if training not in failures or agent.leaving_for_good or _is_left_out(agent):
+    if training not in failures or is_rescued(agent) or agent.leaving_for_good or _is_left_out(agent):
         return agent, orders
     failures[training] += _has_failed(agent)
+    dropped = agent.trials.dropped
     if failures[training] >= TRIALS:
         del failures[training]
+        dropped |= {training}
         orders.append(DropRescue(training))
-    return replace(agent, trials=replace(agent.trials, failures=failures)), orders
+    return replace(agent, trials=replace(agent.trials, failures=failures, dropped=dropped)), orders
 
 
 def _has_failed(agent: Agent) -> bool:
     """Return whether a worker has broken the round. A lost node is no fault of the rescue."""
     group, desired = agent.worker_group, agent.desired_state
+    if agent.break_kind not in ("", WORKER_FAILED, WORKER_HUNG):
+        return False  # also if the error of a victim was not recognised as one
     failures = list(group.failures) if group is not None else []
     if agent.break_kind == WORKER_FAILED and desired is not None and desired.cause and desired.cause.failure:
         failures.append(desired.cause.failure)
@@ -212,5 +241,10 @@ def _has_failed(agent: Agent) -> bool:
 
 def begin_round(agent: Agent) -> Agent:
     """Return the agent for a new worker group. It still has the last one."""
-    is_rescued = (plan := _plan(agent)) is not None and plan.saved and bool(agent.trials.training)
-    return replace(_with_rescue(agent) if is_rescued else agent, rescue=RoundRescue())
+    return replace(_with_rescue(agent) if is_rescued(agent) and agent.trials.training else agent, rescue=RoundRescue())
+
+
+def is_rescued(agent: Agent) -> bool:
+    """Return whether a node has saved the last step of the broken round of this worker group."""
+    plan, result = _plan(agent), agent.rescue.result
+    return (plan is not None and plan.saved) or (result is not None and result.state is RescueState.SAVED)

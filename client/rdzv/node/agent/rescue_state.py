@@ -31,14 +31,25 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     is_over: bool = False  # the workers may be stopped
 
     @property
+    def goes_on(self) -> bool:
+        return self.asked_at is not None and not self.is_over
+
+    @property
+    def busy(self) -> str:
+        """Return what the workers do for the rescue, for people. Empty: nothing, or they wait for another node."""
+        if self.writing is not None:
+            return self.writing.text
+        return "workers finish their step for a rescue" if self.goes_on and self.armed - self.answered else ""
+
+    @property
     def report(self) -> Rescue:
         """Return what the daemon must know."""
         if self.result is not None:
             return self.result
+        if self.writing is not None:  # also if it is given up: no other node may write until the worker has ended
+            return Rescue(state=RescueState.WRITES)
         if self.is_over or not self.armed:
             return Rescue()
-        if self.writing is not None:
-            return Rescue(state=RescueState.WRITES)
         if self.asked_at is None or self.armed - self.answered:
             return Rescue(state=RescueState.ARMED)
         return Rescue(state=RescueState.HOLDS, step=max(self.steps.values())) if self.steps else Rescue()
@@ -49,3 +60,4 @@ class Trials(Struct, frozen=True, kw_only=True):
 
     training: str = ""  # the last one that a worker was in
     failures: Mapping[str, int] = field(default_factory=dict)  # rounds that have failed since its rescue, by training
+    dropped: frozenset[str] = frozenset()  # trainings that have lost a rescue for that reason

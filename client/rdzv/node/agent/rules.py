@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, survivors, work
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
-from rdzv.node.agent.hangs import collect_evidence, stop_grace_s
+from rdzv.node.agent.hangs import collect_evidence, count_hangs, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.model import RESTART_REQUESTED, UNSERVED, Assignment, Ended, Offer, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import DropStore, Exit, LogLine, OpenStore, Order, ReachMaster, Stop, Topic
@@ -44,6 +44,7 @@ def settle(agent: Agent, now: float) -> Step:
         first_failure.note,
         work.follow,
         _stop_workers,
+        rescue.follow,
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
@@ -134,6 +135,7 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and not worker_group.cannot_continue
         and worker_group.phase not in (WorkerGroupPhase.SUCCEEDED, WorkerGroupPhase.DRAINED)
         and not agent.leaving_for_good
+        and agent.rescue.asked_at is None
     ):
         return agent, []
     if (at := work.phases_due_at(agent)) is not None and now < at:
@@ -189,7 +191,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
     worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
-    agent = rescue.begin_round(agent)
+    agent = count_hangs(rescue.begin_round(agent), desired_state)
     if last is not None:
         agent = replace(agent, steps=agent.steps.after(last, desired_state.cause))
     if agent.config.has_worker_lease:
@@ -281,7 +283,7 @@ def _end(agent: Agent, now: float) -> Step:
     if exit_ is None:
         return agent, []
     group = agent.worker_group
-    if exit_.code == DRAINED and not exit_.is_outcome and group is not None and group.failures:
+    if exit_.code == DRAINED and not exit_.is_outcome and group and group.failures and not rescue.is_rescued(agent):
         exit_ = replace(exit_, text=messages.unsaved(exit_.text, group.failures[0].rank))
     return replace(agent, exited=True), [replace(exit_, last_stop=survivors.last_stop(agent))]
 
@@ -355,7 +357,7 @@ def wakes_at(agent: Agent) -> float | None:
         agreed_stop.gate_opens_at(agent),
         agreed_stop.given_up_at(agent),
         survivors.due_at(agent),
-        None if agent.rescue.asked_at is not None and not agent.rescue.is_over else first_failure.due_at(agent),
+        None if agent.rescue.goes_on else first_failure.due_at(agent),
         rescue.due_at(agent),
         gate.due_at(agent),
         _barrier_until(agent),

@@ -97,6 +97,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     held_stop: HeldStop | None = None
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
+    hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
     went_back_printed: str = ""
@@ -212,10 +213,9 @@ def _work(agent: Agent) -> Work:
     if group is None:
         return Work()
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
-    writing = agent.rescue.writing
     return Work(
         answers=answers,
-        busy=writing.text if writing is not None else group.busy[0] if group.busy and (answers or waits) else "",
+        busy=agent.rescue.busy or (group.busy[0] if group.busy and (answers or waits) else ""),
         saves=group.saves,
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,

@@ -22,7 +22,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, round_facts, survivors
+from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, rescue, round_facts, survivors
 from rdzv.node.agent.facts import (
     CannotHost,
     CommandChecked,
@@ -185,7 +185,9 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
         earlier_term=earlier_term,
     )
     if agent.worker_lease is not None and desired_state.sent_at is not None:
-        lease = agent.worker_lease.renewed(desired_state.active_round_uid, desired_state.sent_at, desired_state.lease_s)
+        rescues = rescue.keeps_lease(agent, desired_state)
+        round_uid = agent.worker_lease.round_uid if rescues else desired_state.active_round_uid
+        lease = agent.worker_lease.renewed(round_uid, desired_state.sent_at, desired_state.lease_s)
         agent = replace(agent, worker_lease=lease)
     if isinstance(desired_state.status, Ended | Removed):
         if agent.leaving is not None:

@@ -92,8 +92,7 @@ class WorkerWatcher:
         states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
         readings = {rank: page.reading(sleeps=states.get(rank) == "D") for rank, page in pages.items()}
-        if (desired := self._agent().desired_state) is not None:  # a new daemon begins to count at 0
-            self._progress.hangs = max(self._progress.hangs, desired.work.hangs)
+        self._progress.hangs = self._agent().hangs
         self.idle = self._progress.update(readings, now)
         seat = group.assignment
         overdue = [rank for rank, it in self.idle.items() if it.is_overdue]
