@@ -10,7 +10,7 @@ from collections import Counter
 
 from immutables import Map
 
-from rendezvousd.common.model import Grow, JobUid, OnDaemonLoss, Outcome, RoundUid, WorkerGroupPhase
+from rendezvousd.common.model import Grow, JobUid, OnDaemonLoss, Outcome, RescueState, RoundUid, WorkerGroupPhase
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.command import was_run
@@ -61,6 +61,7 @@ class InvariantChecker(ReportRecords):
         if after.round is not None and (self.record is None or after.round.uid != self.record.uid):
             self._sealed(before, after, after.round, now)
         self._ended(before, after)
+        self._one_writer(before, after)
         self._standing(after, event, now)
         self.content = True
 
@@ -189,6 +190,8 @@ class InvariantChecker(ReportRecords):
         for uid, word in self.words.items():
             if word.worker_group is not None and word.worker_group.alive:
                 assert self._overstayed(before, uid, now), f"sealed over live workers on {uid}"
+                writes = word.work is not None and word.work.rescue.state is RescueState.WRITES
+                assert not writes or word.worker_group.round_uid != before.watermark.round_uid, f"{uid} writes"
         if last is not None:
             self._verdict_is_complete(before, last, now)
             self._members_first(before, last, round_, now)
@@ -330,6 +333,22 @@ class InvariantChecker(ReportRecords):
             assert self.record is not None
             assert self.record.done == self.record.members
 
+    def _one_writer(self, before: Job, after: Job) -> None:
+        """Check that a new writer has the greatest step, and that no other node writes."""
+        old, plan = before.work.rescue, after.work.rescue
+        if plan is None or not plan.writer or plan.outcome or plan == old:
+            return
+        rescues = {
+            uid: word.work.rescue
+            for uid, word in self.words.items()
+            if word.work and word.worker_group and word.worker_group.round_uid == plan.round_uid
+        }
+        named = rescues[NodeUid(plan.writer)]
+        if named.state is not RescueState.WRITES:
+            assert named.state is RescueState.HOLDS, "One writer: it holds no step"
+            assert all(it.state is not RescueState.WRITES for it in rescues.values()), "One writer: another node writes"
+            assert named.step == max(it.step for it in rescues.values()), "One writer: another node is further"
+
     def _standing(self, job: Job, event: Event, now: float) -> None:
         """Check the invariants that hold at every moment."""
         assert job.counts == _count(job)
@@ -449,13 +468,18 @@ def _count(job: Job) -> NodeCounts:
     ready = [n for n in nodes if n.offer_state is OfferState.READY]
     usable = [n for n in nodes if n.leaving is None and not n.overdue and n.cooling_until_at is None and not n.unfit]
     out = [n for n in nodes if n.leaving is None and n.cooling_until_at is not None]
+    busy = [n for n in nodes if n.offer_state is OfferState.BUSY and not n.overdue]
+    rescues = Counter(n.work.rescue.state for n in busy if n.work is not None)
     return NodeCounts(
         members=sum(map(seated, nodes)),
         members_ready=sum(map(seated, ready)),
         newcomers_ready=sum(not seated(n) and n in usable for n in ready),
         usable=len(usable),
         unready=sum(n.offer_state is OfferState.UNREADY for n in usable),
-        busy=sum(n.offer_state is OfferState.BUSY and not n.overdue for n in nodes),
+        busy=len(busy),
+        inherited=sum(n.inherited for n in busy),
+        armed=rescues[RescueState.ARMED],
+        rescuers=rescues[RescueState.HOLDS] + rescues[RescueState.WRITES],
         sitting_out=len(out),
         suspended=sum(n.sits_out is not SitOut.UNREACHABLE for n in out),
         seen=sum(n.outcome_seen for n in nodes),

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.model import Grow, RoundUid, WorkerGroupPhase
+from rendezvousd.common.model import Grow, RescueState, RoundUid, WorkerGroupPhase
 from rendezvousd.core.events import (
     CloseRequested,
     Event,
@@ -120,14 +120,19 @@ class ReportRecords:
         node = before.nodes.get(uid)
         if before.ending is not None or uid in self.drains or (node is not None and node.leaving is not None):
             return True
-        if before.running is None or node is None or not node.member or not grace_s:
+        if (before.running is None and not self._rescues()) or node is None or not node.member or not grace_s:
             return False
         self.drains[uid] = kind
         self._wants(before, kind, uid, grace_s, now)
         return True
 
+    def _rescues(self) -> bool:
+        """Return whether a node keeps its workers for a rescue."""
+        states = (RescueState.ARMED, RescueState.HOLDS, RescueState.WRITES)
+        return any(it.work is not None and it.work.rescue.state in states for it in self.words.values())
+
     def _wants(self, before: Job, kind: CauseKind, uid: NodeUid, grace_s: float, now: float) -> None:
-        if before.running is None:
+        if before.running is None and uid not in self.drains:
             return
         stop = self.stop or AgreedStop(kind, uid, now + grace_s)
         stop.until_at = min(stop.until_at, now + grace_s)
@@ -163,7 +168,7 @@ class ReportRecords:
         self._growth_is_polite(before, after)
         record, stop = self.record, self.stop
         runs = after.running is not None and record is not None and after.running.uid == record.uid
-        if runs or record is None or stop is None:
+        if runs or record is None or stop is None or (self._rescues() and now < stop.until_at):
             return
         if not record.causes and (after.ending is None or after.round.final):
             ended = record.members - record.out <= record.ended

@@ -15,6 +15,7 @@ In a quarter of the seeds, operators and schedulers drain nodes, and workers sav
 of some nodes or of all survive a round and go on in the next one.
 
 A fifth of the seeds from a million on may be jobs with node multiples, segments and GPUs that break (world/shapes.py).
+A seventh of those from two million on are jobs with --rescue (world/rescuers.py, world/one_writer.py).
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from tests.paths import ROOT
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
-from tests.sim.world.wide import SHAPED, SHAPED_FROM, plan
+from tests.sim.world.wide import RESCUED, RESCUED_FROM, SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED
 
 pytestmark = KILLS_PROCESSES
@@ -55,6 +56,12 @@ def test_no_invariant_is_broken_in_any_history(chunk: int) -> None:
 def test_no_invariant_is_broken_in_jobs_on_gpus() -> None:
     first = SHAPED_FROM + SHAPED * SEED
     failed = [report for seed in range(first, first + SHAPED * (SEEDS // 6), SHAPED) if (report := run(seed)).failure]
+    assert not failed, story(failed[0])
+
+
+def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
+    first = RESCUED_FROM + RESCUED * SEED
+    failed = [report for seed in range(first, first + RESCUED * SEEDS, RESCUED) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 

@@ -10,9 +10,9 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from immutables import Map
 
-from rdzv.node.agent.model import NodeReport, WorkerGroup
+from rdzv.node.agent.model import NodeReport, Work, WorkerGroup
 from rdzv.node.connection import convert as node
-from rendezvousd.common.model import Collective, Hang, RoundUid, WorkerEvidence
+from rendezvousd.common.model import Collective, Hang, Rescue, RescuePlan, RescueState, RoundUid, WorkerEvidence
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned
 from rendezvousd.core.settings import Limits
@@ -136,3 +136,26 @@ def test_what_a_worker_does_arrives_complete() -> None:
     assert {field.name for field, _ in message.workers[0].ListFields()} == {
         field.name for field in pb.WorkerEvidence.DESCRIPTOR.fields
     }
+
+
+@pytest.mark.parametrize("state", list(RescueState)[1:])
+def test_a_rescue_arrives_complete(state: RescueState) -> None:
+    sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8")
+    assert pb.Rescue.State.Name(state) == state.name
+    assert daemon._work(node._work_pb(Work(rescue=sent))).rescue == sent
+
+
+@pytest.mark.parametrize("state", [-1, 6, 2**31 - 1])
+def test_a_rescue_with_bad_values_is_made_harmless(state: int) -> None:
+    found = daemon._work(pb.Work(rescue=pb.Rescue(state=state, step=2**64 - 1, text="a\n\x1b[2J" * 10**5))).rescue
+    assert (found.state, found.step) == (RescueState.NONE, daemon.NUMBER_MAX)
+    assert found.text.isprintable()
+    assert len(found.text.encode()) < 2 * daemon.RESCUE_BYTES
+
+
+def test_the_plan_of_a_rescue_arrives_complete_and_an_old_daemon_has_none() -> None:
+    work = node._job_work(pb.JobWork(rescue=filled(pb.RescuePlan), can_rescue=True, hangs=2))
+    plan = RescuePlan(round_uid="the round_uid", writer="the writer_uid", outcome="the outcome", saved=True)
+    assert (work.rescue, work.can_rescue, work.hangs) == (plan, True, 2)
+    old = node._job_work(pb.JobWork())
+    assert (old.rescue, old.can_rescue, old.hangs) == (None, False, 0)

@@ -40,6 +40,7 @@ class AgreedStops:
         self._drained: dict[str, dict[str, float]] = {}  # by node: the daemons that know of it, and since when
         self._ended: set[str] = set()  # jobs
         self.requested: set[str] = set()  # nodes that an operator or a scheduler wants to drain
+        self._grace_ends: dict[str, float] = {}  # by node
         self.terminated: set[str] = set()  # nodes that got SIGTERM, which drains them during an agreed stop
 
     def _stop(self, round_uid: str) -> ObservedStop:
@@ -49,6 +50,14 @@ class AgreedStops:
         """A daemon has accepted the request to drain this node, by an operator or by the node itself."""
         scope = "" if self._checker.cluster.etcd is not None else daemon.name
         self._drained.setdefault(uid, {}).setdefault(scope, self._checker.world.now)
+        self._begin_grace(uid)
+
+    def _begin_grace(self, uid: str) -> None:
+        self._grace_ends.setdefault(uid, self._checker.world.now + self._checker.job.plan.wide.grace_s)
+
+    def is_past_grace(self, uid: str) -> bool:
+        """Return whether this node was drained, and its time is over or nearly so."""
+        return uid in self._grace_ends and self._checker.world.now > self._grace_ends[uid] - SLACK_S
 
     def was_drained(self, uids: set[str]) -> bool:
         """Return whether a daemon has accepted the request to drain one of these nodes."""
@@ -58,6 +67,7 @@ class AgreedStops:
         """A launcher knows that its host is about to be taken away. Its workers must end in time, also if no daemon
         answers."""
         plan, world = self._checker.job.plan, self._checker.world
+        self._begin_grace(node.uid)
         world.after(plan.wide.grace_s + GIVE_UP_S + plan.grace_s + SLACK_S, self._ended_in_time, node, node.process)
 
     def _ended_in_time(self, node: Any, process: Process) -> None:

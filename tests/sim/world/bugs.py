@@ -12,6 +12,7 @@ from typing import Any
 
 from rdzv.inprocess import newest
 from rdzv.node.agent import agreed_stop as node_agreed_stop
+from rdzv.node.agent import rescue as node_rescue
 from rdzv.node.agent import rules, state
 from rdzv.node.connection.driver import NodeDriver
 from rdzv.node.connection.session import Session
@@ -20,7 +21,18 @@ from rdzv.node.launcher.survivors import Survivors
 from rendezvousd.backends import etcd
 from rendezvousd.core import counts, lease_math, ranks, shape
 from rendezvousd.core.kv import Namespace
-from rendezvousd.core.rules import admit, agreed_stop, health, lost, node_loss, recover, report, root_cause, sealing
+from rendezvousd.core.rules import (
+    admit,
+    agreed_stop,
+    health,
+    lost,
+    node_loss,
+    recover,
+    report,
+    rescue,
+    root_cause,
+    sealing,
+)
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import Clock, NodeLease, NodeLeases
 from rendezvousd.leader.election import Election
@@ -176,6 +188,18 @@ BUGS: dict[str, Bug] = {
     ),
     "a drained node waits for a daemon for too long": _bug(
         4707, node_agreed_stop.given_up_at, "agent.drain_until + SLACK_S", "agent.drain_until + 100 * SLACK_S"
+    ),
+    # These need world/rescuers.py.
+    "the survivor that is behind writes": _bug(2_000_049, rescue._preference, " it.step,", " -it.step,"),
+    "each holder writes": _bug(2_000_042, node_rescue._wait, "plan.writer != agent.config.node_uid", "not plan.writer"),
+    "holders do not wait for the next leader": _bug(
+        2_000_084, node_rescue.due_at, "agent.config.join_timeout_s", "(60.0 if away is None else 0.0)"
+    ),
+    "a holder does not wait for the outcome": _bug(
+        2_000_042, node_rescue.before_stop, "if it.writing is not None and plan", "if plan"
+    ),
+    "a worker lease ends during the rescue": _bug(
+        2_003_941, node_rescue.keeps_lease, " and is_last and", " and False and"
     ),
     # These need world/shapes.py.
     "a round has any number of nodes": _bug(1_000_040, shape.seatable, "fit(job, able)", "able"),

@@ -14,6 +14,7 @@ from tests.sim.world.agreed_stops import AgreedStops
 from tests.sim.world.grpc_calls import SimStream
 from tests.sim.world.instances import Instances
 from tests.sim.world.machines import Process, World
+from tests.sim.world.one_writer import OneWriter
 from tests.sim.world.round_record import Facts, ObservedRound, Word
 from tests.sim.world.seats import FOLD_S, Seats
 from tests.sim.world.shapes import Shapes
@@ -47,6 +48,7 @@ class HistoryChecker:
         self.seats = Seats(self)
         self.shapes = Shapes(self)
         self.survival = Survival(self)
+        self.rescues = OneWriter(self)
         self.books: dict[str, ObservedRound] = {}
         self.durable: set[str] = set()
         self.words: dict[str, dict[str, Word]] = {}  # by daemon process and node
@@ -182,6 +184,7 @@ class HistoryChecker:
         self.books[uid] = ObservedRound(uid, now, self._round_before(daemon), facts, daemon)
         self.sealed += 1
         self.world.log(f"{name} seals {uid[:6]}")
+        self.rescues.sealed(uid)
         slack = SLACK_S + (0.0 if self.cluster.calm_backend() else 60.0)
         for node, fact in facts.items():
             attached = not fact.over_for_s and fact.silent_s < LEASE_S - SLACK_S and not self.instances.over(node)
@@ -284,11 +287,13 @@ class HistoryChecker:
             for worker in node.acting():
                 if worker.round_uid != desired_state.active_round_uid:
                     patience = self.job.plan.grace_s + CLEAR_S
-                    self.world.after(patience, self._cleared, node, node.process, worker)
+                    self.world.after(patience, self._cleared, node, node.process, worker, self.world.now)
 
-    def _cleared(self, node: Any, process: Process, worker: Worker) -> None:
-        """Check that no process of a stopped round outlives its grace."""
-        if worker.acts and node.process is process and not process.dead and not self.in_trouble(node.name, 60.0):
+    def _cleared(self, node: Any, process: Process, worker: Worker, since: float) -> None:
+        """Check that no process of a stopped round outlives its rescue and its grace."""
+        if worker.acts and self.rescues.keeps(worker, since):
+            self.world.after(LEASE_S, self._cleared, node, process, worker, since)
+        elif worker.acts and node.process is process and not process.dead and not self.in_trouble(node.name, 60.0):
             self.world.fail("Stop", f"{worker} acts, long after {node.uid} learned that its round is over")
 
     def _known(self, node: Any, desired_state: Any) -> None:

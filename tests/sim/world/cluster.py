@@ -12,7 +12,7 @@ from typing import Any
 
 import grpc
 
-from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, shapes, workers
+from tests.sim.world import daemons, hangs, hosting, inprocess, nodes, pages, rescuers, shapes, workers
 from tests.sim.world.daemons import PORT, SimDaemon
 from tests.sim.world.etcd import Etcd
 from tests.sim.world.faults import inject
@@ -206,7 +206,7 @@ def story(report: Report, lines: int = 60) -> str:
 def _patched(plan: Plan) -> Iterator[None]:
     """Replace the functions with which our code uses the machine, in this scope."""
     made = [*nodes.patches(), *daemons.patches(plan.wide), *hosting.patches(), *pages.patches()]
-    made += shapes.patches(plan)
+    made += [*shapes.patches(plan), *rescuers.patches(plan.wide)]
     made += [*hangs.patches(), *inprocess.patches(), *workers.patches(), (grpc.aio, "insecure_channel", _channel)]
     before = [(where, name, getattr(where, name)) for where, name, _ in made]
     for where, name, what in made:

@@ -17,6 +17,7 @@ from tests.sim.world.nodes import NodeMachine, current_node
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
+    from tests.sim.world.rescuers import Rescuer
     from tests.sim.world.training import Worker
 
 DELIVERY_S = (0.0001, 0.002)
@@ -32,7 +33,7 @@ class WorkerSocket:
     def __init__(self, node: NodeMachine) -> None:
         self.node = node
         self.link: SimLink | None = None
-        self.loop: RoundsLoop | None = None
+        self.loop: RoundsLoop | Rescuer | None = None  # the worker's end
         self._number = next(node.descriptors)
         self._arrives_at = 0.0
         node.sockets[self._number] = self
@@ -87,6 +88,8 @@ class SimLink:
         if self._is_open:
             self._is_open = False
             self._socket.to_worker(None)
+
+    finish = close  # messages that are on their way are lost
 
 
 class RoundsLoop:
@@ -179,12 +182,17 @@ def _socketpair() -> tuple[WorkerSocket, WorkerSocket]:
     return socket, socket
 
 
+def socket_patches(module: Any) -> list[tuple[Any, str, Any]]:
+    """Return the replacements for a module of the launcher that has sockets to workers."""
+    return [
+        (module, "Link", SimLink),
+        (module, "socket", SimpleNamespace(socketpair=_socketpair)),
+        (module, "os", SimpleNamespace(fstat=lambda number: SimpleNamespace(st_ino=number))),
+    ]
+
+
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.node.launcher import survivors
 
-    return [
-        (survivors, "Link", SimLink),
-        (survivors, "socket", SimpleNamespace(socketpair=_socketpair)),
-        (survivors, "os", SimpleNamespace(fstat=lambda number: SimpleNamespace(st_ino=number))),
-    ]
+    return socket_patches(survivors)

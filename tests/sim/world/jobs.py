@@ -42,6 +42,7 @@ class JobRun:
         self.training.on_meet = self.checker.worker_met
         self.training.on_leave = self._worker_left
         self.training.on_train = self.checker.survival.trains
+        self.training.on_stop = self.checker.rescues.stopped
         self.training.on_end = self._worker_ended
         self.training.on_call = self.checker.stops.called
         self.training.find_store = self._find_store
@@ -92,6 +93,7 @@ class JobRun:
             *((f"--segment-size={shape.segment}",) if shape and shape.segment else ()),
             *(("--on-daemon-loss=stop",) if plan.wide.stop else ()),
             *(("--recovery=inprocess",) if self._survives(name) else ()),
+            *(("--rescue",) if self._rescues(name) else ()),
             *(("--hang-timeout=1",) if plan.seed % 2 else ()),
             *(("--drain-signals=USR1", f"--drain-grace={plan.wide.grace_s:g}") if plan.wide.grace_s else ()),
         )
@@ -99,6 +101,9 @@ class JobRun:
     def _survives(self, name: str) -> bool:
         """Return whether the workers of this node can go on in the next round."""
         return random.Random(f"{self.plan.seed} {name} survives").random() < self.plan.wide.survive
+
+    def _rescues(self, name: str) -> bool:
+        return random.Random(f"{self.plan.seed} {name} rescues").random() < self.plan.wide.rescue
 
     def _label(self, name: str, kind: str) -> str:
         return f"{self.plan.names}0" if kind == "name" else name

@@ -63,6 +63,8 @@ class Wide:
     hosted: bool = False  # the launcher of the first node hosts the daemon
     survive: float = 0.0  # the share of nodes with --recovery=inprocess
     opaque: bool = False  # survivors fail at once, and with errors that no launcher recognises
+    rescue: float = 0.0  # the share of nodes with --rescue
+    old_daemon: bool = False  # it ignores what nodes report of a rescue
     shape: Shape | None = None
     story: str = ""  # the sequence that was added to the faults
 

@@ -30,6 +30,10 @@ class Survival:
         """A node has read a reply of a daemon."""
         self._answered_at[node.uid] = self._world.now
 
+    def silent_s(self, node: Any) -> float:
+        """Return how long this node has read no reply."""
+        return self._world.now - self._answered_at[node.uid]
+
     def assigned(self, uid: str, round_uid: str) -> None:
         """A node has received a seat."""
         self._seats[uid] = round_uid
@@ -55,7 +59,7 @@ class Survival:
         """Check now and then that a worker that waits ends with the lease of its node."""
         if not worker.alive or not worker.waits:
             return
-        silent_s = self._world.now - self._answered_at[worker.node.uid]
+        silent_s = self.silent_s(worker.node)
         if silent_s > self.lease_max_s:
             self._world.fail("Daemon loss", f"{worker} lives, and no daemon has answered for {silent_s:.1f} s")
         self._world.after(1.0, self._look, worker)

@@ -15,6 +15,8 @@ def state_text(state: Any) -> str:
         trouble = " store lost" * worker_group.store_lost + " unreachable" * worker_group.master_unreachable
         phase = pb.WorkerGroupPhase.Name(worker_group.phase).lower()
         parts.append(f"{phase} {worker_group.assignment.round_uid[:6]}, {worker_group.alive} alive{failures}{trouble}")
+    if state.work.rescue.state:
+        parts.append(f"rescue {pb.Rescue.State.Name(state.work.rescue.state).lower()} {state.work.rescue.step}")
     if state.HasField("offer"):
         parts.append(f"offers after {state.offer.after_round_uid[:6] or 'none'}")
     if state.HasField("leaving"):

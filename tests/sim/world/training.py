@@ -25,6 +25,7 @@ from tests.sim.world.machines import World
 if TYPE_CHECKING:
     from tests.sim.world.inprocess import RoundsLoop
     from tests.sim.world.pages import Caller
+    from tests.sim.world.rescuers import Rescuer
 
 MEET_S = 10.0  # the time in which the ranks find the store
 SUFFER_S = (0.3, 2.0)  # the time in which a rank fails after the loss of another one
@@ -60,6 +61,7 @@ class Worker:
     own_fault: bool = False  # it failed by itself, and its failure is not secondary
     hint: bool = False  # its failure looks secondary
     loop: RoundsLoop | None = None  # it can go on in the next round
+    rescuer: Rescuer | None = None  # it runs under --rescue
     left_s: float | None = None  # the work that is left, according to its own state; None: it has none
     before: Worker | None = None  # the same process in its last round
 
@@ -102,6 +104,7 @@ class Group:
     since: float | None = None  # it trains
     left_s: float = 0.0  # the work that was left then ...
     saved_s: float = 0.0  # ... and after its last checkpoint
+    made_s: float = 0.0  # the work that it had done when its training stopped
     trains: int = 0  # how often training began; events planned for an earlier time are void
     met: bool = False  # all of them, at some time
     hangs: Worker | None = None
@@ -120,6 +123,7 @@ class Training:
         self.on_meet: Callable[[Worker, str], None] = lambda worker, offer_id: None
         self.on_leave: Callable[[Worker], None] = lambda worker: None
         self.on_train: Callable[[Group], None] = lambda group: None
+        self.on_stop: Callable[[Worker], None] = lambda worker: None
         self.on_end: Callable[[Worker], None] = lambda worker: None
         self.on_call: Callable[[Worker, bool], None] = lambda worker, stops: None  # should_stop() has returned
         self.find_store: Callable[[Worker], str] = lambda worker: ""  # the offer whose store is there; empty: none
@@ -171,6 +175,9 @@ class Training:
         found = [(round(-it / STEP_S), worker.left_s is not None) for it, worker in zip(left_s, workers, strict=True)]
         group.left_s = group.saved_s = left_s[newest(found)]
         self.on_train(group)
+        for worker in workers:
+            if worker.rescuer is not None:
+                worker.rescuer.arm(group)
         if self._asks:
             self.world.after(STEP_S, self._step, group, group.trains)
         else:
@@ -188,8 +195,10 @@ class Training:
         for worker in list(group.ranks.values()):
             self._finish(worker, self._chance.uniform(0.0, 0.2))
 
-    def _finish(self, worker: Worker, after_s: float) -> None:
+    def _finish(self, worker: Worker, after_s: float, *, saves: bool = False) -> None:
         """The script of this worker ends."""
+        if worker.rescuer is not None:
+            worker.rescuer.finish(after_s, saves=saves)
         if worker.loop is not None:
             worker.loop.finish()
         self.world.after(after_s, self.end, worker)
@@ -198,13 +207,18 @@ class Training:
         """Keep the progress that a group has made: checkpoints, and the state of workers that may survive."""
         if group.since is None:
             return
-        made_s, group.since = self.world.now - group.since, None
+        made_s = group.made_s = self.world.now - group.since
+        group.since = None
         group.saved_s = max(0.0, group.left_s - made_s // save_every_s * save_every_s)
         self.left_s = min(self.left_s, group.saved_s)
         for worker in group.ranks.values():
             if worker.loop is not None:
                 behind_s = STEP_S if self._chance.random() < BEHIND else 0.0
                 worker.left_s = min(group.left_s, max(0.0, group.left_s - made_s) + behind_s)
+
+    def interrupt(self, group: Group) -> None:
+        """A worker holds its step for a rescue, so no worker gets further."""
+        self._keep(group)
 
     # --------------------------------------------------------------------------------------------------- its steps
 
@@ -220,7 +234,8 @@ class Training:
                 group.trains += 1
                 return
         for worker in living:
-            if worker not in group.in_step and self._chance.random() < PROMPT:
+            is_held = worker.rescuer is not None and worker.rescuer.is_asked
+            if worker not in group.in_step and not is_held and self._chance.random() < PROMPT:
                 self._ask(group, worker)
         self.world.after(STEP_S, self._step, group, trains)
 
@@ -234,7 +249,7 @@ class Training:
             return
         self._keep(group, save_every_s=0.001)
         group.stopped.add(worker)
-        self._finish(worker, self._chance.uniform(*SAVE_S))
+        self._finish(worker, self._chance.uniform(*SAVE_S), saves=True)
 
     # ---------------------------------------------------------------------------------------------------- the end
 
@@ -280,7 +295,7 @@ class Training:
         self.world.after(WORD_S if worker.loop is not None else 0.0, self._give_up, worker, how)
 
     def _give_up(self, worker: Worker, how: dict[str, bool]) -> None:
-        if worker.acts:
+        if worker.acts and (worker.rescuer is None or not worker.rescuer.survives()):
             self.end(worker, exit_code=1, **how)
 
     def fail(self, worker: Worker, exit_code: int, number: int) -> None:
@@ -312,6 +327,7 @@ class Training:
 
     def stop(self, worker: Worker, number: int, grace_s: float) -> None:
         """Send a worker the signal, and SIGKILL after the grace."""
+        self.on_stop(worker)
         worker.told_to_stop = True
         stubborn = self._chance.random() < self._stubborn
         if not stubborn:

@@ -21,6 +21,7 @@ POLITE = 4  # one seed in so many has agreed stops
 FULL = 0.15  # of the runs with etcd: it is out of space for a while
 # Lower seeds are left as they are, because they find the deliberate bugs.
 SHAPED_FROM, SHAPED = 10**6, 5  # one seed in so many is a job on GPUs
+RESCUED_FROM, RESCUED = 2 * 10**6, 7  # one seed in so many is a job with --rescue
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
@@ -36,8 +37,10 @@ def plan(seed: int, mode: Mode | None = None) -> Plan:
     several = found.size != "1"  # a daemon for one node waits for ever for a second one
     may_host = several and not found.members and found.wide.beside is None and not found.wide.story
     found = _hosted(found, chance) if may_host and chance.random() < HOSTED else found
-    found = _surviving(found, random.Random(f"survive {seed}"))
+    rescues = seed >= RESCUED_FROM and (seed - RESCUED_FROM) % RESCUED == 0
+    found = found if rescues else _surviving(found, random.Random(f"survive {seed}"))
     found = _polite(found, random.Random(f"polite {seed}")) if seed % POLITE == POLITE - 1 else found
+    found = _rescued(found, random.Random(f"rescue {seed}")) if rescues else found
     chance = random.Random(f"full {seed}")
     return _full(found, chance) if found.members and chance.random() < FULL else found
 
@@ -52,6 +55,27 @@ def _surviving(plan: Plan, chance: random.Random) -> Plan:
     faults = [Fault(_at(chance, 38, 1.0), kind, node, number=1) for kind, node in zip(kinds, who, strict=True)]
     plan = _with_faults(replace(plan, wide=replace(plan.wide, survive=chance.choice((1.0, 1.0, 0.5)))), faults)
     return _with_leases(plan) if chance.random() < 0.2 else plan
+
+
+def _rescued(plan: Plan, chance: random.Random) -> Plan:
+    """All nodes or some have --rescue. Rounds break more often, and other faults happen during their rescues."""
+    faults = list(plan.faults) if plan.wide.story or chance.random() < 0.4 else []
+    for _ in range(chance.choice((1, 2, 3))):
+        at = _at(chance, min(35, plan.work_s + 3), 3.0)
+        what = chance.choice(("fail", "fail", "kill", "hang", "restart"))
+        who = "operator" if what == "restart" else _node(plan, chance)
+        faults.append(Fault(at, what, who, number=int(what == "fail")))
+        at, for_s = at + chance.choice((0.3, 2.0, 5.0)) * chance.random(), chance.choice((0.2, 3.0, 9.0))
+        what = chance.choice(("", "", "kill", "leave", "cut", "pause", "daemon-kill", "daemon-kill", "daemon-end"))
+        daemon = f"d{chance.randrange(plan.daemons)}"
+        if plan.wide.grace_s and chance.random() < 0.5:
+            what = chance.choice(("drain", "warned"))
+        if what:
+            who = daemon if what.startswith("daemon-") else _node(plan, chance)
+            faults.append(Fault(at, what, who, daemon if what == "cut" else "", for_s))
+    wide = replace(plan.wide, rescue=chance.choice((1.0, 1.0, 1.0, 0.5)), old_daemon=chance.random() < 0.05)
+    plan = _with_faults(replace(plan, faults=(), max_restarts=chance.choice((0, 3, 10, 10)), wide=wide), faults)
+    return _with_leases(plan) if chance.random() < 0.15 else plan
 
 
 def _widened(plan: Plan, chance: random.Random) -> Plan:

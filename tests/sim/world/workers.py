@@ -16,6 +16,7 @@ from rdzv.node.processes import supervisor as processes
 from tests.sim.world.inprocess import RoundsLoop
 from tests.sim.world.nodes import NodeMachine, SimStoreServer, current_node, run_blocking
 from tests.sim.world.pages import Caller, SimPages
+from tests.sim.world.rescuers import Rescuer
 from tests.sim.world.training import Worker
 
 T = TypeVar("T")
@@ -65,7 +66,7 @@ class Supervisor:
         caller = Caller(node.pages.of_workers[local_rank].words)
         worker = Worker.of(command.env, node=node, local_rank=local_rank, on_end=self._ended, caller=caller)
         if command.pass_fds:
-            RoundsLoop(worker, node.sockets.pop(command.pass_fds[0]))
+            (Rescuer if node.options.rescue else RoundsLoop)(worker, node.sockets.pop(command.pass_fds[0]))
         return worker
 
     def _continue(self, survivors: Collection[int], round_uid: str) -> list[process_facts.WorkerExited]:
