@@ -150,7 +150,7 @@ def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, output, why)
     nodes = launch(jobs, kind, "ab", *words, "at=2", output=output)
     reach(jobs, 2)
     jobs.until(lambda: printed(nodes, f"--rescue cannot save this training: {why}"), "the line")
-    jobs.until(lambda: jobs.job().progress.step, "progress")
+    jobs.until(lambda: any(it.progress.step for it in jobs.job().nodes), "progress")
     jobs.order("go-2")
     assert [it.ends() for it in nodes] == [0, 0]
 

@@ -24,6 +24,7 @@ from rendezvousd.common.text import cut
 log = logging.getLogger("rdzv.rescue")
 
 TEXT_MAX = 8000  # bytes of a message
+FRAMES = 12  # of a victim's traceback, so that it fits a message
 UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued is named
 
 
@@ -127,7 +128,7 @@ def script_ends(error: BaseException | None) -> None:
         disarm(holder)
         return
     holder.arrive()
-    text = "".join(traceback.format_exception(error))
+    text = "".join(traceback.format_exception(error, limit=-FRAMES))
     with suppress(OSError, ValueError):
         sys.stderr.write(text)
         sys.stderr.flush()
