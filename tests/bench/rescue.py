@@ -46,11 +46,11 @@ def failure_cost(_repeat):
 
 
 class _Job:
-    """Follows the steps of a job by the lines that rank 0 prints, one for each step."""
+    """Follows the steps of a job by the lines that its first node prints, one for each step."""
 
     def __init__(self, scene, side):
         self._scene, self._side = scene, side
-        self._offsets, self._step = {}, 0
+        self._offset = self._step = 0
         side.prepare(scene)
         for index in range(2):
             side.node(scene, index, "2")
@@ -80,10 +80,11 @@ class _Job:
         self._wait(lambda: not any(map(_lives, workers)) or None)
         stopped_at, before = time.time(), self._printed()
         reached = self._step + before.count(STEP)
-        self._offsets = {it.pid: self._scene.log_of(it).stat().st_size for it in self._scene.launchers}
+        self._offset += len(before)
         self._wait(lambda: self._printed().count(STEP) or None)
         first_at = time.time()
-        rescued = re.findall(rb"has rescued step (\d+): .* in ([\d.]+) s", before + self._printed())
+        logs = b"".join(self._scene.log_of(it).read_bytes() for it in self._scene.launchers)
+        rescued = sorted(re.findall(rb"has rescued step (\d+): .* in ([\d.]+) s", logs), key=lambda it: int(it[0]))
         self._step, saving_s = (int(rescued[-1][0]) - 1, float(rescued[-1][1])) if rescued else (0, 0.0)
         self._wait(lambda: self._step + self._printed().count(STEP) >= reached or None, pause_s=0.2)
         print(f"    {self._side.name} had reached step {reached}, and repeated {reached - self._step}")
@@ -102,8 +103,7 @@ class _Job:
         return found
 
     def _printed(self):
-        logs = ((self._scene.log_of(it), self._offsets.get(it.pid, 0)) for it in self._scene.launchers)
-        return b"".join(log.read_bytes()[offset:] for log, offset in logs)
+        return self._scene.log_of(self._scene.launchers[0]).read_bytes()[self._offset :]
 
     def _wait(self, look, pause_s=0.0):
         def slowly():  # reading the logs must not take a core from the job
