@@ -47,6 +47,15 @@ def test_the_default_generators_keep_a_waiting_normal_variate():
     assert draw() == expected
 
 
+def test_each_draw_from_numpy_shows_in_the_next_reading():
+    numpy.random.seed(0)
+    for _ in range(4):  # every second variate is a waiting one, and leaves the generator as it is
+        states, expected = default_generators.read(), numpy.random.randn()
+        assert default_generators.differ(states, default_generators.read())
+        default_generators.put(states)
+        assert (default_generators.read(), numpy.random.randn()) == (states, expected)
+
+
 def test_the_scripts_own_names_see_what_is_put_back():
     values = {"seen": {1}, "last": deque([1]), "counts": numpy.ones(1), "options": SimpleNamespace(rate=1)}
     state = State(**values)

@@ -6,7 +6,8 @@ import ctypes
 import random
 import struct
 import sys
-from typing import TypeAlias
+from types import ModuleType
+from typing import Any, TypeAlias
 
 import torch
 
@@ -15,6 +16,9 @@ States: TypeAlias = dict[str, bytes]
 
 _PYTHON = struct.Struct("<625I?d")  # Mersenne Twister with its position, and the next normal variate if there is one
 _NUMPY = struct.Struct("<2496sI?d")
+_TWISTER = 2500  # bytes of the words and the position of numpy's generator
+
+_last_of_numpy: dict[bytes, bytes] = {}  # by these bytes
 
 
 def read() -> States:
@@ -22,12 +26,25 @@ def read() -> States:
     states = {"torch": _bytes(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
     if torch.cuda.is_initialized():
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
-    if (numpy := sys.modules.get("numpy.random")) is not None:
-        state = numpy.get_state(legacy=False)
-        if state["bit_generator"] == "MT19937":  # a script that has set another one can give it to the state
-            twister = state["state"]
-            states["numpy"] = _NUMPY.pack(twister["key"].tobytes(), twister["pos"], state["has_gauss"], state["gauss"])
+    if (numpy := sys.modules.get("numpy.random")) is not None and (state := _of_numpy(numpy)):
+        states["numpy"] = state
     return states
+
+
+def _of_numpy(numpy: ModuleType) -> bytes:
+    """Empty: the script has set another kind of generator, and can give that to the state."""
+    generator: Any = numpy.get_bit_generator() if hasattr(numpy, "get_bit_generator") else None
+    # get_state() takes 0.1 ms, and most steps draw nothing from numpy. A stored normal variate is not in these bytes.
+    raw = ctypes.string_at(generator.ctypes.state_address, _TWISTER) if type(generator) is numpy.MT19937 else b""
+    if raw in _last_of_numpy:
+        return _last_of_numpy[raw]
+    _last_of_numpy.clear()
+    if (state := numpy.get_state(legacy=False))["bit_generator"] != "MT19937":
+        return b""
+    packed = _NUMPY.pack(state["state"]["key"].tobytes(), state["state"]["pos"], state["has_gauss"], state["gauss"])
+    if raw and not state["has_gauss"]:
+        _last_of_numpy[raw] = packed
+    return packed
 
 
 def put(states: States) -> None:
@@ -41,6 +58,7 @@ def put(states: States) -> None:
     if "numpy" in states:
         import numpy
 
+        _last_of_numpy.clear()
         key, *rest = _NUMPY.unpack(states["numpy"])
         numpy.random.set_state(("MT19937", numpy.frombuffer(key, dtype=numpy.uint32), *rest))
 
