@@ -49,6 +49,7 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
     plan["noisy"] = not plan["loaders"] and chance.random() < 0.7  # loader processes draw new numbers in each round
     plan["resumes"] = plan["calls"] == 1 and chance.random() < 0.5
     plan["faults"] = sorted((_fault(chance, plan | fixed) for _ in range(4)), key=lambda it: (it["call"], it["step"]))
+    plan["stream"] = chance.random() < 0.2 and not plan["resumes"]  # Trainer's own checkpoints lose its position
     return plan | fixed
 
 
@@ -74,7 +75,7 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
     folder = jobs.directory / name
     folder.mkdir()
     (folder / "plans.json").write_text(json.dumps(plans))
-    names, nodes = (f"{name}-{number}" for number in count()), {}
+    names, nodes, left = (f"{name}-{number}" for number in count()), {}, {}
     shape = (f"--nnodes={plans[0]['nodes']}", f"--nproc-per-node={plans[0]['per_node']}")
     line = (
         f"--rdzv-endpoint={jobs.daemons[-1].endpoint}",
@@ -82,7 +83,7 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
         *shape,
         "--max-restarts=1000",
         "--start-method=zygote",
-        "--rdzv-conf=short_rounds_max=1000",
+        "--rdzv-conf=short_round=0.001",
         *options,
     )
 
@@ -104,9 +105,11 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
     def has_ended() -> bool:
         for order in folder.glob("order-*"):
             _, kind, node = order.name.split("-", 2)
-            nodes.pop(node).send(signal.SIGKILL if kind == "node" else signal.SIGUSR1)
+            if node in nodes:  # a drained one may make one more step, and meet the next fault
+                left[node] = nodes.pop(node)
+                start()
+            left[node].send(signal.SIGKILL if kind == "node" else signal.SIGUSR1)
             order.unlink()
-            start()
         return all(it.process.poll() is not None for it in nodes.values())
 
     for _ in range(plans[0]["nodes"]):

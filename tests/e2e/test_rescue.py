@@ -21,6 +21,9 @@ def test_seeded_faults_change_no_training(jobs):
     jobs.daemon()
     kinds = {2: "trainer", 7: "trainer", 3: "lightning", 6: "lightning", 4: "loop"}
     plans = [plan_of(seed, kind, (1, 2), loaders=0, persistent=False, compile=False) for seed, kind in kinds.items()]
+    plans[0] |= {"stream": True, "resumes": False}
+    plans[1] |= {"calls": 2, "best": True, "resumes": False, "stream": False}
+    plans[1]["faults"][-1] |= {"call": 1, "step": 7, "place": "end"}  # it has replaced a checkpoint of the first
     assert differences(jobs, plans) == []
 
 
@@ -98,7 +101,7 @@ def test_the_survivor_of_a_hang_is_rescued(jobs, kind):
 @pytest.mark.parametrize(("asks", "first"), [("newest", 8), ("from=checkpoint-5", 8), ("afresh", 1)])
 def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, asks, first):
     jobs.daemon()
-    nodes = launch(jobs, kind, "ab", "at=8", options=("--drain-grace=60",))
+    nodes = launch(jobs, kind, "ab", "at=8", "one-folder", options=("--drain-grace=60",))
     reach(jobs, 8)
     for node in nodes:
         node.send(signal.SIGTERM)
@@ -107,7 +110,7 @@ def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, 
     assert all(it.ends() for it in nodes)
     ((*_, last),) = steps(jobs)
     (jobs.directory / "steps").unlink()
-    later = launch(jobs, kind, "cd", asks, run_id="later")
+    later = launch(jobs, kind, "cd", asks, "one-folder", run_id="later")
     assert [it.ends() for it in later] == [0, 0]
     assert steps(jobs)[0][0] == (last if first > 1 else 1)
     assert printed(later, "starts afresh, so the rescue of step") is (first == 1)
@@ -141,17 +144,18 @@ def test_a_rescue_after_which_two_rounds_fail_is_dropped(jobs):
     ("kind", "words", "output", "why"),
     [
         ("lightning", ["manual"], "out", "its optimisation is manual"),
+        ("lightning", ["gathers"], "out", "a hook of its checkpoints has a collective"),
         ("trainer", ["no-skip"], "out", "with ignore_data_skip"),
         ("trainer", [], "out-{node}", "its output folder is not one that all nodes share"),
     ],
 )
 def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, output, why):
     jobs.daemon()
-    nodes = launch(jobs, kind, "ab", *words, "at=2", output=output)
-    reach(jobs, 2)
+    nodes = launch(jobs, kind, "ab", *words, "at=4", output=output)
+    reach(jobs, 4)
     jobs.until(lambda: printed(nodes, f"--rescue cannot save this training: {why}"), "the line")
     jobs.until(lambda: any(it.progress.step for it in jobs.job().nodes), "progress")
-    jobs.order("go-2")
+    jobs.order("go-4")
     assert [it.ends() for it in nodes] == [0, 0]
 
 
@@ -172,6 +176,7 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
     result = importlib.import_module("pytorch_lightning.trainer.connectors.logger_connector.result")
     logged = result._ResultMetric(result._Metadata("hook", "name"), is_tensor=True)
     parts = {"saver": trainer.checkpoint_callback, "average": lightning.callbacks.WeightAveraging(), "logged": logged}
+    parts["closure"] = importlib.import_module("pytorch_lightning.loops.optimization.automatic").Closure(id)
     assert missing_name(parts, for_lightning.PRIVATE_PARTS) == ""
 
     arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, max_steps=1, save_strategy="no", report_to=[])

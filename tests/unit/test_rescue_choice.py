@@ -52,3 +52,10 @@ def test_a_later_job_that_asks_for_the_newest_gets_the_rescue(asked):
 
 def test_a_rescue_is_void_once_another_job_has_written_a_checkpoint():
     assert choose(replace(NEWEST, written_ns=600), [EARLIER]) is None
+
+
+def test_the_newest_of_another_experiment_is_not_this_rescue():
+    first = replace(EARLIER, place="version_0")
+    assert choose(Asked(is_newest=True, place="version_0"), [first]) == first
+    assert choose(second := Asked(is_newest=True, place="version_1"), [first]) is None
+    assert unused(second, [first]) == first

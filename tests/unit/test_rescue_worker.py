@@ -5,6 +5,7 @@ import random
 import shutil
 import socket
 import threading
+import time
 from collections import namedtuple
 from pathlib import Path
 
@@ -15,10 +16,9 @@ import rdzv
 from rdzv.bare.hooks import RESCUE_SOCKET
 from rdzv.bare.wire import Channel
 from rdzv.rescue import link, loop, replica, resuming, writing
-from rdzv.rescue.attributes import Attributes
 from rdzv.rescue.exchange import Exchange
 from rdzv.rescue.folder import Folder, Refused
-from rdzv.rescue.tensors import SMALL, ModuleTensors
+from rdzv.rescue.tensors import SMALL
 
 
 class Worker:
@@ -165,6 +165,50 @@ def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
     assert "repeating the steps is quicker" in worker.ask("hold")[2]
 
 
+def test_a_link_is_replaced_and_not_the_checkpoint_that_it_names(worker):
+    (older := worker.path.with_name("ckpt-1.pt")).write_bytes(b"earlier")
+    worker.path.symlink_to(older.name)
+    worker.train(2)
+    worker.ask("write")
+    assert (older.read_bytes(), torch.load(worker.path)["step"]) == (b"earlier", 2)
+    Folder(worker.path.parent / ".rescue/ckpt.pt").drop()
+    assert worker.path.readlink() == Path(older.name)
+
+
+@pytest.mark.parametrize(("size", "word"), [(None, "holds nothing"), (100, "holds")])
+def test_a_file_that_the_script_has_saved_since_stays_unless_it_is_torn(worker, size, word):
+    worker.train(2)
+    torch.save({"step": 2}, worker.path)
+    worker.path.write_bytes(worker.path.read_bytes()[:size])
+    os.utime(worker.path, (0, time.time() + 1))
+    assert worker.ask("hold")[0] == word
+
+
+@pytest.mark.parametrize("is_last_an_update", [True, False])
+def test_buffers_that_change_between_two_optimizers_are_those_of_the_point(worker, is_last_an_update):
+    second = torch.optim.SGD(worker.model.parameters(), lr=0.1)
+    for step in range(3):
+        worker.forward()
+        worker.optimizer.step()
+        worker.forward()
+        if is_last_an_update:
+            second.step()
+        rdzv.rescue_point(worker.path, model=worker.model, first=worker.optimizer, second=second, step=step + 1)
+    wanted = {name: it.clone() for name, it in worker.model.state_dict().items()}
+    worker.forward()
+    assert worker.ask("write")[0] == "saved"
+    torch.testing.assert_close(dict(torch.load(worker.path)["model"]), wanted, rtol=0, atol=0)
+
+
+@pytest.mark.filterwarnings("ignore:Sparse")
+@pytest.mark.parametrize("make", [torch.Tensor.to_sparse, torch.Tensor.to_sparse_csr])
+def test_a_sparse_buffer_is_saved(worker, make):
+    worker.model.register_buffer("graph", make(torch.eye(3)))
+    worker.train(4)
+    assert worker.ask("write")[0] == "saved"
+    assert torch.load(worker.path)["model"]["graph"].to_dense().equal(torch.eye(3))
+
+
 def test_a_dropped_rescue_gives_the_earlier_checkpoint_back(worker):
     worker.path.write_bytes(b"earlier")
     worker.train(2)
@@ -253,32 +297,3 @@ def test_a_state_that_the_next_round_could_not_read_is_refused():
 
 def test_large_sums_are_finite():
     assert writing._is_finite(torch.full((9,), 6e4, dtype=torch.float16))
-
-
-class Helper:
-    def __init__(self):
-        self.shadow, self.updates = {"weight": torch.zeros(3)}, 0
-
-
-class Callback:
-    def __init__(self):
-        self.helper, self.best, self.rank, self.is_open, self.file, self.history = Helper(), None, 0, False, None, []
-
-
-def test_attributes_that_have_changed_are_carried_or_named():
-    model, old, new = (
-        ModuleTensors(torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(1, 1))),
-        Callback(),
-        Callback(),
-    )
-    new.rank = 1
-    before, after = Attributes(model, [("callback", old)]), Attributes(model, [("callback", new)])
-    old.helper.shadow["weight"] += 1
-    old.helper.updates, old.best, old.is_open, old.file = 7, 0.5, True, threading.Lock()
-    old.history.append(0.5)
-    model.module[0].p = 0.1
-    changed, model.module[0].p = before.changed(), 0.5
-    assert after.put(before.small() | before.tensors()) == set()
-    assert (new.helper.updates, new.best, new.helper.shadow["weight"].tolist()) == (7, 0.5, [1, 1, 1])
-    assert (new.rank, new.is_open) == (1, False), "these belong to the process"
-    assert after.differing(changed) == {"callback.history", "model.0.p"}

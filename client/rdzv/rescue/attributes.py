@@ -1,7 +1,7 @@
 """The state that a script's callbacks, module and trainer keep in attributes, such as a counter or an average.
 
-No checkpoint of a framework has it, but the training depends on it. A rescue carries numbers, strings, flags, tensors
-and modules, also those one object further down. It names what else has changed, as far as that can be seen.
+No checkpoint of a framework has it, but the training depends on it. A rescue carries tensors, modules and what
+rdzv.rescue.values reads, also one object further down. It names what else has changed, as far as that can be seen.
 """
 
 from __future__ import annotations
@@ -9,18 +9,21 @@ from __future__ import annotations
 import copy
 import functools
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.rescue.tensors import PLAIN, SMALL, ModuleTensors, leaves, snapshot
+from rdzv.rescue import values
+from rdzv.rescue.tensors import ModuleTensors, fingerprint, is_small, leaves
 
 # What these packages keep in attributes belongs to the process, or is saved by other means.
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "rdzv"}
-_CONTAINERS = (list, dict, set)
+_CONTAINERS = (list, dict, set, deque)
 _ABSENT = object()
 T = TypeVar("T")
 
@@ -35,22 +38,27 @@ class Attributes:
             while name in self._holders:
                 name += "'"
             self._holders[name] = holder
+        self._left_out = {  # a framework's own attributes, apart from modules such as an average
+            name: _stock_names(type(holder)) - {key for key, it in vars(holder).items() if isinstance(it, Module)}
+            for name, holder in self._holders.items()
+        }
         self._of_model = set(map(id, model.parameters.values()))
         self._modules: dict[int, ModuleTensors | None] = {}  # by id; None: it wraps the model, or is a part of it
-        self._first = {name: snapshot(it) if _is_small(it) else it for name, it in self._items()}
+        self._objects = dict(self._items())
+        self._first = {name: _read(it) for name, it in self._objects.items()}
         self._first_uncarried = self._uncarried()
 
     def small(self) -> dict[str, Any]:
-        """Return the numbers, strings, flags and small tensors that may have changed."""
+        """Return the small tensors, and the small values that have changed."""
         found, made = {}, set()
         for name, value in self._items():
-            first = self._first.get(name, _ABSENT)
-            if isinstance(value, Tensor) and _is_small(value) and id(value) not in self._of_model:
-                found[name] = value
-            elif _is_small(value):
-                if not (type(first) is type(value) and first == value):
-                    found[name] = snapshot(value)
-            elif value is not first and not isinstance(value, (*_CONTAINERS, Tensor, Module)):
+            if isinstance(value, Tensor):
+                if _is_small(value):
+                    found[name] = value
+            elif (now := _read(value)) is not _ABSENT:
+                if not (type(first := self._first.get(name, _ABSENT)) is type(now) and first == now):
+                    found[name] = now
+            elif value is not self._objects.get(name) and not isinstance(value, (*_CONTAINERS, Module)):
                 made.add(name.rpartition(".")[0])
         # A flag beside a new file or connection probably says that this exists, and the next process must make its own.
         return {name: it for name, it in found.items() if type(it) is not bool or name.rpartition(".")[0] not in made}
@@ -81,19 +89,34 @@ class Attributes:
         prefixes = tuple(f"{name}." for name, it in self._holders.items() if it is holder)
         return any(name.startswith(prefixes) for name in (*self.modules(), *self.tensors()))
 
-    def put(self, saved: Mapping[str, Any]) -> set[str]:
-        """Set attributes to results of `small` or `tensors`. Return the names whose objects do not exist yet."""
-        places = dict(self._places())
+    def put_small(self, saved: Mapping[str, Any]) -> set[str]:
+        """Set attributes to a result of `small`, and the others to their first values, which the blank step may have
+        changed. Return the names of those that could not be set."""
+        first = {name: it for name in self.small() if (it := self._first.get(name, _ABSENT)) is not _ABSENT}
+        return self._put(first | dict(saved), lambda it: isinstance(it, Tensor))
+
+    def put_tensors(self, saved: Mapping[str, Any]) -> set[str]:
+        """The same for a result of `tensors`."""
+        return self._put(saved, lambda _: True)
+
+    def _put(self, saved: Mapping[str, Any], has_tensors: Callable[[Any], bool]) -> set[str]:
+        places, lost = {name: place for name, place, _ in self._places()}, set(saved)
         device = next(iter(self._model.parameters.values())).device
         for name, value in saved.items():
             holder, _, key = name.rpartition(".")
-            if holder in places:
-                places[holder][key] = _filled(places[holder].get(key), value, device)
-        return {name for name in saved if name.rpartition(".")[0] not in places}
+            if (place := places.get(holder)) is not None:
+                with suppress(values.Unfit):
+                    present = place.get(key)
+                    place[key] = _filled(present, value, device) if has_tensors(value) else values.fill(present, value)
+                    lost.remove(name)
+        return lost
 
     def changed(self) -> dict[str, Any]:
-        """Return what has changed and is not carried: lengths of containers, and settings of the model's parts."""
-        return {name: it for name, it in self._uncarried().items() if self._first_uncarried.get(name, it) != it}
+        """Return what has changed and is not carried: lengths of containers, settings of the model's parts, and
+        buffers that no checkpoint has."""
+        carried = {name for name, it in self._items() if _read(it) is not _ABSENT}
+        now = {name: it for name, it in self._uncarried().items() if name not in carried}
+        return {name: it for name, it in now.items() if self._first_uncarried.get(name, it) != it}
 
     def differing(self, changed: Mapping[str, Any]) -> set[str]:
         """Return the names in a result of `changed` that have another value in this process."""
@@ -106,26 +129,19 @@ class Attributes:
         for prefix, part in list(self._model.module.named_modules())[1:]:
             settings = [(key, it) for key, it in list(vars(part).items()) if key[0] != "_" and key != "training"]
             found |= {f"model.{prefix}.{key}": it for key, it in settings if type(it) in (bool, int, float, str)}
-        return found
+        return found | {f"model.{name}": fingerprint(it) for name, it in self._model.transient_buffers().items()}
 
-    def _places(self) -> Iterator[tuple[str, dict[str, Any]]]:
+    def _places(self) -> Iterator[tuple[str, dict[str, Any], list[str]]]:
+        """Yield the name of each followed object, its attributes, and the keys of those that are followed."""
         for name, holder in self._holders.items():
-            yield name, vars(holder)
-            stock = _stock_names(type(holder))
-            for key, value in list(vars(holder).items()):
-                if (
-                    key not in stock
-                    and _is_helper(type(value))
-                    and all(value is not it for it in self._holders.values())
-                ):
-                    yield f"{name}.{key}", vars(value)
+            place, left_out = vars(holder), self._left_out[name]
+            yield name, place, (keys := sorted(place.keys() - left_out))
+            for key in keys:
+                if _is_helper(type(value := place.get(key))) and all(value is not it for it in self._holders.values()):
+                    yield f"{name}.{key}", vars(value), list(vars(value))
 
-    def _items(self) -> Iterator[tuple[str, Any]]:
-        for name, place in self._places():
-            stock = _stock_names(type(self._holders.get(name)))
-            for key, value in list(place.items()):
-                if key not in stock or isinstance(value, Module):
-                    yield f"{name}.{key}", value
+    def _items(self) -> list[tuple[str, Any]]:
+        return [(f"{name}.{key}", place.get(key)) for name, place, keys in self._places() for key in keys]
 
 
 def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
@@ -156,9 +172,14 @@ def _is_helper(kind: type) -> bool:
 
 
 def _is_small(value: Any) -> bool:
-    if isinstance(value, Tensor):
-        return value.numel() <= SMALL and not isinstance(value, torch.nn.Parameter)
-    return type(value) in PLAIN or (type(value).__module__ == "numpy" and getattr(value, "ndim", 1) == 0)
+    return isinstance(value, Tensor) and is_small(value) and not isinstance(value, torch.nn.Parameter)
+
+
+def _read(value: Any) -> Any:
+    try:
+        return values.read(value)
+    except values.Unfit:
+        return _ABSENT
 
 
 def _first_tensor(value: Any) -> Tensor | None:
@@ -173,7 +194,8 @@ def _filled(present: Any, saved: Any, device: torch.device) -> Any:
     """Return the saved value. Tensors that exist are filled in place, because others may refer to them."""
     if isinstance(saved, Tensor):
         is_there = isinstance(present, Tensor)
-        if is_there and (present.shape, present.dtype) == (saved.shape, saved.dtype) and not present.is_inference():
+        fits = is_there and (present.shape, present.dtype, present.layout) == (saved.shape, saved.dtype, torch.strided)
+        if fits and saved.layout == torch.strided and not present.is_inference():
             with torch.no_grad():
                 return present.copy_(saved) if present.is_leaf else saved.to(present.device, copy=True)
         return saved.detach().to(present.device if is_there else device, copy=True)

@@ -15,6 +15,7 @@ class Asked:
     written_ns: int = 0
     is_newest: bool = False  # it has asked for the newest one of the folder
     is_origin: bool = False  # this training began with the same request, earlier in this job
+    place: str = ""  # the folder of which it has asked for the newest one; empty: the training has only one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,6 +28,7 @@ class Saved:
     is_rescue: bool
     is_of_this_job: bool
     is_final: bool = False  # the training has ended there
+    place: str = ""  # the folder of this training's checkpoints
 
 
 def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
@@ -43,7 +45,8 @@ def unused(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
 
 def _is_wanted(asked: Asked, it: Saved) -> bool:
     """Within a job, a script that repeats its first request has not decided anything: it has no code to resume."""
-    return asked.is_newest or (it.is_of_this_job and (asked.path is None or asked.is_origin))
+    is_newest = asked.is_newest and asked.place in ("", it.place)
+    return is_newest or (it.is_of_this_job and (asked.path is None or asked.is_origin))
 
 
 def _is_newer(it: Saved, asked: Asked) -> bool:

@@ -44,6 +44,7 @@ class Table:
 
     def __init__(self, data: memoryview, width: int) -> None:
         self._data, self._starts = data, range(0, len(data), width)
+        self.rank = rank()  # of this process; a script may destroy its group before the rescue
         self.headers = [_HEADER.unpack_from(data, start) for start in self._starts]
 
     def row(self, of_rank: int) -> Any:
@@ -113,10 +114,13 @@ class Exchange:
         mine = bytearray((header + data)[: self._width].ljust(self._width, b"\0"))
         if size() == 1:
             return Table(memoryview(mine), self._width)
-        is_on_gpu = torch.cuda.is_initialized() and dist.get_backend() != "gloo"
-        sent = torch.frombuffer(mine, dtype=torch.uint8).to("cuda" if is_on_gpu else "cpu")
-        received = sent.new_empty(size() * self._width)
-        dist.all_gather(list(received.split(self._width)), sent)
+        if torch.cuda.is_initialized() and dist.get_backend() != "gloo":
+            sent = torch.frombuffer(mine, dtype=torch.uint8).to("cuda")
+            received = sent.new_empty(size() * self._width)
+            dist.all_gather(list(received.split(self._width)), sent)
+        else:  # gloo's all_gather goes round a ring, and takes twice as long
+            sent = torch.frombuffer(mine * size(), dtype=torch.uint8)
+            dist.all_to_all_single(received := torch.empty_like(sent), sent)
         self.confirm()
         received = received.cpu()
         table = Table(memoryview(ctypes.string_at(received.data_ptr(), received.nbytes)), self._width)

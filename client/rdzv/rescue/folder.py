@@ -2,6 +2,7 @@
 
 NAME.pt       a trainer's rescue. That of a hand-written loop is the script's own file
 NAME.ckpt     Lightning's own checkpoint of a drain, if the training cannot be rescued
+NAME.end      the best model, which Transformers has loaded at the end of the training
 NAME.json     which round trains, what the training began with, and its last regular checkpoint
 NAME.wrote    which file the last rescue is
 NAME.before   the script's file that this rescue has replaced
@@ -27,7 +28,7 @@ from rdzv.publishing import flush
 HIDDEN = ".rescue"
 VERSION = 1  # of all files here
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
-_ENDINGS = (".pt", ".ckpt", ".json", ".wrote", ".before", ".dropped")
+_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped")
 
 
 class Refused(Exception):
@@ -81,7 +82,7 @@ class Folder:
                 target.rename(before)  # no rename replaces a folder; see `repair`
             elif target.parent != self.stem.parent:
                 with suppress(OSError):  # it does not exist, or the file system has no links
-                    os.link(target, before)
+                    os.link(target, before, follow_symlinks=False)
             temporary.replace(target)
             flush(target.parent)
         finally:
@@ -91,7 +92,7 @@ class Folder:
     def repair(self) -> None:
         """Put a folder back that a writer had moved away when it was killed."""
         path, before = self.read(".wrote").get("path"), self.file(".before")
-        if path and before.is_dir() and not os.path.lexists(path):
+        if path and (before.is_dir() or before.is_symlink()) and not os.path.lexists(path):
             with suppress(FileNotFoundError):  # another node was quicker
                 before.rename(path)
 

@@ -20,6 +20,7 @@ from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.rescue import link
 from rdzv.rescue.tensors import snapshot
 from rdzv.rescue.training import Training, missing_name, replaced, start_workers
+from rdzv.rescue.writing import WithoutCollectives
 from rdzv.stopping import leave
 
 TESTED_MAJOR = 2
@@ -38,17 +39,18 @@ PRIVATE = (
     "call._call_callback_hooks",
     "call._call_lightning_module_hook",
 )
-PRIVATE_OF_SAVER = ("_last_checkpoint_saved", "_defer_save_until_validation")  # its state_dict() lacks them
-# Of a ModelCheckpoint, of WeightAveraging, and of a logged value. Only a test looks for these.
+# The state_dict() of a ModelCheckpoint lacks these.
+PRIVATE_OF_SAVER = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
+# Of a ModelCheckpoint, of WeightAveraging, of a logged value and of a step's closure. Only a test looks for these.
 PRIVATE_PARTS = (
     *(f"saver.{name}" for name in PRIVATE_OF_SAVER),
-    "saver._last_global_step_saved",
     "average._swap_models",
     "logged._forward_cache",
     "logged._computed",
     "logged._defaults",
+    "closure._result",
 )
-ADVICE = 'ckpt_path="last" would use it'
+ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
 MTIME_S = 0.02  # the clock of a file system is this coarse
 _UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
 _folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # by trainer
@@ -136,15 +138,17 @@ class Follower:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.training = Training(_folder_of(trainer), model)
+        self.training = Training(_folder_of(trainer), model, getattr(trainer.logger, "name", None))
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
         self._without_folder = [it for it in self._savers() if it.dirpath is None]
         self._position: dict[str, Any] = {}  # of the loop, before the present step
-        self._repeats_since: float | None = None  # in the blank step and what follows it: when the original was made
+        self._void = (0.0, 0.0)  # files between these times were written after the rescued step, by earlier rounds
+        self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._has_validated = False
+        self._began_at = time.time()
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
         self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
 
@@ -192,9 +196,8 @@ class Follower:
             "position": self._position,
             "batch": self._callback.state_dict(),
             "callbacks": {it.state_key: state for it in self._declaring() if (state := it.state_dict())},
-            "savers": [
-                {name: getattr(it, name) for name in PRIVATE_OF_SAVER if hasattr(it, name)} for it in self._savers()
-            ],
+            "savers": self._read_savers(),
+            "outputs": {name: it for name, it in self._outputs().items() if _is_number(it)},
             "logged": logged,
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
@@ -204,11 +207,22 @@ class Follower:
         trainer, device = self._trainer, self._trainer.strategy.root_device
         for callback in self._declaring():
             if (state := own["callbacks"].get(callback.state_key)) is not None:
-                if callback in self._without_folder:
-                    callback.dirpath = state["dirpath"]
                 callback.load_state_dict(state)
-        for saver, values in zip(self._savers(), own["savers"], strict=False):
-            vars(saver).update(values)
+        saved = self.training.saved
+        assert saved is not None
+        # The checkpoints of a training that has ended are written, and a later one may have removed them.
+        savers = saved["more"]["savers"] if saved["is_final"] else own["savers"]
+        for saver, (state, private) in zip(self._savers(), savers, strict=False):
+            if saver in self._without_folder:
+                saver.dirpath = state["dirpath"]
+            saver.load_state_dict(state)
+            vars(saver).update(private)
+        self._note_place()
+        for name, it in self._outputs().items():  # hooks may keep an average of the loss
+            if _is_number(it) and name in own["outputs"]:
+                result, then = self._closure._result, own["outputs"][name]
+                then = then.to(it.device, copy=True) if isinstance(then, Tensor) and isinstance(it, Tensor) else then
+                (vars(result) if name == "loss" else result.extra)[name] = then
         results, metrics = self._epoch._results, dict(self._metrics)
         pairs = [(results.get(key), it) for key, it in own["logged"].items()]
         for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own["metrics"].items())):
@@ -223,16 +237,18 @@ class Follower:
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
     def read_more(self, _: Any) -> dict[str, Any]:
-        """Return what the script's hooks add to a checkpoint."""
-        checkpoint = self._skeleton()
-        stock = set(checkpoint)
-        for hook in self._hooks("on_save_checkpoint"):
-            hook(checkpoint)
-        return {name: it for name, it in checkpoint.items() if name not in stock}
+        added = {}
+        if hooks := list(self._hooks("on_save_checkpoint")):
+            stock = set(checkpoint := self._skeleton())
+            with WithoutCollectives():
+                for hook in hooks:
+                    hook(checkpoint)
+            added = {name: it for name, it in checkpoint.items() if name not in stock}
+        return {"added": added, "savers": self._read_savers()}
 
     def put_more(self, more: dict[str, Any]) -> None:
-        for hook in self._hooks("on_load_checkpoint") if more else ():
-            hook(self._skeleton() | more)
+        for hook in self._hooks("on_load_checkpoint") if more["added"] else ():
+            hook(self._skeleton() | more["added"])
 
     def stateful(self) -> Sequence[Any]:
         return [*(it.scheduler for it in self._trainer.lr_scheduler_configs), self._trainer.precision_plugin]
@@ -243,9 +259,24 @@ class Follower:
     def _savers(self) -> list[Any]:
         return [it for it in self._trainer.callbacks if hasattr(it, "_last_global_step_saved")]
 
+    def _note_place(self) -> None:
+        """Experiments with one root folder differ in their `version_N`."""
+        self.training.place = str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or "")
+
+    def _read_savers(self) -> list[tuple[dict[str, Any], dict[str, Any]]]:
+        return [
+            (it.state_dict(), {name: getattr(it, name) for name in PRIVATE_OF_SAVER if hasattr(it, name)})
+            for it in self._savers()
+        ]
+
+    def _outputs(self) -> dict[str, Any]:
+        """Return what `training_step` has returned for the present update."""
+        result = getattr(self._closure, "_result", None)
+        return {} if result is None else dict(result.asdict())
+
     def _declaring(self) -> list[Any]:
         """Return the callbacks whose `state_dict` is read in each step. The others have their tensors in attributes."""
-        callbacks = (it for it in self._trainer.callbacks if it is not self._callback)
+        callbacks = (it for it in self._trainer.callbacks if it is not self._callback and it not in self._savers())
         return [it for it in callbacks if not (_is_own(it.state_dict) and self.training.has_large_state(it))]
 
     def _hooks(self, name: str) -> Iterator[Callable[[dict[str, Any]], None]]:
@@ -271,12 +302,13 @@ class Follower:
     def _restore(self, stock: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
         """Lightning reads its checkpoint here. The process group exists by now."""
         trainer, training, asked = self._trainer, self.training, None if path is None else os.fspath(path)
+        self._note_place()
         chosen = training.choose(asked, asks_newest=self._asks_newest, advice=ADVICE)
         if chosen != asked and chosen is not None and not chosen.startswith(str(training.folder.stem)):
             for saver in self._without_folder:  # or it would forget its best models
                 saver.dirpath = os.path.dirname(chosen)
+        self._note_place()
         stock(chosen, *more, **named)
-        self._callback.numbers_steps = not training.has_ended_before
         if self._leaves and training.is_shared:
             self._callback.checkpoint = str(training.folder.file(".ckpt"))
             self._stack.callback(setattr, self._callback, "checkpoint", None)
@@ -296,7 +328,7 @@ class Follower:
         self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
         if saved is None:
             return
-        self._repeats_since = saved["made_at"]
+        self._void = (saved["made_at"] - MTIME_S, self._began_at)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         validation = self._epoch.val_loop._combined_loader
@@ -314,14 +346,16 @@ class Follower:
             self._begin()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             self.training.begin_step(None)
-            self._repeats_since = self._repeats_since if self.training.is_blank else None
+            self._callback.numbers_steps = not self.training.has_ended_before
             if self.training.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
                 self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
         stock(*more)
 
-    def _update(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        result = stock(*more, **named)  # it runs the forward and the backward pass too
+    def _update(self, stock: Callable[..., Any], optimizer: Any, closure: Any, *more: Any, **named: Any) -> Any:
+        self._closure = closure
+        result = stock(optimizer, closure, *more, **named)  # it runs the forward and the backward pass too
+        self._closure = None
         self.training.end_update(self._trainer.global_step + 1)
         return result
 
@@ -348,12 +382,12 @@ class Follower:
         """A checkpoint that is written again must replace the first one, and not get the name `-v1`."""
         if not stock(filepath, trainer):
             return False
-        if self._repeats_since is None or filepath in saver.best_k_models:
+        if not self._void[1] or filepath in saver.best_k_models:
             return True
-        is_older = True
+        is_void = False
         with suppress(OSError):
-            is_older = os.stat(filepath).st_mtime < self._repeats_since - MTIME_S
-        return bool(trainer.strategy.broadcast(is_older))
+            is_void = self._void[0] <= os.stat(filepath).st_mtime < self._void[1]
+        return not trainer.strategy.broadcast(is_void)
 
     def _note_sigterm(self, *_: Any) -> None:
         """Lightning would broadcast from its handler. That meets another collective of the peers, and aborts them."""
@@ -370,6 +404,10 @@ class Follower:
 def _is_own(method: Any) -> bool:
     """Return whether the script or a third package has defined this method."""
     return getattr(method, "__module__", "").partition(".")[0] not in ("lightning", "pytorch_lightning", "rdzv")
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in (int, float) or (isinstance(value, Tensor) and value.numel() == 1)
 
 
 def _states(metric: Any) -> dict[str, Any]:

@@ -50,7 +50,7 @@ class Loop:
 
         def before_update(optimizer: Optimizer, *_: object) -> None:
             is_ours = any(id(it) in weights for group in optimizer.param_groups for it in group["params"])
-            if is_ours and self._table is None and self._replica is not None:  # rank 0 alone may train another model
+            if is_ours and self._replica is not None:  # rank 0 alone may train another model
                 with _on_gpu_of(self.kind):
                     self._table = self._replica.begin_update(self.kind.read_own)
 
@@ -107,7 +107,8 @@ _loops: list[Loop] = []
 
 def reach(path: str, state: Any, values: dict[str, Any]) -> None:
     """See rdzv.rescue_point."""
-    target = Path(os.path.realpath(path))
+    folder, name = os.path.split(path.rstrip("/"))
+    target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
     if _loops and not _loops[0].kind.take(state, values):
         _loops.pop().close()
     if not _loops:

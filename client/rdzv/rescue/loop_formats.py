@@ -20,7 +20,7 @@ from rdzv.inprocess.state import State, tracker_of
 from rdzv.rescue import tensors
 from rdzv.rescue.exchange import Exchange, Table
 from rdzv.rescue.folder import Refused
-from rdzv.rescue.tensors import SMALL, ModuleTensors, Probe
+from rdzv.rescue.tensors import ModuleTensors, Probe
 from rdzv.rescue.writing import Contents
 
 PRIVATE = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "_save_model_state_pre_hook")
@@ -38,7 +38,6 @@ class Format:
         self._state, self._values = state, self._values_of(state, values)
         self._modules = {name: ModuleTensors(it) for name, it in self._values.items() if isinstance(it, Module)}
         self.optimizers = [it for it in self._values.values() if contents.is_optimizer(it)]
-        # The buffers of other modules, such as an average, change after the update.
         updated = {
             id(it) for optimizer in self.optimizers for group in optimizer.param_groups for it in group["params"]
         }
@@ -86,14 +85,14 @@ class Format:
             raise Refused(f"a value of rdzv.rescue_point() cannot be copied ({error!r})") from error
         probed = [it for module in modules.values() for it in module.probed()]
         for name in small.keys() - modules.keys():
-            probed += tensors.spread([it for it in tensors.leaves(small[name]) if it.numel() > SMALL])
+            probed += tensors.spread([it for it in tensors.leaves(small[name]) if not tensors.is_small(it)])
         whole = self.model.buffers(small=False).values() if is_early else ()
 
         def read() -> dict[str, Any]:
             saved = dict(small)
             for name, value in values.items():
-                if name in modules:  # DDP gives the buffers of rank 0 to all
-                    buffers = tensors.unpack(table.row(0)["buffers"].get(name, small[name]))
+                if name in modules:
+                    buffers = _of_rank_0(name, table, small[name])
                     saved[name] = _with_buffers(value.state_dict(), modules[name], buffers)
                 elif contents.is_optimizer(value):
                     saved[name] = tensors.state_of(value, small[name])
@@ -103,7 +102,7 @@ class Format:
 
     def _small(self, name: str, value: Any) -> Any:
         if (module := self._modules.get(name)) is not None:
-            return [] if name in self._trained else tensors.pack(module.buffers(small=True))
+            return tensors.pack(module.buffers(small=True))
         if contents.is_optimizer(value):
             return tensors.groups_of(value)
         return tensors.snapshot(value.state_dict() if hasattr(value, "state_dict") else self._plain(value))
@@ -224,12 +223,25 @@ def format_of(state: Any, values: dict[str, Any]) -> Format:
     return OfAccelerator(state, values) if is_accelerator else OfState(state, values)
 
 
+def _of_rank_0(name: str, table: Table, packed: Any) -> dict[str, torch.Tensor]:
+    """Return the buffers of a module at the rescue point, at which this rank had `packed`.
+
+    DDP gives those of rank 0 to all. The table has them from before the last update, so it does not count for a module
+    whose buffers have changed since, like those of an average.
+    """
+    mine, first = (table.row(it)["buffers"].get(name) for it in (table.rank, 0))
+    is_unchanged = mine is not None and all(
+        tensors.fingerprint(then) == tensors.fingerprint(now) for (_, then), (_, now) in zip(mine, packed, strict=False)
+    )
+    return tensors.unpack(first if is_unchanged else packed)
+
+
 def _with_buffers(state: dict[str, Any], module: ModuleTensors, buffers: dict[str, torch.Tensor]) -> dict[str, Any]:
     """Return a `state_dict()` with earlier values of its buffers. Wrappers rename the keys, so they are found by their
     memory."""
     present = module.buffers(small=True)
     earlier = {(it.data_ptr(), it.shape): buffers[name] for name, it in present.items() if name in buffers}
     for key, value in state.items():
-        if isinstance(value, torch.Tensor) and not value.is_sparse:
+        if isinstance(value, torch.Tensor) and value.layout == torch.strided:
             state[key] = earlier.get((value.data_ptr(), value.shape), value)
     return state

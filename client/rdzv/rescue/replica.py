@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+import zipfile
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -80,9 +81,10 @@ class Replica:
         """Exchange the values that `read` returns, and lock the state until `end_update`. None: it is not armed."""
         if not self.is_armed:
             return None
-        self._updates += 1
+        is_first = not self._is_changing  # of this step, which may have several optimizers
+        self._updates += is_first
         try:
-            if self._updates <= EARLY_STEPS:
+            if is_first and self._updates <= EARLY_STEPS:
                 self._check_early()
             table = self._ranks(read)
         except Refused as why:
@@ -90,8 +92,9 @@ class Replica:
             self.close()
             return None
         self._enter(is_changing=True)
-        now = time.monotonic()
-        self._step_s, self._updated_at = now - self._updated_at, now
+        if is_first:
+            now = time.monotonic()
+            self._step_s, self._updated_at = now - self._updated_at, now
         return table
 
     def end_update(self, point: Point | None) -> None:
@@ -134,14 +137,17 @@ class Replica:
     def note_checkpoint(self, took_s: float) -> None:
         self._safe_at, self._save_s = time.time(), took_s
 
-    def save_now(self, *, is_quiet: bool = False) -> bool:
-        """Let rank 0 write a rescue while all ranks wait, and return whether the job now loses nothing of worth."""
+    def save_now(self, *, is_final: bool = False) -> bool:
+        """Let rank 0 write a rescue while all ranks wait, and return whether the job now loses nothing of worth.
+
+        `is_final`: the training has ended. A later failure would repeat all of it, so this rescue is never skipped.
+        """
         if not self.is_armed:
             return False
         point = self._point
-        is_due = exchange.rank() == 0 and point is not None and not self._is_quicker_to_repeat(point)
+        is_due = exchange.rank() == 0 and point is not None and (is_final or not self._is_quicker_to_repeat(point))
         with phase(RESCUE):
-            return all(self._ranks.values(not is_due or self.write(is_quiet=is_quiet)))
+            return all(self._ranks.values(not is_due or self.write(is_quiet=is_final)))
 
     def close(self) -> None:
         link.disarm(self)
@@ -183,6 +189,8 @@ class Replica:
             if self._undo is not None:
                 self._undo()
             point.verify()
+        if _is_saved(point):
+            raise Refused(f"the script has saved {point.target} itself since step {point.step}")
         if self._is_quicker_to_repeat(point):
             raise Refused(f"saving takes about {self._save_s:.0f} s, and repeating the steps is quicker")
 
@@ -227,6 +235,13 @@ class Replica:
             pairs = zip(first[1], row[1], strict=False)
             if row[0] != first[0] or not all(torch.allclose(*it, rtol=0.01, atol=1e-4, equal_nan=True) for it in pairs):
                 raise Refused("its ranks have different weights, as in a sharded model")
+
+
+def _is_saved(point: Point) -> bool:
+    """Return whether the script has replaced its file since. It may have changed a schedule before that."""
+    with suppress(OSError):  # a file of torch.save that a kill has cut short is no archive
+        return point.target.stat().st_mtime > point.made_at and zipfile.is_zipfile(point.target)
+    return False
 
 
 def obstacle_of(model: ModuleTensors, optimizers: Iterable[Any]) -> str:

@@ -7,8 +7,9 @@ import io
 import os
 import pickle
 import re
+from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -17,6 +18,7 @@ import torch
 from rdzv import worker
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
+from rdzv.publishing import flush
 from rdzv.rescue import choice, exchange, link
 from rdzv.rescue.choice import Asked, Saved
 from rdzv.rescue.exchange import Exchange
@@ -33,9 +35,9 @@ class Chosen:
     rescue: dict[str, Any] | None = None  # its tensors are mapped
 
 
-def header(step: int, *, is_final: bool) -> dict[str, Any]:
+def header(step: int, *, is_final: bool, place: str = "") -> dict[str, Any]:
     """Return the keys by which a rescue is chosen."""
-    return {FORMAT: VERSION, "job": os.environ[worker.JOB_UID], "step": step, "is_final": is_final}
+    return {FORMAT: VERSION, "job": os.environ[worker.JOB_UID], "step": step, "is_final": is_final, "place": place}
 
 
 def record(folder: Folder, **fields: Any) -> None:
@@ -45,9 +47,14 @@ def record(folder: Folder, **fields: Any) -> None:
             folder.write(**folder.read() | fields)
 
 
-def agree(folder: Folder, ranks: Exchange, asked: str | None, *, asks_newest: bool, advice: str) -> Chosen:
-    """Return what this training resumes from. Rank 0 decides, because a file server may show others an older state."""
-    decision = _decide(folder, asked, asks_newest) if exchange.rank() == 0 else None
+def agree(
+    folder: Folder, ranks: Exchange, asked: str | None, *, asks_newest: bool, advice: str, place: str = ""
+) -> Chosen:
+    """Return what this training resumes from. Rank 0 decides, because a file server may show others an older state.
+
+    `place`: the folder of its checkpoints, if trainings with different ones can have the same `folder`.
+    """
+    decision = _decide(folder, asked, asks_newest, place) if exchange.rank() == 0 else None
     chosen, unused = ranks.values(decision)[0]
     if not all(ranks.values(folder.is_of_this_round())):
         return Chosen(is_shared=False, checkpoint=asked)
@@ -66,13 +73,15 @@ def agree(folder: Folder, ranks: Exchange, asked: str | None, *, asks_newest: bo
     return Chosen(is_shared=True, rescue=_load(folder))
 
 
-def _decide(folder: Folder, path: str | None, asks_newest: bool) -> tuple[Saved | None, Saved | None]:
+def _decide(folder: Folder, path: str | None, asks_newest: bool, place: str) -> tuple[Saved | None, Saved | None]:
     """Return the results of `choose` and `unused`, and begin this round's record."""
     old, path = folder.read(), None if path is None else os.path.abspath(path)
     is_same_job = old.get("job") == os.environ[worker.JOB_UID]
     saved = [it for it in (_rescue(folder), _checkpoint(old, is_same_job=is_same_job)) if it is not None]
     origin = old.get("origin") if is_same_job else path
     asked = _asked(folder.stem.parent.parent, path, asks_newest, is_origin=path == origin) if saved else Asked()
+    if asks_newest:
+        asked = replace(asked, place=place)
     chosen = choice.choose(asked, saved)
     goes_on = chosen is not None or any(it.path == path for it in saved)
     with suppress(OSError):  # then no rank sees the record
@@ -108,9 +117,8 @@ def _checkpoint(old: dict[str, Any], *, is_same_job: bool) -> Saved | None:
     path = old.get("checkpoint")
     if not isinstance(path, str) or (step := _step(path)) < 0:
         return None
-    return Saved(
-        path=path, step=step, written_ns=os.stat(path).st_mtime_ns, is_rescue=False, is_of_this_job=is_same_job
-    )
+    written_ns, place = os.stat(path).st_mtime_ns, os.path.dirname(path)
+    return Saved(path=path, step=step, written_ns=written_ns, is_rescue=False, is_of_this_job=is_same_job, place=place)
 
 
 def _rescue(folder: Folder) -> Saved | None:
@@ -124,7 +132,13 @@ def _rescue(folder: Folder) -> Saved | None:
         link.tell(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
         return None
     return Saved(
-        path=str(path), step=step, written_ns=written_ns, is_rescue=True, is_of_this_job=is_own, is_final=is_final
+        path=str(path),
+        step=step,
+        written_ns=written_ns,
+        is_rescue=True,
+        is_of_this_job=is_own,
+        is_final=is_final,
+        place=saved.get("place", ""),
     )
 
 
@@ -133,6 +147,19 @@ def _load(folder: Folder) -> dict[str, Any]:
     if saved[FORMAT] > VERSION:
         raise ValueError(f"it has version {saved[FORMAT]} of the format, and this rendezvousd reads {VERSION}")
     return saved
+
+
+def keep_end(folder: Folder, end: dict[str, Any]) -> None:
+    """Write what a trainer has made of its last step, on rank 0. Raises OSError."""
+    if folder.is_of_this_round():
+        torch.save(end, new := folder.file(".end.new"))
+        flush(new)
+        new.replace(folder.file(".end"))
+
+
+def read_end(folder: Folder, ranks: Exchange) -> dict[str, Any] | None:
+    """Return the value of `keep_end`, on all ranks. None: the round broke before it was written."""
+    return _read(folder.file(".end"), mmap=True) if ranks.values(folder.file(".end").exists())[0] else None
 
 
 def _read(file: Path | BinaryIO, *, mmap: bool = False) -> Any:
@@ -151,7 +178,15 @@ def check_file(path: Path) -> None:
 
 
 def check_readable(value: Any) -> None:
-    """Raise Refused if a rescue with this small value could not be read."""
-    torch.save(value, file := io.BytesIO())
+    """Raise Refused if a rescue with this value could not be read."""
+    torch.save(_without_tensors(value), file := io.BytesIO())
     file.seek(0)
     _read(file)
+
+
+def _without_tensors(value: Any) -> Any:
+    if type(value) in (dict, OrderedDict):
+        return {key: _without_tensors(it) for key, it in value.items()}
+    if type(value) in (list, tuple):
+        return list(map(_without_tensors, value))
+    return None if isinstance(value, torch.Tensor) else value

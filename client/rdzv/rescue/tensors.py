@@ -6,6 +6,7 @@ import copy
 import ctypes
 import io
 import pickle
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -16,9 +17,15 @@ from torch.nn import Module
 T = TypeVar("T")
 
 SMALL = 16384  # elements; BatchNorm's statistics are far below
+WHOLE = 4 << 20  # bytes up to which a fingerprint covers all of a tensor
 PROBED = 4  # tensors of one group
 SAMPLE = 16  # elements of a tensor
 PLAIN = (type(None), bool, int, float, str, bytes)
+
+
+def is_small(tensor: Tensor) -> bool:
+    """Return whether each step copies this tensor."""
+    return bool(tensor.numel() <= SMALL and tensor.layout == torch.strided)
 
 
 def snapshot(value: Any) -> Any:
@@ -26,7 +33,7 @@ def snapshot(value: Any) -> Any:
     if type(value) in PLAIN:
         return value
     if isinstance(value, Tensor):
-        return value.detach().clone() if value.numel() <= SMALL else value.detach()
+        return value.detach().clone() if is_small(value) else value.detach()
     if isinstance(value, dict):
         result = copy.copy(value)
         for key, it in value.items():
@@ -74,8 +81,20 @@ def is_sharded(tensors: Iterable[Tensor]) -> bool:
 
 def sample(tensor: Tensor) -> Tensor:
     """Return a view of a few elements that are neighbours in memory. To read it, a GPU runs no kernel."""
-    count = min(SAMPLE, tensor.numel()) if 0 not in tensor.stride() else min(1, tensor.numel())
-    return tensor.detach().as_strided((count,), (1,))
+    tensor = _dense(tensor)
+    return tensor.detach().as_strided((min(1 if 0 in tensor.stride() else SAMPLE, tensor.numel()),), (1,))
+
+
+def _dense(tensor: Tensor) -> Tensor:
+    """Return the tensor, or the values of a sparse one."""
+    if tensor.layout == torch.strided:
+        return tensor
+    return tensor._values() if tensor.is_sparse else tensor.values()
+
+
+def fingerprint(tensor: Tensor) -> int:
+    """Return a checksum of a tensor, or of a sample of a large one. It is too slow for each step."""
+    return zlib.crc32(_bytes(tensor if _dense(tensor).nbytes < WHOLE else sample(tensor)))
 
 
 def on_cpu(tensor: Tensor) -> Tensor:
@@ -108,16 +127,35 @@ class ModuleTensors:
         self.parameters = dict(module.named_parameters())
         trained = [it for it in self.parameters.values() if it.requires_grad]
         self._probed = spread(trained or list(self.parameters.values()))
+        self._parts = dict(module.named_modules())
         self._buffers = [  # by their place, because a module may replace a buffer
             (f"{prefix}.{name}".lstrip("."), part._buffers, name)
-            for prefix, part in module.named_modules()
+            for prefix, part in self._parts.items()
             for name in part._buffers
             if name not in part._non_persistent_buffers_set
         ]
 
     def buffers(self, *, small: bool) -> dict[str, Tensor]:
         found = ((name, place.get(key)) for name, place, key in self._buffers)
-        return {name: it for name, it in found if it is not None and (it.numel() <= SMALL) is small}
+        return {name: it for name, it in found if it is not None and is_small(it) is small}
+
+    def transient_buffers(self) -> dict[str, Tensor]:
+        """Return the buffers that no checkpoint has. Most are caches."""
+        return {
+            f"{prefix}.{name}".lstrip("."): it
+            for prefix, part in self._parts.items()
+            for name in part._non_persistent_buffers_set
+            if (it := part._buffers.get(name)) is not None and not it.is_meta
+        }
+
+    def modes(self) -> bytes:
+        """Return which parts are in training mode. A script may freeze its BatchNorm after some epochs."""
+        return bytes([it.training for it in self._parts.values()])
+
+    def put_modes(self, modes: bytes) -> None:
+        if len(modes) == len(self._parts):
+            for part, mode in zip(self._parts.values(), modes, strict=True):
+                part.training = bool(mode)
 
     def probed(self) -> list[Tensor]:
         return [*self._probed, *spread(list(self.buffers(small=False).values()))]
@@ -131,7 +169,7 @@ class ModuleTensors:
                     self.parameters[name].copy_(value)
                     continue
                 place, key = places[name]
-                if place[key] is not None and place[key].shape == value.shape:
+                if place[key] is not None and place[key].shape == value.shape and value.layout == torch.strided:
                     place[key].copy_(value)
                 else:
                     place[key] = value.to(self._probed[0].device if self._probed else "cpu", copy=True)
@@ -169,11 +207,15 @@ def to_bytes(value: Any) -> bytes:
 
 class _Pickler(pickle.Pickler):
     def reducer_override(self, it: Any) -> Any:
-        return (_tensor, (it.dtype, tuple(it.shape), _bytes(it))) if isinstance(it, Tensor) else NotImplemented
+        return (
+            (_tensor, (it.dtype, tuple(it.shape), _bytes(it)))
+            if isinstance(it, Tensor) and it.layout == torch.strided
+            else NotImplemented
+        )
 
 
 def _bytes(tensor: Tensor) -> bytes:
-    tensor = on_cpu(tensor).contiguous()
+    tensor = on_cpu(_dense(tensor)).contiguous()
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes) if tensor.numel() else b""
 
 

@@ -18,7 +18,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,9 +31,9 @@ from rdzv.rescue import exchange, link, resuming, tensors
 from rdzv.rescue.attributes import Attributes
 from rdzv.rescue.exchange import Exchange, Table
 from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder, Refused
-from rdzv.rescue.replica import Point, Replica, obstacle_of
+from rdzv.rescue.replica import EARLY_STEPS, Point, Replica, obstacle_of
 from rdzv.rescue.tensors import ModuleTensors, Probe
-from rdzv.rescue.writing import Contents
+from rdzv.rescue.writing import Contents, reason
 from rendezvousd.common.text import listed
 
 TRAINER = "trainer"  # the name of this holder of attributes
@@ -49,7 +49,8 @@ class Framework(Protocol):
     def put_own(self, own: dict[str, Any]) -> None: ...
 
     def read_more(self, mark: Any) -> dict[str, Any]:
-        """Return what else a rescue has. The writer calls this, with the argument of `begin_step`."""
+        """Return what else a rescue has. The writer calls this, with the argument of `begin_step`. All ranks try it
+        once."""
 
     def put_more(self, more: dict[str, Any]) -> None:
         """Called in the blank step, when all large state is as it was saved."""
@@ -92,7 +93,11 @@ class Training:
         self._update: _Update | None = None
         self._settled: int | None = None  # calls of `settle` since the update; None: sealed
         self._lost: set[str] = set()
-        self._is_final = False
+        self._is_final = self._has_final = False  # it has ended; and the rescue of that is written
+        self._updates = 0
+        self._problem = ""  # an obstacle of this rank, which the next exchange tells all
+        self.place = ""  # see `resuming.agree`
+        self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
 
     @property
     def is_armed(self) -> bool:
@@ -110,8 +115,11 @@ class Training:
     def choose(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
         """Return the regular checkpoint to resume from, or set `saved`. `advice`: how a script asks for the newest."""
         link.say("uses", text=str(self.folder.stem))
-        chosen = resuming.agree(self.folder, self._ranks, asked, asks_newest=asks_newest, advice=advice)
+        chosen = resuming.agree(
+            self.folder, self._ranks, asked, asks_newest=asks_newest, advice=advice, place=self.place
+        )
         self.is_shared, self.saved, self.is_blank = chosen.is_shared, chosen.rescue, chosen.rescue is not None
+        self.end = resuming.read_end(self.folder, self._ranks) if self.has_ended_before else None
         return chosen.checkpoint
 
     def own(self) -> dict[str, Any]:
@@ -162,6 +170,7 @@ class Training:
             for part, state in zip(stateful, self.saved["states"], strict=True):
                 part.load_state_dict(_copied(state))
         elif table is not None:
+            self.end = None  # a later job trains for longer
             groups, states = tensors.groups_of(self._optimizer), [tensors.snapshot(it.state_dict()) for it in stateful]
             self._update = _Update(
                 step=step, mark=self._mark, table=table, groups=groups, states=states, made_at=time.time()
@@ -177,7 +186,12 @@ class Training:
         if self.saved is not None:
             self._put_large(self.saved, is_last=self._settled >= self.saved["settled"])
         if self._replica.is_armed:
-            self._replica.end_update(None if self._update is None else self._point(self._update, self._settled))
+            point = None
+            try:
+                point = None if self._update is None else self._point(self._update, self._settled)
+            except Exception as error:  # noqa: BLE001  a script may have any kind of tensor, and must train on
+                self._problem = f"a part of its state cannot be followed ({reason(error)})"
+            self._replica.end_update(point)
 
     def seal(self) -> None:
         if self.saved is not None and self._settled is not None:
@@ -208,10 +222,28 @@ class Training:
         self._is_final = True
         if self.is_shared and exchange.rank() == 0:
             resuming.record(self.folder, checkpoint=None)  # a trainer that resumes from its last one makes more steps
+            if self.end is None:
+                with suppress(OSError):
+                    self.folder.file(".end").unlink()
         if self._replica is not None:
-            self._replica.save_now(is_quiet=True)
+            self._has_final = self._replica.save_now(is_final=True)
             link.say("advanced")
         self.close()
+
+    def keep_end(self, values: dict[str, Any], *, has_new_weights: bool) -> None:
+        """Save what the trainer has done after `finish`. A later training may replace the files that it has used."""
+        if self._has_final and self.end is None and exchange.rank() == 0:
+            weights = self._weights("", self._model) | self._model.buffers(small=True) if has_new_weights else {}
+            try:
+                resuming.keep_end(self.folder, {"values": values, "weights": weights})
+            except (OSError, RuntimeError) as error:
+                link.tell(f"cannot save the end of this training: {reason(error)}")
+
+    def put_end(self) -> dict[str, Any]:
+        """Give the model its weights of `keep_end`, and return the values."""
+        assert self.end is not None
+        self._model.put(self.end["weights"])
+        return dict(self.end["values"])
 
     def fail(self, error: BaseException) -> None:
         """The trainer has raised this exception. If a peer is the reason, the launcher will ask for the state."""
@@ -236,18 +268,33 @@ class Training:
         return [len(group["params"]) for group in self._optimizer.param_groups], kinds
 
     def _read_own(self) -> dict[str, Any]:
+        if self._problem:
+            raise Refused(self._problem)
         if self._structure() != self._shape:
             raise Refused("a callback has changed the optimizer's groups or its schedulers")
         modules = self._attributes.modules()
         own = {
             "random": default_generators.read(),
             "buffers": {name: tensors.pack(it.buffers(small=True)) for name, it in modules.items()},
+            "modes": self._model.modes(),
             "attributes": self._attributes.small(),
             "framework": self._framework.read_own(),
         }
-        if self._update is None:  # once, so that an obstacle is named now and not at the failure
-            resuming.check_readable([own, [it.state_dict() for it in self._framework.stateful()]])
+        self._updates += 1
+        if self._updates == EARLY_STEPS:
+            self._try_to_read(own)
         return own
+
+    def _try_to_read(self, own: dict[str, Any]) -> None:
+        """Name an obstacle now, and not at the failure. Raises Refused."""
+        resuming.check_readable([own, [it.state_dict() for it in self._framework.stateful()]])
+        try:
+            more = self._framework.read_more(self._mark)
+        except Refused:
+            raise
+        except Exception:  # noqa: BLE001  a hook of the script may need the first evaluation
+            return
+        resuming.check_readable(more)
 
     def _put_own(self, own: dict[str, Any]) -> None:
         modules = self._attributes.modules()
@@ -256,7 +303,8 @@ class Training:
                 modules[name].put(tensors.unpack(packed))
             elif packed:
                 self._lost.add(f"the buffers of {name}")
-        self._lost |= self._attributes.put(own["attributes"])
+        self._model.put_modes(own["modes"])
+        self._lost |= self._attributes.put_small(own["attributes"])
         self._framework.put_own(own["framework"])
         assert self.saved is not None
         if exchange.rank() < len(self.saved["ranks"]):  # a new rank must not draw the numbers of another one
@@ -273,7 +321,7 @@ class Training:
             weights = {name: self._weights(name, it) for name, it in modules.items() if not self._is_unchanged(name)}
             optimizer = tensors.state_of(self._optimizer, update.groups)
             saved = {
-                **resuming.header(update.step, is_final=self._is_final),
+                **resuming.header(update.step, is_final=self._is_final, place=self.place),
                 "made_at": update.made_at,
                 "settled": settled,
                 "modules": weights,
@@ -302,7 +350,7 @@ class Training:
         return {key: it.detach() for key, it in (found | module.buffers(small=False)).items()}
 
     def _put_large(self, saved: dict[str, Any], *, is_last: bool) -> None:
-        missing = self._attributes.put(saved["tensors"])
+        missing = self._attributes.put_tensors(saved["tensors"])
         modules = self._attributes.modules()
         for name in saved["modules"].keys() & modules.keys():
             modules[name].put(saved["modules"][name])

@@ -10,6 +10,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,11 +32,13 @@ PRIVATE = (
     "trainer._load_from_checkpoint",
     "trainer._load_callback_state",
     "trainer._save_checkpoint",
+    "trainer._init_training_state",
+    "trainer._finalize_training",
     "trainer.get_batch_samples",
     "trainer.callback_handler.on_optimizer_step",
     "trainer.accelerator.scaler",
 )
-# Sums for the log. They exist during a training, and older versions keep some in local variables.
+# Sums for the log. They exist during a training, and older versions lack some.
 PRIVATE_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 PRIVATE_IN_TRAINING = (*(f"trainer.{it}" for it in PRIVATE_SUMS), "trainer.optimizer._is_overflow")  # for a test
 ADVICE = "resume_from_checkpoint=True would use it"
@@ -55,10 +58,9 @@ def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any =
             link.name_obstacle(why)
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         _keep_from_hub()
-        follower = Follower(trainer, stack, leaves=is_implicit)
+        follower = Follower(trainer, callback, stack, leaves=is_implicit)
         try:
             checkpoint = follower.choose(checkpoint)
-            callback.numbers_steps = not follower.training.has_ended_before
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         except BaseException as error:
             follower.training.fail(error)
@@ -91,19 +93,27 @@ def _obstacle(trainer: Any) -> str:
 class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
     """The last callback of one call of `train()`, and the `Framework` of its `Training`."""
 
-    def __init__(self, trainer: Any, stack: ExitStack, *, leaves: bool) -> None:
+    def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
         """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
         samples = None
         with suppress(TypeError):
             samples = len(trainer.train_dataset)
         self.training = Training(trainer.args.output_dir, trainer.model, samples)
-        self._trainer, self._stack, self._leaves = trainer, stack, leaves
+        self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches = _Fetches()
+        self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
-        stack.enter_context(replaced(trainer.callback_handler, "on_optimizer_step", self._after_update))
-        stack.enter_context(replaced(trainer, "_save_checkpoint", self._saving))
+        stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
+            (trainer.callback_handler, "on_optimizer_step", self._after_update),
+            (trainer.callback_handler, "on_train_end", self._end),
+            (trainer, "_init_training_state", self._find_position),
+            (trainer, "_save_checkpoint", self._save),
+            (trainer, "_finalize_training", self._finish),
+        )
+        for target, name, method in stand_ins:
+            stack.enter_context(replaced(target, name, partial(partial, method)))
 
     def choose(self, asked: Any) -> Any:
         """Return the value of `resume_from_checkpoint`."""
@@ -149,17 +159,19 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             self._stack.enter_context(replaced(trainer, "get_batch_samples", self._fetches.fetching))
 
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
+        self._callback.numbers_steps = not self.training.has_ended_before
         mark = copy.copy(state)
         mark.stateful_callbacks = state.stateful_callbacks | {
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
-        self.training.begin_step((mark, len(state.log_history)))
+        self.training.begin_step((mark, len(state.log_history), self._odd_position()))
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.training.begin_update()
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
+        self._epoch_steps += 1
         self.training.settle()
         self.training.seal()
         if has_stopped() and self.training.save_now() and self._leaves:
@@ -169,12 +181,8 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         self._has_evaluated = True
         self.training.pause()
 
-    def on_log(self, *_: Any, logs: dict[str, Any] | None = None, **__: Any) -> None:
-        if logs is not None and "train_runtime" in logs:  # then it loads the best model
-            self.training.finish()
-
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        self.training.close()
+    def on_epoch_end(self, *_: Any, **__: Any) -> None:
+        self._epoch, self._epoch_steps = self._epoch + 1, 0
 
     def read_own(self) -> dict[str, Any]:
         sums = {name: it for name in PRIVATE_SUMS if (it := getattr(self._trainer, name, None)) is not None}
@@ -188,9 +196,10 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             )
 
     def read_more(self, mark: Any) -> dict[str, Any]:
-        state, logged = mark
+        state, logged, position = mark
         state = dataclasses.replace(state, log_history=state.log_history[:logged])
-        return {"state": json.dumps(dataclasses.asdict(state), default=float), "was_skipped": self._was_skipped}
+        text = json.dumps(dataclasses.asdict(state), default=float)
+        return {"state": text, "was_skipped": self._was_skipped, "position": position}
 
     def put_more(self, more: dict[str, Any]) -> None:
         """All of it was needed earlier."""
@@ -205,29 +214,54 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
                 found.setdefault(type(callback).__name__, []).append(callback)
         return found
 
-    def _after_update(self, hooks: Callable[..., Any]) -> Callable[..., Any]:
+    def _odd_position(self) -> tuple[int, int] | None:
+        """Return the epoch and its finished steps, if the trainer would compute others from its step. That is so after
+        an epoch of data without a length, or one that a callback has cut short."""
+        is_usual = self._epoch * self._steps_in_epoch + self._epoch_steps == self._trainer.state.global_step
+        return None if is_usual else (self._epoch, self._epoch_steps)
+
+    # ------------------------------------------------------------------------------------ stand-ins for methods
+
+    def _find_position(self, stock: Callable[..., Any], steps: int, in_epoch: int, *more: Any) -> tuple[int, int]:
+        """Return the epoch at which the loop begins, and the batches of it that it skips."""
+        (epoch, batches), saved = stock(steps, in_epoch, *more), self.training.saved
+        accumulated = self._trainer.args.gradient_accumulation_steps
+        if saved is not None and (position := saved["more"]["position"]) is not None:
+            epoch, batches = position[0], position[1] * accumulated
+        self._epoch, self._epoch_steps, self._steps_in_epoch = epoch, batches // accumulated, in_epoch
+        return epoch, batches
+
+    def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
+        optimizer, saved = self._trainer.optimizer, self.training.saved
+        if saved is not None and self.training.is_blank:  # after an overflow of fp16 the schedule makes no step
+            optimizer._is_overflow = saved["more"]["was_skipped"]
+        self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
+        self.training.end_update(state.global_step + 1)
+        return hooks(args, state, *more, **named)
 
-        def on_optimizer_step(args: Any, state: Any, *more: Any, **named: Any) -> Any:
-            optimizer, saved = self._trainer.optimizer, self.training.saved
-            if saved is not None and self.training.is_blank:  # after an overflow of fp16 the schedule makes no step
-                optimizer._is_overflow = saved["more"]["was_skipped"]
-            self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
-            self.training.end_update(state.global_step + 1)
-            return hooks(args, state, *more, **named)
+    def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
+        if self.training.end is not None:
+            return  # it has been written, and the folder may belong to a later training by now
+        args, step, began_at = self._trainer.args, self._trainer.state.global_step, time.monotonic()
+        stock(*more, **named)
+        if not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None:
+            path = os.path.join(args.output_dir, f"checkpoint-{step}")
+            self.training.note_checkpoint(path, time.monotonic() - began_at)
 
-        return on_optimizer_step
+    def _finish(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        """The trainer loads its best model here, and removes other checkpoints."""
+        self.training.finish()
+        if self.training.end is not None:
+            self._trainer.state.best_model_checkpoint = None
+        return stock(*more, **named)
 
-    def _saving(self, save: Callable[..., Any]) -> Callable[..., Any]:
-        def save_checkpoint(*more: Any, **named: Any) -> Any:
-            args, step, began_at = self._trainer.args, self._trainer.state.global_step, time.monotonic()
-            result = save(*more, **named)
-            if not args.save_only_model and not args.ignore_data_skip:
-                path = os.path.join(args.output_dir, f"checkpoint-{step}")
-                self.training.note_checkpoint(path, time.monotonic() - began_at)
-            return result
-
-        return save_checkpoint
+    def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
+        if self.training.end is not None:
+            state.best_model_checkpoint = self.training.put_end()["best"]
+        best = state.best_model_checkpoint
+        self.training.keep_end({"best": best}, has_new_weights=args.load_best_model_at_end and best is not None)
+        return hooks(args, state, *more, **named)
 
 
 class _Fetches:
@@ -239,9 +273,12 @@ class _Fetches:
         self.resumed: default_generators.States | None = None  # the same in the rescue
         self._before_next: default_generators.States | None = None
         self._left = 0  # batches of this step that are still to be read
+        self._batches: object = None  # the iterator of the last step, which has read one in advance
+        self._is_new = False
 
     def fetching(self, fetch: Callable[..., Any]) -> Callable[..., Any]:
         def get_batch_samples(batches: Iterator[Any], count: int, *more: Any, **named: Any) -> Any:
+            self._is_new, self._batches = batches is not self._batches, batches
             self._before_next, self._left = default_generators.read(), count
             try:
                 return fetch(batches, count, *more, **named)
@@ -256,7 +293,7 @@ class _Fetches:
             self._left -= 1
             if self._left == 0 and self.resumed is not None:
                 default_generators.put(self.resumed)
-            if self._left == 0 or self._left == 1:  # one more follows, if the loader had none in advance or had one
+            if self._left == 1 or (self._left == 0 and self._is_new):  # the last one may follow
                 self._before_next = default_generators.read()
             return batch
 

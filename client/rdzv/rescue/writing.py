@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from rdzv.publishing import flush
 from rdzv.rescue import link
@@ -59,11 +60,21 @@ def beside_training(device: int | None, update: torch.cuda.Event | None) -> Iter
         yield
 
 
+class WithoutCollectives(TorchDispatchMode):  # type: ignore[misc]  # it has no types here
+    """For hooks of the script, which expect that all ranks call them. A collective of one rank would meet another one
+    of its peers, or wait for ever. Raises Refused instead, in this thread only."""
+
+    def __torch_dispatch__(self, func: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if "c10d" in func.namespace:
+            raise Refused("a hook of its checkpoints has a collective, which a survivor cannot make")
+        return func(*args, **kwargs or {})
+
+
 def write(folder: Folder, target: Path, step: int, contents: Contents, verify: Callable[[], None]) -> str:
     """Write a rescue, and return a line about it. `verify` raises Refused if the state has changed."""
     began_at = time.monotonic()
-    storages = {it.untyped_storage().data_ptr(): it.nbytes for it in leaves(dict(contents.files)) if not it.is_sparse}
-    total = sum(storages.values())
+    dense = (it for it in leaves(dict(contents.files)) if it.layout == torch.strided)
+    total = sum({it.untyped_storage().data_ptr(): it.nbytes for it in dense}.values())
     with folder.publish(target) as temporary:
         if total > (free := shutil.disk_usage(temporary.parent).free):
             raise Refused(f"it needs {_size(total)}, and the disk of {target} has {_size(free)} left")

@@ -98,6 +98,10 @@ def with_lightning():
             if not self.trainer.fit_loop._should_accumulate():
                 after_step(self.global_step, self.counter.weights)
 
+        def on_save_checkpoint(self, checkpoint):
+            if "gathers" in WORDS:
+                checkpoint["steps"] = self.all_gather(self.global_step)
+
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), lr=1)
 
@@ -111,6 +115,7 @@ def with_lightning():
         default_root_dir=OUTPUT,
         callbacks=[lightning.callbacks.ModelCheckpoint(every_n_train_steps=5, save_top_k=-1)],
         enable_progress_bar=False,
+        logger="one-folder" not in WORDS,  # with a logger, each process has another folder version_N
     )
     model, loader = Model(), torch.utils.data.DataLoader(range(SAMPLES), BATCH, shuffle=True)
     older = value("from") and next(OUTPUT.rglob(f"*step={value('from').partition('-')[2]}.ckpt"))

@@ -19,6 +19,8 @@ class Model(lightning.LightningModule):
     def __init__(self, case):
         super().__init__()
         self.body, self.plan, self.batches = network(case), case.plan, 0
+        self.turn, self.mean_loss, self.terms = 0, 0.0, {"noise": 0.0}
+        self.generator, self.graph = torch.Generator().manual_seed(rank()), torch.eye(3).to_sparse()
         if case["compile"]:
             self.body.compile(backend="eager")
 
@@ -27,12 +29,19 @@ class Model(lightning.LightningModule):
 
     def on_train_epoch_start(self):
         self.body[3].p = 0.3 / (1 + self.current_epoch)
+        if self.current_epoch == 1:
+            self.body[1].eval()
 
     def training_step(self, batch):
-        self.batches += 1
-        loss = self._loss(batch) * min(1, self.batches / 9)
+        self.batches, self.turn = self.batches + 1, (self.turn + 1) % 2
+        self.terms["noise"] += 0.01
+        batch["inputs"] += self.terms["noise"] * torch.randn(batch["inputs"].shape, generator=self.generator)
+        loss = self._loss(batch) * min(1, self.batches / 9) * (2 + self.turn) / (2 + self.mean_loss / 10)
         self.log("train", loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=4)
         return loss
+
+    def on_train_batch_end(self, outputs, *_):
+        self.mean_loss += (outputs["loss"].item() - self.mean_loss) / 2
 
     def validation_step(self, batch):
         self.log("loss", self._loss(batch), sync_dist=True, batch_size=4)

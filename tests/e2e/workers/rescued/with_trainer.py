@@ -11,6 +11,9 @@ from transformers.trainer_utils import get_last_checkpoint
 from tests.e2e.workers.rescued.common import Samples, digest, network, rank
 
 transformers.logging.set_verbosity_error()
+_sort = transformers.trainer_utils.sort_checkpoints
+# Trainer orders its checkpoints by their time only if they are a second apart, so a pause would change what it keeps.
+transformers.trainer_utils.sort_checkpoints = lambda *it, **named: _sort(*it[:2], **named | {"use_mtime": False})
 
 
 class Model(torch.nn.Module):
@@ -62,7 +65,21 @@ class Average(TrainerCallback):
             average.lerp_(weight, max(0.1, 1 / self.updates))
 
 
+class Stream(torch.utils.data.IterableDataset):
+    """It has no length, so the trainer cannot compute an epoch from a step."""
+
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return (self.samples[it] for it in range(len(self.samples)))
+
+
 class Saving(Trainer):
+    def log(self, logs, *more):
+        if rank() == 0 or "train_runtime" not in logs:
+            super().log(logs, *more)
+
     def _save_optimizer_and_scheduler(self, output_dir):
         self.case.at("save", self.state.global_step)
         super()._save_optimizer_and_scheduler(output_dir)
@@ -85,6 +102,7 @@ def train(case):
         per_device_train_batch_size=4,
         gradient_accumulation_steps=case["accumulation"],
         num_train_epochs=3,
+        max_steps=16 if case["stream"] else -1,
         learning_rate=0.03,
         lr_scheduler_type="reduce_lr_on_plateau" if case["plateau"] else "cosine",
         lr_scheduler_kwargs={"patience": 0, "factor": 0.7, "threshold": 0.2} if case["plateau"] else {},
@@ -112,6 +130,8 @@ def train(case):
 
         callbacks.append(RendezvousCallback())
     data = {"train_dataset": Samples(case["samples"], 1, noisy=case["noisy"]), "eval_dataset": Samples(40, 2)}
+    if case["stream"]:
+        data["train_dataset"] = Stream(Samples(case["samples"], 1))
     trainer = Saving(model, arguments, callbacks=callbacks, **data)
     trainer.case = case
     trainer.remove_callback(transformers.PrinterCallback)
