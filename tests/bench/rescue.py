@@ -14,6 +14,7 @@ from tests.bench.real_scripts import new_case, settle
 from tests.bench.sides import Ours, Torchrun
 
 HALF_INTERVAL_S = 150.0  # from a checkpoint to the fault
+TIMED_S = 60.0  # the end of that time, in which steps are counted
 BOUND_S = 600.0
 FAULTS = ("a worker is killed", "a node is killed, with a spare")
 PARTS = ("noticing", "saving", "restarting", "repeating")
@@ -22,21 +23,25 @@ GPT2 = Path(__file__).with_name("workloads") / "gpt2_costs.py"
 
 
 def failure_cost(_repeat):
-    """Train TRL's SFT script on two nodes beside a spare. Each side meets both faults once, in one job.
+    """Train TRL's SFT script on two nodes. Each side meets both faults once, in one job.
 
     The first checkpoint is due after five minutes. A side that is back at the step of the first fault has again
-    trained for half of that since its last checkpoint, so the second fault follows at once.
+    trained for half of that since its last checkpoint, so the second fault follows at once. The spare comes after the
+    first fault, because torchrun's three nodes would compete for the two seats.
     """
     cases = []
     totals = [new_case(cases, f"cost of a failure, sft: {it}") for it in FAULTS]
     parts = {name: [new_case(cases, f"cost of a failure, {name}: {it}") for it in FAULTS] for name in PARTS}
+    step = new_case(cases, "cost of a failure, sft: a step before it", "ms")
     with scenario() as inputs:
         write_inputs(inputs.folder)
         words = PROGRAMS["sft"].replace("--logging_steps 1000000", "--logging_steps 1").split()
-        common = {"worker": tuple(it.format(inputs.folder) for it in words), "env": environment(inputs.folder)}
+        env = environment(inputs.folder) | {"OMP_NUM_THREADS": "1"}  # the nodes share one machine
+        common = {"worker": tuple(it.format(inputs.folder) for it in words), "env": env}
         for side in (Ours(options=("--rescue",), has_events=False, **common), Torchrun(has_events=False, **common)):
             with scenario() as scene:
                 job = _Job(scene, side)
+                step.add(side.name, job.step_ms)
                 for at, fault in enumerate((job.kill_worker, job.kill_node)):
                     times = job.recover_from(fault)
                     totals[at].add(side.name, sum(times))
@@ -46,25 +51,26 @@ def failure_cost(_repeat):
 
 
 class _Job:
-    """Follows the steps of a job by the lines that its first node prints, one for each step."""
+    """Follows the steps of a job by the lines that each node prints, one for each step."""
 
     def __init__(self, scene, side):
         self._scene, self._side = scene, side
-        self._offset = self._step = 0
+        self._offsets, self._step = {}, 0
         side.prepare(scene)
         for index in range(2):
             side.node(scene, index, "2")
-        self._wait(lambda: self._printed().count(STEP) or None)
-        half_at = time.time() + HALF_INTERVAL_S
-        side.node(scene, 2, "2")
-        time.sleep(half_at - time.time())
+        self._wait(lambda: self._steps() or None)
+        time.sleep(HALF_INTERVAL_S - TIMED_S)
+        steps = self._steps()
+        time.sleep(TIMED_S)
+        self.step_ms = 1000 * TIMED_S / (self._steps() - steps)
 
     def kill_worker(self):
         return sigkill(self._workers()[1].pid)
 
     def kill_node(self):
         """The host of torchrun's rendezvous is spared, because torchrun does not survive it."""
-        node = psutil.Process(self._scene.launchers[1].pid)
+        node = psutil.Process(self._scene.launchers[max(self._workers())].pid)
         processes, killed_at = [node, *node.children(recursive=True)], time.time()
         for process in processes:
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -74,19 +80,20 @@ class _Job:
     def recover_from(self, fault):
         """Return the seconds of PARTS, from the fault until the job is back at the step that it had reached."""
         if isinstance(self._side, Ours):
-            settle(self._side, 3)
+            settle(self._side, len(self._scene.launchers))
         workers = list(self._workers().values())
         fault_at = fault()
         self._wait(lambda: not any(map(_lives, workers)) or None)
-        stopped_at, before = time.time(), self._printed()
-        reached = self._step + before.count(STEP)
-        self._offset += len(before)
-        self._wait(lambda: self._printed().count(STEP) or None)
+        stopped_at, reached = time.time(), self._step + self._steps()
+        self._offsets = {it.pid: self._scene.log_of(it).stat().st_size for it in self._scene.launchers}
+        self._wait(lambda: self._steps() or None)
         first_at = time.time()
+        if len(self._scene.launchers) == 2:
+            self._side.node(self._scene, 2, "2")
         logs = b"".join(self._scene.log_of(it).read_bytes() for it in self._scene.launchers)
         rescued = sorted(re.findall(rb"has rescued step (\d+): .* in ([\d.]+) s", logs), key=lambda it: int(it[0]))
         self._step, saving_s = (int(rescued[-1][0]) - 1, float(rescued[-1][1])) if rescued else (0, 0.0)
-        self._wait(lambda: self._step + self._printed().count(STEP) >= reached or None, pause_s=0.2)
+        self._wait(lambda: self._step + self._steps() >= reached or None, pause_s=0.2)
         print(f"    {self._side.name} had reached step {reached}, and repeated {reached - self._step}")
         return stopped_at - fault_at - saving_s, saving_s, first_at - stopped_at, time.time() - first_at
 
@@ -98,12 +105,14 @@ class _Job:
                 for process in psutil.Process(launcher.pid).children(recursive=True):
                     if "RANK" in process.environ() and "RANK" not in process.parent().environ():
                         found[index] = process
-        if not {0, 1} <= found.keys():
+        if len(found) != 2:
             raise BenchFailed(f"only the nodes {sorted(found)} train\n{self._scene.log_tails()}")
         return found
 
-    def _printed(self):
-        return self._scene.log_of(self._scene.launchers[0]).read_bytes()[self._offset :]
+    def _steps(self):
+        """Return the steps since the last fault."""
+        logs = ((self._scene.log_of(it), self._offsets.get(it.pid, 0)) for it in self._scene.launchers)
+        return max(log.read_bytes().count(STEP, offset) for log, offset in logs)
 
     def _wait(self, look, pause_s=0.0):
         def slowly():  # reading the logs must not take a core from the job
