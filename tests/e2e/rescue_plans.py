@@ -83,7 +83,7 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
         *shape,
         "--max-restarts=1000",
         "--start-method=zygote",
-        "--rdzv-conf=short_round=0.001",
+        "--rdzv-conf=short_rounds_max=1000",
         *options,
     )
 

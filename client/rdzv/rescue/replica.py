@@ -190,7 +190,7 @@ class Replica:
                 self._undo()
             point.verify()
         if _is_saved(point):
-            raise Refused(f"the script has saved {point.target} itself since step {point.step}")
+            raise Refused(f"{point.target} has been saved since step {point.step}")
         if self._is_quicker_to_repeat(point):
             raise Refused(f"saving takes about {self._save_s:.0f} s, and repeating the steps is quicker")
 

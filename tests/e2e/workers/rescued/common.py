@@ -15,6 +15,7 @@ from torch import nn
 
 SAVE = torch.save
 WIDTH = 12
+BEGAN_AT = time.monotonic()
 
 
 class Case:
@@ -62,6 +63,8 @@ class Case:
             return
 
     def _cause(self, fault):
+        if fault["kind"] == "kill" and int(os.environ["RENDEZVOUSD_ROUND"]) % 2:
+            time.sleep(max(0, BEGAN_AT + 1 - time.monotonic()))  # a launcher pauses after several quicker failures
         if fault.get("kills_writer"):
             (self.folder / "kill-writer").touch()
         if fault["kind"] == "raise":
