@@ -47,7 +47,7 @@ class Case:
 
     def _ratio(self, side: str) -> str:
         ours, peers = self.median(side), self.median(self.peer)
-        if math.isinf(ours):
+        if math.isinf(ours) or not peers:
             return "no ratio"
         if math.isinf(peers):
             return f"< {ours / self.bound:.3f} x {self.peer}"
