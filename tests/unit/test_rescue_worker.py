@@ -267,6 +267,54 @@ def test_values_that_cannot_be_saved_are_named(worker, caplog, values, why):
     assert why in caplog.text
 
 
+@pytest.mark.parametrize(("counter", "word"), [(None, "disarmed"), (int, "advanced"), (torch.tensor, "advanced")])
+def test_a_loop_that_knows_only_its_epoch_is_named(worker, caplog, counter, word):
+    for step in range(3):
+        worker.forward()
+        worker.optimizer.step()
+        worker.schedule.step()
+        values = {"epoch": 0, "loss": 1 / (1 + step)} | ({"batch": counter(step)} if counter else {})
+        rdzv.rescue_point(worker.path, model=worker.model, adam=worker.optimizer, schedule=worker.schedule, **values)
+    assert (worker.messages()[-1][0], "counts its steps" in caplog.text) == (word, counter is None)
+
+
+@pytest.mark.parametrize("has_optimizer", [True, False])
+def test_weights_that_a_loop_sets_itself_are_saved_or_named(worker, caplog, has_optimizer):
+    masters = [it.detach().clone() for it in worker.model.parameters()]
+    values = {"optimizer": torch.optim.SGD(masters, lr=1)} if has_optimizer else {}
+    for step in range(4):
+        for optimizer in values.values():
+            optimizer.step()
+        for weights in worker.model.parameters():
+            weights.data += 1
+        rdzv.rescue_point(worker.path, model=worker.model, step=step + 1, **values)
+    assert "without the step of a torch optimizer" in caplog.text or worker.ask("hold")[:2] == ("holds", 4)
+    assert bool(caplog.text) is not has_optimizer
+
+
+@pytest.mark.parametrize("kind", ["dict", "accelerate"])
+def test_a_folder_with_other_files_is_never_replaced(worker, request, kind):
+    values = {"model": worker.model, "optimizer": worker.optimizer}
+    state = []
+    if kind == "accelerate":
+        import accelerate
+
+        request.addfinalizer(lambda: accelerate.state.AcceleratorState._reset_state(reset_partial_state=True))
+        state, values = [accelerate.Accelerator(cpu=True)], {}
+        state[0].prepare(worker.model, worker.optimizer)
+    rdzv.rescue_point(worker.path, *state, step=1, **values)
+    (worker.path / "best").mkdir(parents=True)
+    word, _, text = worker.ask("write")
+    assert (word, str(worker.path) in text, (worker.path / "best").is_dir()) == ("failed", True, True)
+
+
+def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplog):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    assert (link.has_all_workers(2), caplog.text) == (True, "")
+    assert not link.has_all_workers(1)
+    assert "it has 1 of the job's 2 workers" in caplog.text
+
+
 def test_a_wrong_call_is_an_error(worker):
     with pytest.raises(TypeError, match="needs values by name"):
         rdzv.rescue_point(worker.path, worker.model)

@@ -59,10 +59,10 @@ _folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # b
 def fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named: Any) -> Any:
     """Stands for `Trainer.fit` under `--rescue`; see rdzv.bare.hooks."""
     package = stock.__module__.removesuffix(".trainer.trainer")
-    is_tuned = any(type(it).__name__.endswith("Finder") for it in trainer.callbacks)
-    if not link.is_open() or is_tuned:
-        if is_tuned:  # it trains and takes that back
-            link.name_obstacle("it searches for its learning rate or its batch size")
+    if not link.is_open() or not link.has_all_workers(trainer.world_size):
+        return stock(trainer, model, *more, **named)
+    if any(type(it).__name__.endswith("Finder") for it in trainer.callbacks):  # it trains and takes that back
+        link.name_obstacle("it searches for its learning rate or its batch size")
         return stock(trainer, model, *more, **named)
     base = importlib.import_module(package).Callback
     added = []
@@ -138,7 +138,7 @@ class Follower:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.training = Training(_folder_of(trainer), model, getattr(trainer.logger, "name", None))
+        self.training = Training(_folder_of(trainer), model)
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop

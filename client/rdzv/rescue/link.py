@@ -88,6 +88,13 @@ def name_obstacle(why: str, instead: str = "the steps since the script's last ch
     tell(f"--rescue cannot save this training: {why}. A failure repeats {instead}")
 
 
+def has_all_workers(size: int) -> bool:
+    """Return whether a trainer with this many ranks can be followed. Rank 0 alone may train a small model."""
+    if not (has_all := size == int(os.environ.get("WORLD_SIZE", "1"))):
+        name_obstacle(f"it has {size} of the job's {os.environ.get('WORLD_SIZE')} workers")
+    return has_all
+
+
 def arm(holder: Holder, training: str) -> None:
     """Let this object answer the launcher from now on."""
     _link.holder = holder

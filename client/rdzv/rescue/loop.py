@@ -6,10 +6,11 @@ the script's own code resumes from the file.
 
 from __future__ import annotations
 
-import functools
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from rdzv.rescue.exchange import Exchange, Table
 from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder, Refused
 from rdzv.rescue.loop_formats import Format, format_of
 from rdzv.rescue.replica import Point, Replica, obstacle_of
+from rdzv.rescue.writing import Contents
 
 MEET_S = 30.0  # for all ranks to reach their first rescue point
 
@@ -38,6 +40,7 @@ class Loop:
         self._replica: Replica | None = None
         self._table: Table | None = None  # of an update that no rescue point has followed yet
         self._steps = self._stop_calls = 0
+        self._position: object = None  # at the last of the first two points
         self._has_all_ranks = _all_ranks_come()
         folder = Folder(target.parent / HIDDEN / target.name)
         link.say("uses", text=str(folder.stem))
@@ -46,7 +49,8 @@ class Loop:
             return
         self._replica = Replica(folder, kind.model, self._ranks)
 
-        weights = set(map(id, kind.model.parameters.values()))
+        masters = (it for optimizer in kind.optimizers for group in optimizer.param_groups for it in group["params"])
+        weights = {*map(id, kind.model.parameters.values()), *map(id, masters)}
 
         def before_update(optimizer: Optimizer, *_: object) -> None:
             is_ours = any(id(it) in weights for group in optimizer.param_groups for it in group["params"])
@@ -62,10 +66,9 @@ class Loop:
         """Make the state of this moment the one that a rescue saves."""
         step = self.kind.step(state, values)
         table, self._table, replica = self._table, None, self._replica
-        if replica is not None and replica.is_armed and table is not None:  # otherwise it only accumulates gradients
-            self._steps += 1
+        if replica is not None and replica.is_armed:
             try:
-                self._offer(replica, target, self._steps if step is None else step, table)
+                self._offer(replica, target, step, table)
             except Refused as why:
                 link.name_obstacle(str(why))
                 replica.close()
@@ -79,9 +82,32 @@ class Loop:
             self._hook.remove()
             self._replica.close()
 
-    def _offer(self, replica: Replica, target: Path, step: int, table: Table) -> None:
+    def _offer(self, replica: Replica, target: Path, step: int | None, table: Table | None) -> None:
+        """Raises Refused."""
+        if table is None:  # it only accumulates gradients
+            if replica.is_early and replica.has_changed:
+                raise Refused("its weights change without the step of a torch optimizer")
+            return
+        self._steps += 1
+        number = self._steps if step is None else step
         for probe, contents in self.kind.points(table, self._ranks, is_early=replica.is_early):
-            replica.end_update(Point(step=step, target=target, probe=probe, contents=contents))
+            point = Point(step=number, target=target, probe=probe, contents=partial(self._checked, target, contents))
+            replica.end_update(point if self._knows_its_step(step) else None)
+
+    def _knows_its_step(self, step: int | None) -> bool:
+        """A script that knows only its epoch would leave out the rest of it. The second point shows that, and raises
+        Refused."""
+        if self._steps > 2 or (now := self.kind.position()) is None:
+            return True
+        before, self._position = self._position, now
+        if now == before:
+            raise Refused("no value of rdzv.rescue_point() counts its steps, so it could not resume at one")
+        return before is not None or step is not None
+
+    def _checked(self, target: Path, contents: Callable[[], Contents]) -> Contents:
+        if why := self.kind.in_the_way(target):
+            raise Refused(why)
+        return contents()
 
     def _stop_if_asked(self, replica: Replica) -> None:
         if stopping.calls() == self._stop_calls:  # otherwise the script asks, and saves by itself
@@ -98,7 +124,7 @@ class Loop:
                 folder.write()
         if len(set(self._ranks.values(str(target)))) > 1:
             return "its ranks give different paths to rdzv.rescue_point()"
-        own = self.kind.obstacle or obstacle_of(self.kind.model, self.kind.optimizers)
+        own = self.kind.obstacle or obstacle_of(self.kind.model, self.kind.optimizers) or self.kind.in_the_way(target)
         return next(filter(None, self._ranks.values(own or ("" if folder.is_of_this_round() else NOT_SHARED))), "")
 
 
@@ -125,7 +151,7 @@ def _on_gpu_of(kind: Format) -> torch.cuda.device:
     )
 
 
-@functools.cache
+@cache
 def _all_ranks_come() -> bool:
     """Return whether all ranks have a rescue point. A collective of only some would break the training, so this asks
     the store of the process group. The first answer counts for all."""

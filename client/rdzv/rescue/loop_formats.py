@@ -5,11 +5,14 @@ The last needs the private names in `PRIVATE`.
 
 from __future__ import annotations
 
+import dataclasses
 import operator
 import random
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
@@ -22,9 +25,14 @@ from rdzv.rescue.exchange import Exchange, Table
 from rdzv.rescue.folder import Refused
 from rdzv.rescue.tensors import ModuleTensors, Probe
 from rdzv.rescue.writing import Contents
+from rendezvousd.common.text import listed
 
 PRIVATE = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "_save_model_state_pre_hook")
 TESTED_MAJOR = 1  # of Accelerate
+_OF_ACCELERATE = re.compile(
+    r"(model|pytorch_model|optimizer|scheduler|sampler|dl_state_dict|custom_checkpoint|scaler|random_states)"
+    r"(_\d+)?\.(bin|safetensors|pkl|pt)"
+)
 
 Offer: TypeAlias = tuple[Probe, Callable[[], Contents]]
 
@@ -63,6 +71,15 @@ class Format:
         with suppress(TypeError):
             return max(0, operator.index(step))
         return None
+
+    def position(self) -> object:
+        """Return what the script could know its step by. None: its own code does not choose that."""
+        values = (it for it in self._values.values() if not isinstance(it, Module) and not _belongs_to_optimizer(it))
+        return _integers([it.state_dict() if hasattr(it, "state_dict") else it for it in values])
+
+    def in_the_way(self, target: Path) -> str:
+        """Return what a rescue would destroy at this path. Empty: nothing but an earlier checkpoint."""
+        return f"{target} is a folder, and its rescue is a file" if target.is_dir() else ""
 
     def read_own(self) -> dict[str, Any]:
         """Return the small state of this rank, just before an update."""
@@ -124,6 +141,9 @@ class OfState(Format):
         if tracker_of(state).remade.names:
             self.obstacle = "its state has values of state.load()"
 
+    def position(self) -> object:
+        return None
+
     def read_own(self) -> dict[str, Any]:
         self._at_update = self._copy()
         return super().read_own() | {"copy": self._at_update}
@@ -171,6 +191,13 @@ class OfAccelerator(Format):
             self.obstacle = f"Accelerate runs it with {state.distributed_type.value}, and not with DDP"
         elif state._save_model_state_pre_hook:
             self.obstacle = "a hook of save_state() writes its own files"
+
+    def position(self) -> object:
+        return None
+
+    def in_the_way(self, target: Path) -> str:
+        others = sorted(it.name for it in target.glob("*") if not _OF_ACCELERATE.fullmatch(it.name))
+        return f"{target} has more than the files of save_state(): {listed(others)}" if others else ""
 
     def read_own(self) -> dict[str, Any]:
         import numpy  # Accelerate needs it
@@ -221,6 +248,21 @@ def format_of(state: Any, values: dict[str, Any]) -> Format:
             "rdzv.rescue_point() needs values by name, or else an rdzv.State or an Accelerator after its path"
         )
     return OfAccelerator(state, values) if is_accelerator else OfState(state, values)
+
+
+def _belongs_to_optimizer(value: Any) -> bool:
+    """Return whether this is an optimizer, a scheduler or a gradient scaler. They count steps, but no script asks."""
+    return contents.is_optimizer(value) or hasattr(value, "optimizer") or hasattr(value, "get_scale")
+
+
+def _integers(value: Any) -> list[int]:
+    if isinstance(value, dict | list | tuple):
+        return [it for item in (value.values() if isinstance(value, dict) else value) for it in _integers(item)]
+    with suppress(TypeError, RuntimeError):
+        return [operator.index(value)]
+    return (
+        _integers(list(vars(value).values())) if dataclasses.is_dataclass(value) and hasattr(value, "__dict__") else []
+    )
 
 
 def _of_rank_0(name: str, table: Table, packed: Any) -> dict[str, torch.Tensor]:

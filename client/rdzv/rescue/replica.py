@@ -28,6 +28,7 @@ UPDATE_S = 5.0  # more, if it is inside the update; the launcher waits 10 s for 
 EARLY_STEPS = 3  # of a training, in which it is checked that a rescue would work
 ALWAYS_S = 10.0  # a rescue that takes less is never skipped: it also keeps the random numbers
 BYTES_A_S = 500e6  # of a file system, until a save was timed
+CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which `time` has no name for
 COPIES = 3  # of the trained weights in a checkpoint, with Adam
 
 
@@ -43,7 +44,7 @@ class Point:
     target: Path
     probe: Probe
     contents: Callable[[], writing.Contents]
-    made_at: float = field(default_factory=time.time)
+    made_at: float = field(default_factory=lambda: time.clock_gettime(CLOCK_OF_FILES))
     on_gpu: torch.cuda.Event | None = field(default_factory=_event)  # the update is complete
 
     def verify(self) -> None:
@@ -76,6 +77,11 @@ class Replica:
     def is_early(self) -> bool:
         """Whether a probe must compare large buffers whole. A queue changes in only a few of its elements."""
         return self._updates < EARLY_STEPS
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the state is no longer that of the last step. It waits for the GPU."""
+        return self._point is not None and not self._point.probe.holds()
 
     def begin_update(self, read: Callable[[], object]) -> Table | None:
         """Exchange the values that `read` returns, and lock the state until `end_update`. None: it is not armed."""
@@ -223,7 +229,7 @@ class Replica:
 
     def _check_early(self) -> None:
         """Find a training whose rescue would be wrong or always refused. Raises Refused on all ranks."""
-        if self._point is not None and not self._point.probe.holds():
+        if self.has_changed:
             self._surprises += 1  # once may be the end of an epoch
         parameters = self._model.parameters.values()
         shapes = hash(tuple(tuple(it.shape) for it in parameters))
@@ -240,7 +246,7 @@ class Replica:
 def _is_saved(point: Point) -> bool:
     """Return whether the script has replaced its file since. It may have changed a schedule before that."""
     with suppress(OSError):  # a file of torch.save that a kill has cut short is no archive
-        return point.target.stat().st_mtime > point.made_at and zipfile.is_zipfile(point.target)
+        return point.target.stat().st_mtime >= point.made_at and zipfile.is_zipfile(point.target)
     return False
 
 

@@ -46,7 +46,7 @@ ADVICE = "resume_from_checkpoint=True would use it"
 
 def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
     """Stands for `Trainer.train` under `--rescue`; see rdzv.bare.hooks."""
-    if not link.is_open():
+    if not link.is_open() or not link.has_all_workers(trainer.args.world_size):
         return train_with_callback(stock, trainer, resume_from_checkpoint, *more, **named)
     handler, checkpoint = trainer.callback_handler, resume_from_checkpoint or None
     with ExitStack() as stack:
