@@ -23,11 +23,12 @@ class Helper:
 class Callback:
     def __init__(self):
         self.helper, self.best, self.rank, self.is_open, self.file = Helper(), None, 0, False, None
-        self.turn, self.history, self.seen = 0, [], []
+        self.turn, self.history, self.seen, self.batches = 0, [], [], None
 
 
 def process():
     model, callback = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(1, 1)), Callback()
+    model[1].mean, model[1].mask, model[1].seen = torch.zeros(2), torch.ones(2), []
     model.register_buffer("count", torch.zeros(()), persistent=False)
     model.register_buffer("cache", torch.ones(3), persistent=False)
     return model, callback
@@ -50,12 +51,23 @@ def test_attributes_that_have_changed_are_carried_or_named():
     old.seen.append(object())
     model[0].p = 0.1
     model.count += 1
+    old.batches, new.batches = [{"inputs": torch.ones(1)}], [{"inputs": torch.zeros(1)}]
+    model[1].mean += 1
+    model[1].seen.append(1)
+    assert before.fingerprints() != after.fingerprints()
     new.turn = 1  # by the blank step
     assert after.put_small(through_a_file(before.small())) | after.put_tensors(before.tensors()) == set()
     assert (new.helper.updates, new.best, new.helper.shadow["weight"].tolist()) == (7, 0.5, [1, 1, 1])
     assert (new.history, new.turn) == ([0.5], 0)
     assert (new.rank, new.is_open) == (1, False), "these belong to the process"
-    assert after.differing(before.changed()) == {"callback.seen", "model.0.p", "model.count"}
+    assert after.differing(before.changed()) == {
+        "callback.batches",
+        "callback.seen",
+        "model.0.p",
+        "model.count",
+        "model.1.mean",
+        "model.1.seen",
+    }
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,8 @@ TRAINERS = {
     "pytorch_lightning.trainer.trainer": ("fit", "rdzv.rescue.lightning"),
 }
 
+_training: list[str] = []  # the method of TRAINERS that runs
+
 
 def add_hooks(names: Collection[str], preloaded: Callable[[str], ModuleType | None]) -> None:
     """Add these hooks to the modules that this process has, and to those that it will import."""
@@ -82,7 +84,13 @@ def _wrap_trainer(method: str, adapter: str, module: ModuleType) -> None:
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        return getattr(importlib.import_module(adapter), method)(stock, *args, **named)
+        if _training:  # a callback trains another model, and is repeated with its step
+            return stock(*args, **named)
+        _training.append(method)
+        try:
+            return getattr(importlib.import_module(adapter), method)(stock, *args, **named)
+        finally:
+            _training.clear()
 
     vars(wrapper)["rdzv_rescues"] = True
     setattr(module.Trainer, method, wrapper)

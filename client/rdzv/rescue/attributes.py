@@ -12,6 +12,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Any, TypeVar
 
 import torch
@@ -19,7 +20,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from rdzv.rescue import values
-from rdzv.rescue.tensors import ModuleTensors, fingerprint, is_small, leaves
+from rdzv.rescue.tensors import ModuleTensors, fingerprint, is_small, leaves, spread
 
 # What these packages keep in attributes belongs to the process, or is saved by other means.
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "rdzv"}
@@ -85,6 +86,12 @@ class Attributes:
                 found[name] = value if isinstance(value, Tensor) else copy.copy(value)
         return found
 
+    def fingerprints(self) -> dict[str, list[int]]:
+        """Return marks of the large state, which the writer alone saves."""
+        found = {name: it.probed() for name, it in self.modules().items() if name}
+        found |= {name: spread(list(leaves(it))) for name, it in self.tensors().items()}
+        return {name: list(map(fingerprint, it)) for name, it in found.items()}
+
     def has_large_state(self, holder: object) -> bool:
         prefixes = tuple(f"{name}." for name, it in self._holders.items() if it is holder)
         return any(name.startswith(prefixes) for name in (*self.modules(), *self.tensors()))
@@ -112,11 +119,15 @@ class Attributes:
         return lost
 
     def changed(self) -> dict[str, Any]:
-        """Return what has changed and is not carried: lengths of containers, settings of the model's parts, and
+        """Return what has changed and is not carried: marks of containers, attributes of the model's layers, and
         buffers that no checkpoint has."""
         carried = {name for name, it in self._items() if _read(it) is not _ABSENT}
         now = {name: it for name, it in self._uncarried().items() if name not in carried}
-        return {name: it for name, it in now.items() if self._first_uncarried.get(name, it) != it}
+        return {
+            name: it
+            for name, it in now.items()
+            if self._first_uncarried.get(name, None if name in self._first else it) != it
+        }
 
     def differing(self, changed: Mapping[str, Any]) -> set[str]:
         """Return the names in a result of `changed` that have another value in this process."""
@@ -125,10 +136,11 @@ class Attributes:
 
     def _uncarried(self) -> dict[str, Any]:
         items = [(name, it) for name, it in self._items() if isinstance(it, _CONTAINERS)]
-        found: dict[str, Any] = {name: len(it) for name, it in items if _first_tensor(it) is None}
+        found: dict[str, Any] = {
+            name: [len(it), *map(fingerprint, islice(leaves(it), 1))] for name, it in items if _first_tensor(it) is None
+        }
         for prefix, part in list(self._model.module.named_modules())[1:]:
-            settings = [(key, it) for key, it in list(vars(part).items()) if key[0] != "_" and key != "training"]
-            found |= {f"model.{prefix}.{key}": it for key, it in settings if type(it) in (bool, int, float, str)}
+            found |= {f"model.{prefix}.{key}": it for key, it in _of_layer(part)}
         return found | {f"model.{name}": fingerprint(it) for name, it in self._model.transient_buffers().items()}
 
     def _places(self) -> Iterator[tuple[str, dict[str, Any], list[str]]]:
@@ -142,6 +154,20 @@ class Attributes:
 
     def _items(self) -> list[tuple[str, Any]]:
         return [(f"{name}.{key}", place.get(key)) for name, place, keys in self._places() for key in keys]
+
+
+def _of_layer(layer: Module) -> Iterator[tuple[str, Any]]:
+    """Yield the settings of a layer, and marks of the tensors and lists that it has outside of its buffers."""
+    sums = getattr(layer, "_defaults", ())  # of a torchmetrics.Metric, which rdzv.rescue.lightning carries
+    for key, it in list(vars(layer).items()):
+        if key[0] == "_" or key == "training":
+            continue
+        if type(it) in (bool, int, float, str):
+            yield key, it
+        elif type(it) is list:
+            yield key, len(it)
+        elif isinstance(it, Tensor) and key not in sums and it.grad_fn is None and not it.is_meta:
+            yield key, fingerprint(it)
 
 
 def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:

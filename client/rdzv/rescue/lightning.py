@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 from torch import Tensor
@@ -22,6 +23,7 @@ from rdzv.rescue.tensors import snapshot
 from rdzv.rescue.training import Training, missing_name, replaced, start_workers
 from rdzv.rescue.writing import WithoutCollectives
 from rdzv.stopping import leave
+from rendezvousd.common.text import listed
 
 TESTED_MAJOR = 2
 PRIVATE = (
@@ -34,7 +36,7 @@ PRIVATE = (
     "trainer.fit_loop.on_run_end",
     "trainer.fit_loop.epoch_loop.advance",
     "trainer.fit_loop.epoch_loop.on_advance_end",
-    "trainer.fit_loop.epoch_loop._results",
+    "trainer.fit_loop.epoch_loop._results.update_metrics",
     "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
     "call._call_callback_hooks",
     "call._call_lightning_module_hook",
@@ -48,6 +50,7 @@ PRIVATE_PARTS = (
     "logged._forward_cache",
     "logged._computed",
     "logged._defaults",
+    "logged.has_reset",
     "closure._result",
 )
 ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
@@ -145,6 +148,7 @@ class Follower:
         self._without_folder = [it for it in self._savers() if it.dirpath is None]
         self._position: dict[str, Any] = {}  # of the loop, before the present step
         self._void = (0.0, 0.0)  # files between these times were written after the rescued step, by earlier rounds
+        self._sums: dict[str, Any] = {}  # over this epoch, of values that this process has not logged yet
         self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._has_validated = False
@@ -184,6 +188,11 @@ class Follower:
         self._has_validated = True
         self.training.pause()
 
+    def on_train_epoch_end(self, *_: Any) -> None:
+        if self._sums:
+            link.tell(f"the rescue does not have this epoch's value of {listed(sorted(self._sums))}")
+            self._sums.clear()
+
     def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
         self.training.fail(error)
 
@@ -199,6 +208,7 @@ class Follower:
             "savers": self._read_savers(),
             "outputs": {name: it for name, it in self._outputs().items() if _is_number(it)},
             "logged": logged,
+            "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
         }
@@ -227,10 +237,10 @@ class Follower:
         pairs = [(results.get(key), it) for key, it in own["logged"].items()]
         for holder, states in (*pairs, *((metrics.get(name), it) for name, it in own["metrics"].items())):
             if holder is not None:
-                moved = {
-                    name: it.to(device, copy=True) if isinstance(it, Tensor) else it for name, it in states.items()
-                }
-                vars(holder).update(moved, _computed=None)
+                self._put_states(holder, states)
+        self._sums = {key: own["logged"][key] for key in own["summed"] if key not in results}
+        if self._sums:
+            self._replace(results, "update_metrics", self._log)
         trainer._logger_connector._callback_metrics.update(
             {name: it.to(device) for name, it in own["batch"]["metrics"].items()}
         )
@@ -258,6 +268,11 @@ class Follower:
 
     def _savers(self) -> list[Any]:
         return [it for it in self._trainer.callbacks if hasattr(it, "_last_global_step_saved")]
+
+    def _put_states(self, metric: Any, states: dict[str, Any]) -> None:
+        device = self._trainer.strategy.root_device
+        moved = {name: it.to(device, copy=True) if isinstance(it, Tensor) else it for name, it in states.items()}
+        vars(metric).update(moved, _computed=None)
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
@@ -324,7 +339,8 @@ class Follower:
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         others = [it for it in trainer.callbacks if it is not self]
-        holders = [("model", module), *((type(it).__name__, it) for it in others)]
+        holders = [("model", module), ("the model", SimpleNamespace(hparams=module.hparams))]
+        holders += ((type(it).__name__, it) for it in others)
         self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
         if saved is None:
             return
@@ -388,6 +404,11 @@ class Follower:
         with suppress(OSError):
             is_void = self._void[0] <= os.stat(filepath).st_mtime < self._void[1]
         return not trainer.strategy.broadcast(is_void)
+
+    def _log(self, stock: Callable[..., None], key: str, *more: Any) -> None:
+        if key in self._sums:
+            self._put_states(self._epoch._results[key], self._sums.pop(key))
+        stock(key, *more)
 
     def _note_sigterm(self, *_: Any) -> None:
         """Lightning would broadcast from its handler. That meets another collective of the peers, and aborts them."""

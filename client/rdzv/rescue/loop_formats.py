@@ -54,6 +54,8 @@ class Format:
         self.model = ModuleTensors(whole)
         if not self._modules:
             self.obstacle = "rdzv.rescue_point() needs the model itself, and not its state_dict()"
+        if any(type(it).__module__.startswith("deepspeed.runtime") for it in self._values.values()):
+            self.obstacle = "DeepSpeed keeps the state of its optimizer"
 
     def take(self, state: Any, values: dict[str, Any]) -> bool:
         """Take the values of the next rescue point. Return False if the script has gone on to another model."""

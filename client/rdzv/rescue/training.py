@@ -93,6 +93,7 @@ class Training:
         self._update: _Update | None = None
         self._settled: int | None = None  # calls of `settle` since the update; None: sealed
         self._lost: set[str] = set()
+        self._uneven: set[str] = set()  # large state that differs between the ranks
         self._is_final = self._has_final = False  # it has ended; and the rescue of that is written
         self._updates = 0
         self._problem = ""  # an obstacle of this rank, which the next exchange tells all
@@ -146,6 +147,10 @@ class Training:
             self._model.put(self.saved["modules"][""])  # for the loss that the blank step logs
         self._replica = Replica(self.folder, self._model, self._ranks)
 
+    def gather(self, mine: Any) -> list[Any]:
+        """Return this value of all ranks, for what changes too rarely to be exchanged in each step."""
+        return self._ranks.values(mine) if self.is_armed else []
+
     def begin_step(self, mark: Any) -> None:
         """`mark`: the position of the loop, for `Framework.read_more`."""
         self.seal()
@@ -160,6 +165,9 @@ class Training:
         if self.saved is not None and self.is_blank:
             self._put_own(self.own())
         self._table = self._replica.begin_update(self._read_own) if self._replica is not None else None
+        if self._table is not None and self._updates <= EARLY_STEPS:
+            rows = [it["large"] for it in self._table.rows()]
+            self._uneven |= {name for row in rows for name in row if any(it.get(name) != row[name] for it in rows)}
 
     def end_update(self, step: int) -> None:
         """`step`: the number of finished steps."""
@@ -281,6 +289,8 @@ class Training:
             "framework": self._framework.read_own(),
         }
         self._updates += 1
+        if self._updates <= EARLY_STEPS:
+            own["large"] = self._attributes.fingerprints()
         if self._updates == EARLY_STEPS:
             self._try_to_read(own)
         return own
@@ -330,6 +340,7 @@ class Training:
                 "optimizer": optimizer,
                 "states": update.states,
                 "ranks": update.table.rows(),
+                "uneven": sorted(self._uneven),
                 "changed": self._attributes.changed(),
                 "more": self._framework.read_more(update.mark),
             }
@@ -363,6 +374,8 @@ class Training:
         missing |= saved["modules"].keys() - modules.keys()
         if lost := sorted(self._lost | missing | self._attributes.differing(saved["changed"])):
             link.tell(f"the rescue does not have {listed(lost)}, which the training had changed")
+        if saved["uneven"]:
+            link.tell(f"the rescue has {listed(saved['uneven'])} of one rank only, and the others had other values")
         self.saved = None
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import huggingface_hub.utils
+import torch
 import transformers
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
@@ -26,6 +27,7 @@ from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.tensors import snapshot
 from rdzv.rescue.training import TRAINER, Training, missing_name, replaced, start_workers
 from rdzv.stopping import has_stopped, leave
+from rendezvousd.common.text import listed
 
 TESTED_MAJOR = 5
 PRIVATE = (
@@ -90,6 +92,10 @@ def _obstacle(trainer: Any) -> str:
     return "with ignore_data_skip it would repeat samples" if trainer.args.ignore_data_skip else ""
 
 
+def _settings(args: Any) -> dict[str, Any]:
+    return {name: it for name, it in list(vars(args).items()) if type(it) in (bool, int, float, str)}
+
+
 class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
     """The last callback of one call of `train()`, and the `Framework` of its `Training`."""
 
@@ -102,6 +108,8 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches = _Fetches()
+        self._arguments: dict[str, Any] = {}  # at the beginning
+        self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
@@ -148,6 +156,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
         training.begin(self, trainer.model, trainer.optimizer, holders, _obstacle(trainer))
         own = training.own()["framework"] if training.saved is not None else {}
+        self._arguments = _settings(args)
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
@@ -158,6 +167,22 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             self._stack.enter_context(replaced(loader, "collate_fn", self._fetches.collating))
             self._stack.enter_context(replaced(trainer, "get_batch_samples", self._fetches.fetching))
 
+    def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
+        """A sampler may draw its order from the default generator, as that of `group_by_length` does."""
+        loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.training.saved
+        is_persistent = getattr(loader, "persistent_workers", False)
+        if saved is None:
+            draws_seed = not (is_persistent and self._epoch_random)
+            self._epoch_random = self.training.gather((default_generators.read(), draws_seed))
+            return
+        self._epoch_random = saved["more"]["epoch_random"]
+        states, draws_seed = self._epoch_random[args.process_index % len(self._epoch_random)]
+        default_generators.put(states)
+        if is_persistent and loader.generator is None:  # only the start of its processes draws one
+            loader.generator = torch.Generator().manual_seed(args.seed)
+            if draws_seed:
+                torch.empty((), dtype=torch.int64).random_()
+
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
         self._callback.numbers_steps = not self.training.has_ended_before
         mark = copy.copy(state)
@@ -165,7 +190,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
-        self.training.begin_step((mark, len(state.log_history), self._odd_position()))
+        self.training.begin_step((mark, len(state.log_history), self._odd_position(), self._epoch_random))
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.training.begin_update()
@@ -196,13 +221,17 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             )
 
     def read_more(self, mark: Any) -> dict[str, Any]:
-        state, logged, position = mark
+        state, logged, position, epoch_random = mark
         state = dataclasses.replace(state, log_history=state.log_history[:logged])
         text = json.dumps(dataclasses.asdict(state), default=float)
-        return {"state": text, "was_skipped": self._was_skipped, "position": position}
+        changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
+        more = {"position": position, "epoch_random": epoch_random, "arguments": changed}
+        return {"state": text, "was_skipped": self._was_skipped, **more}
 
     def put_more(self, more: dict[str, Any]) -> None:
-        """All of it was needed earlier."""
+        now = _settings(self._trainer.args)
+        if lost := [f"args.{name}" for name, it in more["arguments"].items() if now.get(name) != it]:
+            link.tell(f"the rescue does not have {listed(lost)}, which the training had changed")
 
     def stateful(self) -> Sequence[Any]:
         return [it for it in (self._trainer.lr_scheduler, self._trainer.accelerator.scaler) if it is not None]

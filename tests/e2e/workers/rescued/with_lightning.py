@@ -34,7 +34,7 @@ class Model(lightning.LightningModule):
 
     def training_step(self, batch):
         self.batches, self.turn = self.batches + 1, (self.turn + 1) % 2
-        self.terms["noise"] += 0.01
+        self.terms["noise"] += self.hparams.get("noise", 0.1) / 10
         batch["inputs"] += self.terms["noise"] * torch.randn(batch["inputs"].shape, generator=self.generator)
         loss = self._loss(batch) * min(1, self.batches / 9) * (2 + self.turn) / (2 + self.mean_loss / 10)
         self.log("train", loss, on_step=False, on_epoch=True, sync_dist=True, batch_size=4)
@@ -42,6 +42,10 @@ class Model(lightning.LightningModule):
 
     def on_train_batch_end(self, outputs, *_):
         self.mean_loss += (outputs["loss"].item() - self.mean_loss) / 2
+        self.log("mean", self.mean_loss, on_step=False, on_epoch=True, batch_size=4)
+
+    def on_train_epoch_end(self):
+        self.hparams["noise"] = self.hparams.get("noise", 0.1) + self.trainer.callback_metrics["mean"].item() / 100
 
     def validation_step(self, batch):
         self.log("loss", self._loss(batch), sync_dist=True, batch_size=4)

@@ -6,6 +6,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from transformers.trainer_pt_utils import LengthGroupedSampler
 from transformers.trainer_utils import get_last_checkpoint
 
 from tests.e2e.workers.rescued.common import Samples, digest, network, rank
@@ -76,6 +77,11 @@ class Stream(torch.utils.data.IterableDataset):
 
 
 class Saving(Trainer):
+    def _get_train_sampler(self, *more):
+        if self.case["seed"] % 3 == 1 and not self.case["stream"]:  # it draws from the default generator
+            return LengthGroupedSampler(4, lengths=[1 + it % 7 for it in range(self.case["samples"])])
+        return super()._get_train_sampler(*more)
+
     def log(self, logs, *more):
         if rank() == 0 or "train_runtime" not in logs:
             super().log(logs, *more)
