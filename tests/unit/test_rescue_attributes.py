@@ -51,7 +51,7 @@ def test_attributes_that_have_changed_are_carried_or_named():
     old.seen.append(object())
     model[0].p = 0.1
     model.count += 1
-    old.batches, new.batches = [{"inputs": torch.ones(1)}], [{"inputs": torch.zeros(1)}]
+    old.batches, new.batches = ([{"prompt": torch.ones(1), "answer": torch.tensor(it)}] for it in (1, 2))
     model[1].mean += 1
     model[1].seen.append(1)
     assert before.fingerprints() != after.fingerprints()

@@ -25,6 +25,7 @@ from rdzv.rescue.tensors import ModuleTensors, fingerprint, is_small, leaves, sp
 # What these packages keep in attributes belongs to the process, or is saved by other means.
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "rdzv"}
 _CONTAINERS = (list, dict, set, deque)
+MARKED = 16  # tensors of a container that is not carried, such as the completions that GRPO uses again
 _ABSENT = object()
 T = TypeVar("T")
 
@@ -136,9 +137,7 @@ class Attributes:
 
     def _uncarried(self) -> dict[str, Any]:
         items = [(name, it) for name, it in self._items() if isinstance(it, _CONTAINERS)]
-        found: dict[str, Any] = {
-            name: [len(it), *map(fingerprint, islice(leaves(it), 1))] for name, it in items if _first_tensor(it) is None
-        }
+        found: dict[str, Any] = {name: _marks(it) for name, it in items if _first_tensor(it) is None}
         for prefix, part in list(self._model.module.named_modules())[1:]:
             found |= {f"model.{prefix}.{key}": it for key, it in _of_layer(part)}
         return found | {f"model.{name}": fingerprint(it) for name, it in self._model.transient_buffers().items()}
@@ -154,6 +153,10 @@ class Attributes:
 
     def _items(self) -> list[tuple[str, Any]]:
         return [(f"{name}.{key}", place.get(key)) for name, place, keys in self._places() for key in keys]
+
+
+def _marks(container: Any) -> list[int]:
+    return [len(container), *map(fingerprint, islice(leaves(container), MARKED))]
 
 
 def _of_layer(layer: Module) -> Iterator[tuple[str, Any]]:
