@@ -12,7 +12,8 @@ import torch
 
 from rdzv.rescue import resuming, values
 from rdzv.rescue.attributes import Attributes
-from rdzv.rescue.tensors import ModuleTensors
+from rdzv.rescue.folder import Refused
+from rdzv.rescue.tensors import ModuleTensors, Probe
 
 
 class Helper:
@@ -110,3 +111,13 @@ def test_a_value_whose_object_the_new_process_lacks_is_named():
     before, after = (Attributes(ModuleTensors(model), [("callback", it)]) for it in (old, new))
     old.best = deque([1], maxlen=3)
     assert after.put_small(before.small()) == {"callback.best"}
+
+
+def test_tensors_without_memory_of_their_own_are_not_read():
+    from torch.testing._internal.two_tensor import TwoTensor
+
+    model, _ = process()
+    model[1].wrapped, model[1].absent = TwoTensor(torch.ones(2), torch.ones(2)), torch.ones(2, device="meta")
+    assert Attributes(ModuleTensors(model), []).changed() == {}
+    with pytest.raises(Refused, match="TwoTensor"):
+        Probe([model[1].wrapped]).holds()

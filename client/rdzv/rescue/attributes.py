@@ -169,7 +169,7 @@ def _of_layer(layer: Module) -> Iterator[tuple[str, Any]]:
             yield key, it
         elif type(it) is list:
             yield key, len(it)
-        elif isinstance(it, Tensor) and key not in sums and it.grad_fn is None and not it.is_meta:
+        elif isinstance(it, Tensor) and key not in sums and it.grad_fn is None:
             yield key, fingerprint(it)
 
 

@@ -83,9 +83,9 @@ def tell(text: str) -> None:
         log.warning("rdzv: %s", text)
 
 
-def name_obstacle(why: str, instead: str = "the steps since the script's last checkpoint") -> None:
+def name_obstacle(why: str) -> None:
     """Say that a training cannot be rescued, and what a failure repeats instead."""
-    tell(f"--rescue cannot save this training: {why}. A failure repeats {instead}")
+    tell(f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint")
 
 
 def has_all_workers(size: int) -> bool:

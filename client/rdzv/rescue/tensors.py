@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.rescue.folder import Refused
+
 T = TypeVar("T")
 
 SMALL = 16384  # elements; BatchNorm's statistics are far below
@@ -94,6 +96,8 @@ def _dense(tensor: Tensor) -> Tensor:
 
 def fingerprint(tensor: Tensor) -> int:
     """Return a checksum of a tensor, or of a sample of a large one. It is too slow for each step."""
+    if type(tensor) not in (Tensor, torch.nn.Parameter) or tensor.is_meta or tensor.is_nested:
+        return 0  # such as quantized weights, whose elements are elsewhere
     return zlib.crc32(_bytes(tensor if _dense(tensor).nbytes < WHOLE else sample(tensor)))
 
 
@@ -145,7 +149,7 @@ class ModuleTensors:
             f"{prefix}.{name}".lstrip("."): it
             for prefix, part in self._parts.items()
             for name in part._non_persistent_buffers_set
-            if (it := part._buffers.get(name)) is not None and not it.is_meta
+            if (it := part._buffers.get(name)) is not None
         }
 
     def modes(self) -> bytes:
@@ -216,6 +220,8 @@ class _Pickler(pickle.Pickler):
 
 def _bytes(tensor: Tensor) -> bytes:
     tensor = on_cpu(_dense(tensor)).contiguous()
+    if tensor.numel() and not tensor.data_ptr():
+        raise Refused(f"it has a tensor without memory of its own ({type(tensor).__name__})")
     return ctypes.string_at(tensor.data_ptr(), tensor.nbytes) if tensor.numel() else b""
 
 
