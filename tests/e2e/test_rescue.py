@@ -23,7 +23,12 @@ def test_seeded_faults_change_no_training(jobs):
     plans = [plan_of(seed, kind, (1, 2), loaders=0, persistent=False, compile=False) for seed, kind in kinds.items()]
     plans[0] |= {"stream": True, "resumes": False}
     plans[1] |= {"calls": 2, "best": True, "resumes": False, "stream": False}
-    plans[1]["faults"][-1] |= {"call": 1, "step": 7, "place": "end"}  # it has replaced a checkpoint of the first
+    # The first training ends with a blank step, and the second one replaces its checkpoints.
+    plans[1] |= {"early": False, "by_epoch": True, "samples": 48, "accumulation": 1}
+    plans[1]["faults"] = [
+        {"kind": "kill", "call": 0, "step": 18, "place": "evaluation", "rank": 1},
+        {"kind": "kill", "call": 1, "step": 1, "place": "after", "rank": 0},
+    ]
     assert differences(jobs, plans) == []
 
 

@@ -92,6 +92,8 @@ class Training:
         self._table: Table | None = None
         self._update: _Update | None = None
         self._settled: int | None = None  # calls of `settle` since the update; None: sealed
+        self._last_settled = 0
+        self._is_repeated = False  # the last update was that of the blank step, which is saved already
         self._lost: set[str] = set()
         self._uneven: set[str] = set()  # large state that differs between the ranks
         self._is_final = self._has_final = False  # it has ended; and the rescue of that is written
@@ -177,12 +179,15 @@ class Training:
             self._optimizer.load_state_dict(_copied(self.saved["optimizer"]))
             for part, state in zip(stateful, self.saved["states"], strict=True):
                 part.load_state_dict(_copied(state))
-        elif table is not None:
+        else:
             self.end = None  # a later job trains for longer
+        if table is not None and not self.has_ended_before:
             groups, states = tensors.groups_of(self._optimizer), [tensors.snapshot(it.state_dict()) for it in stateful]
+            made_at = time.time() if self.saved is None else self.saved["made_at"]
             self._update = _Update(
-                step=step, mark=self._mark, table=table, groups=groups, states=states, made_at=time.time()
+                step=step, mark=self._mark, table=table, groups=groups, states=states, made_at=made_at
             )
+        self._is_repeated = self.is_blank
         self._settled, self._table, self.is_blank = 0, None, False
         self.settle()
 
@@ -193,10 +198,14 @@ class Training:
         self._settled += 1
         if self.saved is not None:
             self._put_large(self.saved, is_last=self._settled >= self.saved["settled"])
-        if self._replica.is_armed:
+        self._last_settled = self._settled
+        self._offer(None if self._is_repeated else self._update)
+
+    def _offer(self, update: _Update | None) -> None:
+        if self._replica is not None and self._replica.is_armed:
             point = None
             try:
-                point = None if self._update is None else self._point(self._update, self._settled)
+                point = None if update is None else self._point(update, self._last_settled)
             except Exception as error:  # noqa: BLE001  a script may have any kind of tensor, and must train on
                 self._problem = f"a part of its state cannot be followed ({reason(error)})"
             self._replica.end_update(point)
@@ -233,6 +242,8 @@ class Training:
             if self.end is None:
                 with suppress(OSError):
                     self.folder.file(".end").unlink()
+        if self._is_repeated:  # its rescue is that of the last step, but does not say that the training has ended
+            self._offer(self._update)
         if self._replica is not None:
             self._has_final = self._replica.save_now(is_final=True)
             link.say("advanced")

@@ -157,5 +157,5 @@ def train(case):
         case.at("after", 10**6)
     trainer.accelerator.state._mixed_precision = "no"
     torch.distributed.barrier()
-    kept = {path.name: digest(load_file(next(path.glob("*.safetensors")))) for path in case.output.glob("checkpoint-*")}
+    kept = {path.parent.name: digest(load_file(path)) for path in case.output.glob("checkpoint-*/*.safetensors")}
     return {"calls": results, "kept": kept, "average": average and digest(average.weights())}
