@@ -27,6 +27,7 @@ These run in a worker, as the modules of the names above do:
 
 rescue/       saves the last finished step when a round breaks
 inprocess/    recovery inside the process
+state/        what both know of a training's state
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
 page/         the memory that a worker shares with its launcher
@@ -51,7 +52,7 @@ if TYPE_CHECKING:
     from rdzv.joining import join
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
-    from rdzv.rescue.point import rescue_point
+    from rdzv.rescuing import rescue_point
     from rdzv.samples.sampler import StepSampler
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
@@ -105,7 +106,7 @@ _HOMES = {
     "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
-    "rescue_point": ("rdzv.rescue.point", "rescue_point"),
+    "rescue_point": ("rdzv.rescuing", "rescue_point"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),
     "StepSampler": ("rdzv.samples.sampler", "StepSampler"),
     "Store": ("rdzv.store", "Store"),

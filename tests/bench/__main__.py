@@ -71,6 +71,7 @@ benchmarks:
   state_transfer   this state to a new worker, against one tensor of its size; time and memory
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
   rescue      what --rescue adds to a step and to the memory of GPT-2 124M; a rescue against Trainer's own checkpoint
+  exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
   all         each of them except the first four, which need the newest torch (make bench-programs)
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a

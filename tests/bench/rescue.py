@@ -3,6 +3,8 @@
 import contextlib
 import json
 import re
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -151,5 +153,16 @@ def overhead(_repeat):
     return cases
 
 
+def exchange(repeat):
+    """Measure what a rank computes for the exchange of one step, in jobs of three sizes."""
+    cases = []
+    case = new_case(cases, "the exchange of ResNet-50's small state: CPU time of a rank", "ms", peer="8 ranks")
+    for _ in range(repeat):
+        for ranks in (8, 128, 1024):
+            command = [sys.executable, str(GPT2.with_name("exchange_costs.py")), str(ranks)]
+            case.add(f"{ranks} ranks", json.loads(subprocess.check_output(command, timeout=BOUND_S)))
+    return cases
+
+
 PUBLIC_BENCHES = {"failure": failure_cost}
-BENCHES = {"rescue": overhead}
+BENCHES = {"rescue": overhead, "exchange": exchange}

@@ -70,10 +70,8 @@ def test_a_survivor_waits_for_a_launcher_that_is_late(jobs, stand_ins):
 @pytest.mark.parametrize(
     "arguments", ["", slow("--subgroup"), slow("--at=loss"), slow("--at=loss --subgroup")], ids=lambda it: it or "plain"
 )
-@pytest.mark.parametrize("how", ["script", slow("2")])
-def test_the_result_of_an_aborted_collective_is_not_saved(jobs, stand_ins, how, arguments):
-    more, env = ("--abort=group", {}) if how == "script" else ("--timeout=2", {HANDLING: how})
-    node = launch(jobs, stand_ins(), f"sleep {more} {arguments}", env=env)
+def test_the_result_of_an_aborted_collective_is_not_saved(jobs, stand_ins, arguments):
+    node = launch(jobs, stand_ins(), f"sleep --abort=group {arguments}")
     # Rank 0 has made the update of step 5 before it sums the loss. Rank 1 is inside that step too.
     assert resumed(node) == (set() if "loss" in arguments else STEP_4)
     assert WARNING not in node.text()
@@ -88,10 +86,10 @@ def test_a_worker_that_has_aborted_all_groups_is_not_taken_for_a_job_of_one(jobs
 
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["1", "3"])
-def test_a_users_value_that_ends_workers_is_named(jobs, stand_ins, value):
-    node = launch(jobs, stand_ins(), "sleep --timeout=2", env={HANDLING: value})
-    assert resumed(node) == STEP_4  # that of rank 1
-    assert f"{HANDLING} is {value}, {WARNING}" in node.text().partition("round 2")[0]
+def test_a_users_value_that_would_end_workers_is_not_used(jobs, stand_ins, value):
+    node = launch(jobs, stand_ins(), "sleep --timeout=2 --write-s=4", env={HANDLING: value})
+    assert resumed(node) == STEP_4
+    assert (f"{HANDLING}={value} is not used" in node.text()) is (value == "3")
 
 
 @pytest.mark.parametrize(

@@ -164,43 +164,71 @@ def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, output, why)
     assert [it.ends() for it in nodes] == [0, 0]
 
 
+UNEVEN = """
+import datetime, torch, torch.distributed as dist, rdzv
+dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=60))
+ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer, step = torch.optim.SGD(ddp.parameters(), lr=0.05), 0
+for joins in (False, True, False):
+    with ddp.join(enable=joins):
+        for _ in range(4 + joins * dist.get_rank()):
+            ddp(torch.ones(4, 8)).mean().backward()
+            optimizer.step()
+            rdzv.rescue_point("out/ckpt.pt", model=ddp, optimizer=optimizer, step=(step := step + 1))
+dist.destroy_process_group()
+"""
+
+
+def test_ranks_that_make_different_steps_in_a_join_train_on(jobs):
+    jobs.daemon()
+    (script := jobs.directory / "uneven.py").write_text(UNEVEN.replace("out/", f"{jobs.directory}/out/"))
+    node = jobs.launch("a", "1", nproc=2, options=("--rescue",), worker=(str(script),))
+    assert node.ends() == 0
+    assert node.text().count("cannot save this training: its ranks may make different numbers of steps") == 1
+
+
 def test_each_private_name_of_a_framework_exists(tmp_path):
     import accelerate
     import pytorch_lightning as lightning
     import torch
     import transformers
 
-    from rdzv.rescue import lightning as for_lightning
-    from rdzv.rescue import loop_formats
-    from rdzv.rescue import transformers as for_trainer
-    from rdzv.rescue.training import missing_name
+    from rdzv.integrations.accelerate.private import NAMES as OF_ACCELERATE
+    from rdzv.integrations.lightning.private import NAMES as OF_LIGHTNING
+    from rdzv.integrations.transformers.private import NAMES as OF_TRANSFORMERS
 
-    call = importlib.import_module("pytorch_lightning.trainer.call")
+    def missing(names, package, roots):
+        assert roots.keys() == {it.partition(".")[0] for it in (*names.replaced, *names.read)}
+        return names.obstacle("it", package.__version__, roots)
+
     trainer = lightning.Trainer(logger=False, default_root_dir=tmp_path)
-    assert missing_name({"trainer": trainer, "call": call}, for_lightning.PRIVATE) == ""
     result = importlib.import_module("pytorch_lightning.trainer.connectors.logger_connector.result")
-    logged = result._ResultMetric(result._Metadata("hook", "name"), is_tensor=True)
-    parts = {"saver": trainer.checkpoint_callback, "average": lightning.callbacks.WeightAveraging(), "logged": logged}
-    parts["closure"] = importlib.import_module("pytorch_lightning.loops.optimization.automatic").Closure(id)
-    assert missing_name(parts, for_lightning.PRIVATE_PARTS) == ""
+    roots = {
+        "trainer": trainer,
+        "call": importlib.import_module("pytorch_lightning.trainer.call"),
+        "saver": trainer.checkpoint_callback,
+        "average": lightning.callbacks.WeightAveraging(),
+        "logged": result._ResultMetric(result._Metadata("hook", "name"), is_tensor=True),
+        "closure": importlib.import_module("pytorch_lightning.loops.optimization.automatic").Closure(id),
+    }
+    assert missing(OF_LIGHTNING, lightning, roots) == ""
+    assert "has no saver.file_exists" in missing(OF_LIGHTNING, lightning, roots | {"saver": object()})
 
     arguments = transformers.TrainingArguments(tmp_path, use_cpu=True, max_steps=1, save_strategy="no", report_to=[])
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=4, n_layer=1, n_head=1, vocab_size=4))
-    trainer = transformers.Trainer(
-        model, arguments, train_dataset=[{"input_ids": torch.ones(2).long(), "labels": [1, 1]}]
-    )
-    assert missing_name({"trainer": trainer}, for_trainer.PRIVATE) == ""
-    trainer.train()
-    assert missing_name({"trainer": trainer}, for_trainer.PRIVATE_IN_TRAINING) == ""
-    assert missing_name({"it": trainer.accelerator}, [f"it.{name}" for name in loop_formats.PRIVATE]) == ""
-    assert "has no trainer.gone" in missing_name({"trainer": trainer}, ["trainer.gone"])
+    rows = [{"input_ids": torch.ones(2).long(), "labels": [1, 1]}]
+    new, trained = (transformers.Trainer(model, arguments, train_dataset=rows) for _ in range(2))
+    trained.train()
+    roots = {"trainer": new, "training": trained, "loader": new.get_train_dataloader().base_dataloader}
+    assert missing(OF_TRANSFORMERS, transformers, roots) == ""
+    assert missing(OF_ACCELERATE, accelerate, {"accelerator": trained.accelerator}) == ""
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
 
 
 def test_the_hub_gets_no_rescue(tmp_path):
     import huggingface_hub
 
-    from rdzv.rescue.transformers import _keep_from_hub
+    from rdzv.integrations.transformers.rescue import _keep_from_hub
 
     _keep_from_hub()
     (tmp_path / ".rescue").mkdir()

@@ -18,6 +18,7 @@ from typing import IO, Any, TypeAlias
 
 import pytest
 
+from rdzv.node.launcher.worker_env import STEP_HOOKS
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited, ZygoteEnded, ZygotePlan
 from rdzv.node.processes.supervisor import Supervisor
 from rendezvousd.common import aio
@@ -149,7 +150,7 @@ class Runs:
                     command = WorkerCommand(
                         local_rank=number,
                         fork=way != STEPS,
-                        hooks=("steps",) if way == STEPS else (),
+                        hooks=STEP_HOOKS if way == STEPS else (),
                         argv=tuple(argv),
                         env=self._env,
                         stdin=stdin.fileno(),

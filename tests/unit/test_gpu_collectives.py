@@ -13,11 +13,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import group, torch_private
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.rounds import Loop, RoundBroken, World
 from rdzv.inprocess.state import State
+from rdzv.state import nccl, torch_private
 from tests.unit.thread_ranks import LIMIT_S, Link, Threads
 
 pytestmark = pytest.mark.xdist_group("optimizers")
@@ -31,7 +31,7 @@ class Gpu:
     def __init__(self, link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
         self.breaks = False
         self._link = link
-        monkeypatch.setattr(group, "wait_for_gpu", self._work)
+        monkeypatch.setattr(nccl, "wait_for_gpu", self._work)
 
     def _work(self) -> bool:
         if self.breaks:
@@ -63,7 +63,7 @@ def test_no_step_counts_whose_gradients_are_incomplete(skips: bool, monkeypatch:
 
 def test_a_state_that_has_not_arrived_completely_is_not_sent_to_others(monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = (State(step=step, seen=torch.full((50,), step)) for step in (1, 0))
-    monkeypatch.setattr(group, "wait_for_gpu", lambda: True)
+    monkeypatch.setattr(nccl, "wait_for_gpu", lambda: True)
 
     def check() -> None:
         if new.seen[0]:

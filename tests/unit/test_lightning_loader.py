@@ -5,7 +5,7 @@ import torch
 from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from rdzv.integrations.lightning_loader import problem, with_batches
+from rdzv.integrations.lightning.loader import problem, with_batches
 
 DATA = range(8)
 

@@ -16,9 +16,9 @@ ALLOWED = {
     # torchrun's process and its own child exchange their values over a socket pair, which no other process can open.
     ("client/rdzv/torch_agent/session_process.py", "pickle"),
     # Workers of a job send each other their state, as torch's broadcast_object_list() does. All run the same script.
-    *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "contents", "copies", "own", "sharing")),
+    *((f"client/rdzv/inprocess/{name}.py", "pickle") for name in ("transfer", "own", "sharing")),
     ("client/rdzv/inprocess/tracker.py", "pickle"),
-    *((f"client/rdzv/rescue/{name}.py", "pickle") for name in ("exchange", "tensors")),
+    *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
     # Only for its exception. A rescue is read with weights_only=True.
     ("client/rdzv/rescue/resuming.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.inprocess import channel, commit
+from rdzv.inprocess import channel, meeting
 from rdzv.inprocess.state import State, tracker_of
 from rdzv.node.launcher.watch import evidence
 from rdzv.secondary import looks_like_victim
@@ -96,8 +96,8 @@ def beat_until(state, is_over):
 
 @pytest.mark.parametrize("leaves", [False, True])
 def test_a_rank_that_steps_alone_stops_waiting_and_names_what_is_lost(monkeypatch, caplog, leaves):
-    monkeypatch.setattr(commit, "SHORT_S", 0)
-    monkeypatch.setattr(commit, "LONG_S", math.inf if leaves else 0)
+    monkeypatch.setattr(meeting, "SHORT_S", 0)
+    monkeypatch.setattr(meeting, "LONG_S", math.inf if leaves else 0)
     states = [State(total=rdzv.PerRank(0)) for _ in range(2)]
     threads = form(monkeypatch, states, range(2))
     train(threads, states, count, steps=1)
@@ -118,8 +118,8 @@ def test_a_rank_that_steps_alone_stops_waiting_and_names_what_is_lost(monkeypatc
 
 
 def test_a_rank_that_is_late_for_a_step_keeps_its_copies(monkeypatch, caplog):
-    monkeypatch.setattr(commit, "SHORT_S", 0)
-    monkeypatch.setattr(commit, "LONG_S", math.inf)
+    monkeypatch.setattr(meeting, "SHORT_S", 0)
+    monkeypatch.setattr(meeting, "LONG_S", math.inf)
     states, begun = [State(total=rdzv.PerRank(0)) for _ in range(2)], []
     threads = form(monkeypatch, states, range(2))
 
@@ -144,8 +144,8 @@ def test_the_report_of_a_hang_ignores_the_channel_and_counts_a_wait_in_it():
 
 def test_a_rank_that_sends_nothing_is_not_left_behind(monkeypatch):
     """It may be dead, and the step must not count without its values."""
-    monkeypatch.setattr(commit, "SHORT_S", 0)
-    monkeypatch.setattr(commit, "LONG_S", 0)
+    monkeypatch.setattr(meeting, "SHORT_S", 0)
+    monkeypatch.setattr(meeting, "LONG_S", 0)
     states = [State() for _ in range(2)]
     form(monkeypatch, states, range(2))
     tracker_of(states[0]).exchange.channel._silence_s = 0

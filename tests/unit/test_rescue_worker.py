@@ -13,12 +13,14 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.bare.hooks import RESCUE_SOCKET
-from rdzv.bare.wire import Channel
-from rdzv.rescue import link, loop, replica, resuming, writing
-from rdzv.rescue.exchange import Exchange
-from rdzv.rescue.folder import Folder, Refused
-from rdzv.rescue.tensors import SMALL
+from rdzv.bare.wire import RESCUE_SOCKET, Channel
+from rdzv.rescue import holder, launcher, loop, resuming
+from rdzv.rescue.folder import Folder
+from rdzv.state import exchange
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange
+from rdzv.state.tensors import SMALL, is_finite
+from tests.unit.test_exchange import Crowd
 
 
 class Worker:
@@ -41,8 +43,8 @@ class Worker:
 
     def ask(self, what):
         """Return the last message after `hold` or `write`."""
-        link._link.holder.arrive()
-        getattr(link._link.holder, what)()
+        launcher._worker.holder.arrive()
+        getattr(launcher._worker.holder, what)()
         return self.messages()[-1]
 
     def messages(self):
@@ -58,7 +60,7 @@ def worker(tmp_path, monkeypatch):
     monkeypatch.setenv(RESCUE_SOCKET, f"{theirs.fileno()}:{os.fstat(theirs.fileno()).st_ino}:{os.getpid()}")
     for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr(link, "_link", link._Link())
+    monkeypatch.setattr(launcher, "_worker", launcher._Worker())
     yield Worker(tmp_path / "ckpt.pt", Channel(ours))
     while loop._loops:
         loop._loops.pop().close()
@@ -66,7 +68,7 @@ def worker(tmp_path, monkeypatch):
     for thread in threading.enumerate():
         if thread.name == "rdzv-rescue":
             thread.join()
-    link._link.channel and link._link.channel.close()
+    launcher._worker.link and launcher._worker.link.close()
     theirs.close()
 
 
@@ -109,6 +111,49 @@ def test_weights_that_a_script_has_swapped_are_refused(worker):
     for parameter in worker.model.parameters():
         parameter.data.mul_(0.5).add_(0.1)
     assert "changed outside of the optimizer's step" in worker.ask("hold")[2]
+
+
+@pytest.mark.parametrize("through", [lambda it: it[1, 2], lambda it: it.data], ids=["one element", "data"])
+def test_noise_on_any_layer_is_refused(worker, through):
+    worker.model.extend(torch.nn.Linear(4, 4) for _ in range(6))
+    worker.train(4)
+    with torch.no_grad():
+        through(worker.model[3].weight).add_(0.1)
+    assert "changed outside of the optimizer's step" in worker.ask("hold")[2]
+
+
+def test_the_modes_and_attributes_of_a_state_are_those_of_its_step(worker):
+    def state_of(it):
+        it.model.append(torch.nn.Dropout(0.5))
+        return rdzv.State(model=it.model, optimizer=it.optimizer)
+
+    state = state_of(worker)
+    for state.step in (1, 2):
+        worker.forward()
+        worker.optimizer.step()
+        worker.model[2].p = state.step / 10
+        rdzv.rescue_point(worker.path, state)
+    worker.model.eval().requires_grad_(False)[2].p = 0.9
+    assert worker.ask("write")[0] == "saved"
+    (new := state_of(Worker(None, None))).restore(worker.path)
+    assert (new.step, new.model[1].training, new.model[0].weight.requires_grad, new.model[2].p) == (2, True, True, 0.2)
+
+
+def test_a_failure_inside_a_closure_leaves_the_last_step(worker):
+    worker.train(2)
+    with pytest.raises(ZeroDivisionError):
+        worker.optimizer.step(lambda: 1 / 0)
+    assert worker.ask("hold")[:2] == ("holds", 2)
+
+
+def test_a_large_job_says_that_it_does_without_the_buffers_of_each_rank(worker, monkeypatch, caplog):
+    worker.train(4)
+    Crowd(monkeypatch, 4096)
+    monkeypatch.setattr(exchange, "TABLE_BYTES", 1 << 20)
+    worker.train(2)
+    assert caplog.text.count("a rescue gives all of them the buffers of one rank") == 1
+    assert worker.ask("write")[0] == "saved"
+    assert torch.load(worker.path)["model"]["1.num_batches_tracked"] == 6
 
 
 def test_weights_that_change_during_the_write_are_not_published(worker, monkeypatch):
@@ -160,7 +205,7 @@ def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monk
 
 
 def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
-    monkeypatch.setattr(replica, "BYTES_A_S", 1.0)
+    monkeypatch.setattr(holder, "BYTES_A_S", 1.0)
     worker.train(2)
     assert "repeating the steps is quicker" in worker.ask("hold")[2]
 
@@ -310,8 +355,8 @@ def test_a_folder_with_other_files_is_never_replaced(worker, request, kind):
 
 def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplog):
     monkeypatch.setenv("WORLD_SIZE", "2")
-    assert (link.has_all_workers(2), caplog.text) == (True, "")
-    assert not link.has_all_workers(1)
+    assert (launcher.has_all_workers(2), caplog.text) == (True, "")
+    assert not launcher.has_all_workers(1)
     assert "it has 1 of the job's 2 workers" in caplog.text
 
 
@@ -328,7 +373,7 @@ def test_a_rescue_that_could_run_code_is_not_read(worker, caplog):
     assert "pathlib" in caplog.text
 
 
-@pytest.mark.parametrize(("content", "why"), [({resuming.FORMAT: 2}, "version 2 of the format"), (None, "cannot read")])
+@pytest.mark.parametrize(("content", "why"), [({resuming.FORMAT: 3}, "version 3 of the format"), (None, "cannot read")])
 def test_a_newer_or_damaged_rescue_is_named_and_left_alone(worker, caplog, content, why):
     folder = Folder(worker.path.parent / ".rescue/training")
     folder.write()
@@ -344,4 +389,4 @@ def test_a_state_that_the_next_round_could_not_read_is_refused():
 
 
 def test_large_sums_are_finite():
-    assert writing._is_finite(torch.full((9,), 6e4, dtype=torch.float16))
+    assert is_finite(torch.full((9,), 6e4, dtype=torch.float16))

@@ -101,10 +101,10 @@ def test_objects_with_a_state_must_have_names() -> None:
 def test_a_half_changed_state_is_replaced_and_never_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     threads = Threads(2, monkeypatch)
     broken, whole = trained(9, 0), trained(3, 1)
-    tracker_of(broken).commit.is_whole = False
+    tracker_of(broken).guard.is_whole = False
     threads.run([(broken, True), (whole, True)])
     assert (broken.step, weights(broken), broken._is_whole) == (3, weights(whole), True)
-    tracker_of(broken).commit.is_whole = tracker_of(whole).commit.is_whole = False
+    tracker_of(broken).guard.is_whole = tracker_of(whole).guard.is_whole = False
     with pytest.raises(StateLostError, match="go on from a checkpoint"):
         threads.run([(broken, True), (whole, True)])
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 
 import rdzv
-from rdzv.inprocess import contents, default_generators, undo
 from rdzv.inprocess.state import State, tracker_of
+from rdzv.state import changes, generators, tensors
 from tests.releases import HERE
 from tests.unit.thread_ranks import SideGroup
 from tests.unit.trainings import LARGE, Batches, break_in, form, learner, step, train, warnings_of
@@ -37,23 +37,23 @@ def test_a_generator_is_filled_and_draws_the_same_again(make, draw):
     assert (state.generator is generator, [draw(generator)]) == (True, drawn)
 
 
-def test_the_default_generators_keep_a_waiting_normal_variate():
+def test_the_generators_keep_a_waiting_normal_variate():
     def draw():
         return random.gauss(0, 1), numpy.random.randn(), float(torch.randn(1))
 
     draw()
-    states, expected = default_generators.read(), draw()
-    default_generators.put(states)
+    states, expected = generators.read(), draw()
+    generators.put(states)
     assert draw() == expected
 
 
 def test_each_draw_from_numpy_shows_in_the_next_reading():
     numpy.random.seed(0)
     for _ in range(4):  # every second variate is a waiting one, and leaves the generator as it is
-        states, expected = default_generators.read(), numpy.random.randn()
-        assert default_generators.differ(states, default_generators.read())
-        default_generators.put(states)
-        assert (default_generators.read(), numpy.random.randn()) == (states, expected)
+        states, expected = generators.read(), numpy.random.randn()
+        assert generators.differ(states, generators.read())
+        generators.put(states)
+        assert (generators.read(), numpy.random.randn()) == (states, expected)
 
 
 def test_the_scripts_own_names_see_what_is_put_back():
@@ -118,12 +118,15 @@ def test_a_new_worker_gets_the_plain_attributes_that_the_script_has_changed(monk
     def worker(gpu):
         state = learner(dropout=nn.Dropout(0.5))
         vars(state.model).update(gpu=gpu, calls=0, stage="warm-up", losses=[], sizes=[2], rope_cache_length=0)
+        vars(state.model).update(mean=torch.zeros(2), seen=[])
         return state
 
     def change():
         old.dropout.p, old.model.stage, old.model.frozen, old.model.rope_cache_length = 0.0, "main", True, 8
         old.model.calls += 1
         old.model.losses.append(0.5)
+        old.model.mean += 1
+        old.model.seen.append(SimpleNamespace(loss=0.5))
 
     old, new = worker("cuda:0"), worker("cuda:1")
     form(monkeypatch, [old], {0})
@@ -132,10 +135,11 @@ def test_a_new_worker_gets_the_plain_attributes_that_the_script_has_changed(monk
     break_in(old, change)
     form(monkeypatch, [old, new], {1})
     assert (new.dropout.p, new.model.stage, new.model.frozen) == (0.0, "main", True)
-    assert (old.model.calls, new.model.calls) == (1, 1)
+    for it in (old.model, new.model):
+        assert (it.calls, it.losses, it.mean.tolist()) == (1, [0.5], [1, 1])
     assert (new.model.gpu, new.model.rope_cache_length) == ("cuda:1", 0), "these belong to the process"
     (warning,) = warnings_of(caplog)
-    assert "without the value of state.model.losses, because" in warning
+    assert "without the value of state.model.seen, because" in warning
 
 
 def test_an_attribute_that_differs_between_ranks_is_named_and_not_carried_over(monkeypatch, caplog):
@@ -191,8 +195,8 @@ def test_a_loader_can_still_be_sent_to_loader_processes():
 
 @pytest.fixture
 def copies(monkeypatch):
-    found, copy = [], undo._Followed._copy
-    monkeypatch.setattr(undo._Followed, "_copy", lambda self, it: found.append(it.numel()) or copy(self, it))
+    found, copy = [], changes._Followed._copy
+    monkeypatch.setattr(changes._Followed, "_copy", lambda self, it: found.append(it.numel()) or copy(self, it))
     return found
 
 
@@ -237,7 +241,7 @@ def test_a_change_through_data_that_begins_later_is_found_by_the_next_comparison
 
 @pytest.mark.parametrize("is_late", [False, True])
 def test_a_step_has_a_second_exchange_only_if_values_change_after_the_optimizer(monkeypatch, is_late):
-    monkeypatch.setattr(default_generators, "read", dict)  # the threads share them
+    monkeypatch.setattr(generators, "read", dict)  # the threads share them
     states = [learner(total=rdzv.PerRank(0)) for _ in range(2)]
     threads = form(monkeypatch, states, range(2))
 
@@ -353,7 +357,7 @@ def test_a_checkpoint_has_the_whole_state_and_is_loaded_only_if_it_is_newer(tmp_
 def test_a_checkpoint_of_version_1_is_read(tmp_path):
     """Its values are in pickle's protocol 0 here, so that the test shows them."""
     layout = {"training": {}, "requires_grad": {}, "groups": {}, "gradients": []}
-    ranks = [{"value/total": b"I7\n.", "resume/torch": contents.bytes_of(torch.Generator().manual_seed(5).get_state())}]
+    ranks = [{"value/total": b"I7\n.", "resume/torch": tensors.bytes_of(torch.Generator().manual_seed(5).get_state())}]
     torch.save(
         {"rdzv.State": 1, "step": 3, "values": {"epoch": 2}, "layout": layout, "ranks": ranks}, tmp_path / "1.pt"
     )
@@ -374,4 +378,4 @@ def test_a_wrong_checkpoint_is_refused_and_changes_nothing(tmp_path):
             state.restore(path)
     with pytest.raises(RuntimeError, match="between two steps"), step(state):
         state.save(path)
-    assert (state.step, tracker_of(state).commit.is_whole) == (0, True)
+    assert (state.step, tracker_of(state).guard.is_whole) == (0, True)

@@ -7,7 +7,8 @@ import itertools
 import pytest
 import torch
 
-from rdzv.inprocess.shards import Part, Parts, _cut, _needed, incomplete
+from rdzv.inprocess.shards import Part, Parts, _needed, incomplete
+from rdzv.state.shards import cut
 
 WHOLE = torch.arange(7 * 5).reshape(7, 5)
 NAME = ("weight",)
@@ -27,7 +28,7 @@ def split(rows: int, columns: int) -> list[Parts]:
 
 def values(parts: Parts) -> torch.Tensor:
     """Return the local tensor of a worker that has this part."""
-    return _cut(WHOLE, Part(tuple(WHOLE.shape), WHOLE.dtype, ((0, 7), (0, 5))), parts[NAME].region)
+    return cut(WHOLE, ((0, 7), (0, 5)), parts[NAME].region)
 
 
 @pytest.mark.parametrize("before", [(1, 1), (2, 1), (3, 1), (5, 1), (2, 3)])
@@ -40,7 +41,7 @@ def test_each_split_can_be_made_of_each_other_one(before: tuple[int, int], after
         made = torch.full_like(values(mine), -1)
         for offer, regions in zip(replicas, _needed(mine, replicas, rank % len(replicas)), strict=True):
             for path, region in regions:
-                _cut(made, mine[path], region).copy_(_cut(values(offer), offer[path], region))
+                cut(made, mine[path].region, region).copy_(cut(values(offer), offer[path].region, region))
         assert torch.equal(made, values(mine))
 
 

@@ -46,7 +46,7 @@ NAMES = {
     "wrapper._has_rebuilt_buckets": (2, 4),
     "wrapper._comm_hooks": (2, 4),
     "static_wrapper._static_graph_delay_allreduce_enqueued": (2, 4),
-    # outside of inprocess/
+    # outside of state/
     f"{C10D}:_new_process_group_helper": (2, 4),
     "torch.numa.binding:_get_logical_cpus_to_bind_to": (2, 9),
     "torch:_C._get_privateuse1_backend_name": (2, 4),
@@ -102,7 +102,7 @@ def test_the_installed_torch_has_every_private_name(made):
 
 
 def test_the_list_has_every_private_name_of_torch_private():
-    tree = ast.parse((Path(rdzv.__file__).parent / "inprocess/torch_private.py").read_text())
+    tree = ast.parse((Path(rdzv.__file__).parent / "state/torch_private.py").read_text())
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
     listed.add("_save_process")  # only a running helper has it, as in tests/e2e/test_same_training.py

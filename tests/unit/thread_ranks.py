@@ -17,6 +17,7 @@ from rdzv.inprocess import sharing, transfer
 from rdzv.inprocess.channel import Channel
 from rdzv.inprocess.sharing import Member, Shared, share
 from rdzv.inprocess.state import State, tracker_of
+from rdzv.state import exchange
 
 CPU = torch.device("cpu")
 LIMIT_S = 60.0
@@ -60,7 +61,7 @@ class Threads:
     """Stands in for torch.distributed. Each rank is a thread."""
 
     def __init__(self, size: int, monkeypatch: pytest.MonkeyPatch) -> None:
-        for module in (sharing, transfer):
+        for module in (sharing, transfer, exchange):
             monkeypatch.setattr(module, "dist", self)
         monkeypatch.setattr(Channel, "start", lambda _: None)  # tests call `beat`
         self.gatherings: dict[int, Gathering] = {}

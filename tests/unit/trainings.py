@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 import rdzv
-from rdzv.inprocess import contents
 from rdzv.inprocess.repeat import Step
 from rdzv.inprocess.state import State
+from rdzv.state.values import LARGE_BYTES
 from tests.unit.thread_ranks import Threads
 
-LARGE = contents.LARGE_BYTES // 4
+LARGE = LARGE_BYTES // 4
 with_torchdata = pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")
 
 

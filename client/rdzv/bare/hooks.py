@@ -1,8 +1,12 @@
 """Add hooks to the libraries of a script that has no part in it.
 
-    steps    report each step of a torch optimizer as progress, for `rdzvrun --progress=optimizer`
-    rescue   pass `train()` and `fit()` of the trainers to rdzv.rescue, for `rdzvrun --rescue`
-    watchdog with `rescue`: the user has not chosen how torch handles errors of NCCL; see rdzv.rescue.watchdog
+The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.worker_env has the lists. The places:
+
+    step              after each step of a torch optimizer
+    end               with the exception that ends the script or None, if the script has used the function's module
+    MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
+
+`socket=VARIABLE` marks the descriptor in this variable as that of this process.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -10,8 +14,8 @@ worker's command:
     PYTHON -u hooks.py HOOK,... PYTHON -u SCRIPT ARGUMENT...
 
 It runs the script in the same process as script.py does in a forked one. (A sitecustomize module could hide that of the
-user, and would be loaded by all children of the worker.) Each hook imports rdzv only at its first call, to leave the
-start of the script as it is.
+user, and would be loaded by all children of the worker.) Each hook imports its module only at its first call, to
+leave the start of the script as it is.
 """
 
 from __future__ import annotations
@@ -21,6 +25,17 @@ import importlib.machinery
 import importlib.util
 import os
 import sys
+
+if __name__ == "__main__":  # run by path: see __init__.py
+    PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}  # of a main module
+    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
+    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
+    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.hooks", None)
+    if not getattr(sys.flags, "safe_path", False):
+        del sys.path[0]
+
+from . import proc_title
+from .script import Command
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
@@ -32,45 +47,48 @@ if TYPE_CHECKING:
     Hook = Callable[[ModuleType], None]
 
 OPTIMIZER = "torch.optim.optimizer"
-GROUPS = "torch.distributed.distributed_c10d"
-RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"  # DESCRIPTOR:INODE of the worker's end; `add_hooks` adds :PID
-# By the module of a Trainer: its method, and the module with a function of that name that stands for it.
-TRAINERS = {
-    "transformers.trainer": ("train", "rdzv.rescue.transformers"),
-    "lightning.pytorch.trainer.trainer": ("fit", "rdzv.rescue.lightning"),
-    "pytorch_lightning.trainer.trainer": ("fit", "rdzv.rescue.lightning"),
-}
-
-_training: list[str] = []  # the method of TRAINERS that runs
 
 
-def add_hooks(names: Collection[str], preloaded: Callable[[str], ModuleType | None]) -> None:
+def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | None], command: Command) -> None:
     """Add these hooks to the modules that this process has, and to those that it will import."""
     hooks: list[tuple[str, Hook]] = []
-    if "steps" in names:
-        hooks.append((OPTIMIZER, functools.partial(_call_after_steps, "rdzv.reporting", "report_optimizer_step")))
-    if "rescue" in names:
-        os.set_inheritable(int(os.environ[RESCUE_SOCKET].partition(":")[0]), False)
-        os.environ[RESCUE_SOCKET] += f":{os.getpid()}"  # its children inherit the variable
-        hooks.append((OPTIMIZER, functools.partial(_call_after_steps, "rdzv.rescue.link", "note_optimizer_step")))
-        hooks.append((GROUPS, functools.partial(_wrap_groups, "watchdog" in names)))
-        hooks += [(name, functools.partial(_wrap_trainer, *it)) for name, it in TRAINERS.items()]
+    for place, _, target in (it.partition("=") for it in wanted):
+        if place == "socket":
+            os.set_inheritable(int(os.environ[target].partition(":")[0]), False)
+            os.environ[target] += f":{os.getpid()}"  # its children inherit the variable
+        elif place == "end":
+            command.before_end = functools.partial(_call_if_imported, target)
+        elif place == "step":
+            hooks.append((OPTIMIZER, functools.partial(_call_after_steps, target)))
+        else:
+            name, _, path = place.partition(":")
+            hooks.append((name, functools.partial(_wrap, path, target)))
     for name, hook in hooks:
         if (module := preloaded(name)) is not None:
             hook(module)
     # A learned module that does not fit this worker is imported again. torch never is.
-    if later := [(name, hook) for name, hook in hooks if name not in (OPTIMIZER, GROUPS) or preloaded(name) is None]:
+    if later := [(name, hook) for name, hook in hooks if not name.startswith("torch.") or preloaded(name) is None]:
         sys.meta_path.insert(0, AfterImport(later))
 
 
-def _call_after_steps(module: str, function: str, optimizer: ModuleType) -> None:
+def _function(target: str) -> Any:
+    module, _, name = target.partition(":")
+    return getattr(importlib.import_module(module), name)
+
+
+def _call_if_imported(target: str, error: BaseException | None) -> None:
+    if target.partition(":")[0] in sys.modules:
+        _function(target)(error)
+
+
+def _call_after_steps(target: str, optimizer: ModuleType) -> None:
     """Call a function after each step of any optimizer. `optimizer`: the module torch.optim.optimizer."""
     found: list[Callable[[], None]] = []
 
     def after_step(*_: object) -> None:
         if not found:
             try:
-                found.append(getattr(importlib.import_module(module), function))
+                found.append(_function(target))
             except ImportError:  # the launcher has printed that the workers' Python does not have it
                 found.append(lambda: None)
         found[0]()
@@ -79,32 +97,18 @@ def _call_after_steps(module: str, function: str, optimizer: ModuleType) -> None
     optimizer.register_optimizer_step_post_hook(after_step)
 
 
-def _wrap_trainer(method: str, adapter: str, module: ModuleType) -> None:
-    stock = getattr(module.Trainer, method)
+def _wrap(path: str, target: str, module: ModuleType) -> None:
+    kind, _, name = path.rpartition(".")
+    owner = getattr(module, kind, None) if kind else module
+    if (stock := getattr(owner, name, None)) is None:
+        return  # this version of the library works as without the hook
 
     @functools.wraps(stock)
     def wrapper(*args: Any, **named: Any) -> Any:
-        if _training:  # a callback trains another model, and is repeated with its step
-            return stock(*args, **named)
-        _training.append(method)
-        try:
-            return getattr(importlib.import_module(adapter), method)(stock, *args, **named)
-        finally:
-            _training.clear()
+        return _function(target)(stock, *args, **named)
 
-    vars(wrapper)["rdzv_rescues"] = True
-    setattr(module.Trainer, method, wrapper)
-
-
-def _wrap_groups(is_default: bool, module: ModuleType) -> None:
-    if (stock := getattr(module, "_new_process_group_helper", None)) is None:
-        return  # torch's watchdog stays
-
-    @functools.wraps(stock)
-    def wrapper(*args: Any, **named: Any) -> Any:
-        return importlib.import_module("rdzv.rescue.watchdog").make_group(is_default, stock, *args, **named)
-
-    vars(module)[stock.__name__] = wrapper
+    vars(wrapper)["rdzv_hook"] = True
+    setattr(owner, name, wrapper)
 
 
 class AfterImport:
@@ -139,20 +143,11 @@ class AfterImport:
         return spec
 
 
-if __name__ == "__main__":  # run by path: see __init__.py
-    PRISTINE = {name: value for name, value in globals().items() if name.startswith("__")}  # of a main module
-    sys.modules["_rdzv_bare"] = type(sys)("_rdzv_bare")
-    sys.modules["_rdzv_bare"].__path__ = [os.path.dirname(os.path.abspath(__file__))]
-    __spec__ = importlib.machinery.ModuleSpec("_rdzv_bare.hooks", None)
-    if not getattr(sys.flags, "safe_path", False):
-        del sys.path[0]
-    from . import proc_title
-    from .script import Command
-
+if __name__ == "__main__":
     for _name in [it for it in sys.modules if it.startswith("_rdzv_bare")]:  # the script must not find these modules
         del sys.modules[_name]
     proc_title.show([os.fsencode(word) for word in sys.argv[2:]], dict(os.environb))
-    add_hooks(sys.argv[1].split(","), sys.modules.get)
     COMMAND = Command(sys.argv[2:])
+    add_hooks(sys.argv[1].split(","), sys.modules.get, COMMAND)
     COMMAND.set_up(list(sys.path))
     COMMAND.run(PRISTINE)

@@ -30,6 +30,7 @@ class Command:
         self.file = os.path.join(os.getcwd(), self.script)
         self.holds_main = self.module is None and _is_importable_from(self.file)
         self.on_end: Callable[[BaseException | None], object] = id  # gets the exception that ends the script
+        self.before_end: Callable[[BaseException | None], object] = id  # the same, and it may never return
 
     @property
     def path0(self) -> str | None:
@@ -62,12 +63,12 @@ class Command:
             else:
                 self._run_module(namespace)
         except BaseException as error:
-            _tell_rescue(error)
+            self.before_end(error)
             self.on_end(error)
             if not isinstance(error, SystemExit):
                 sys.excepthook = _without_us(sys.excepthook, self.on_end)
             raise
-        _tell_rescue(None)
+        self.before_end(None)
         self.on_end(None)
 
     def _run_module(self, namespace: dict[str, Any]) -> None:
@@ -88,12 +89,6 @@ class Command:
             )
             raise SystemExit(2) from None
         exec(compile(source, self.file, "exec", dont_inherit=True), namespace)
-
-
-def _tell_rescue(error: BaseException | None) -> None:
-    """Under --rescue, this does not return in a worker that is still needed."""
-    if (link := sys.modules.get("rdzv.rescue.link")) is not None:
-        link.script_ends(error)
 
 
 def _is_importable_from(path: str) -> bool:

@@ -37,6 +37,8 @@ FDS_MAX = 32
 READ_BYTES = 64 << 10
 # A zygote's reply in the place of a pid: one of its modules has changed on disk.
 CHANGED = b"changed"
+# DESCRIPTOR:INODE of the worker's end of its socket for --rescue. hooks.py adds :PID, because children inherit it.
+RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"
 _encode = json.JSONEncoder(separators=(",", ":")).encode  # a preloaded module may replace json.dumps
 
 

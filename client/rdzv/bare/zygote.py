@@ -239,9 +239,9 @@ class Forked:
             os.close(fd)
         proc_title.show(request.argv, request.env)
         _set_environment(request.env)
-        add_hooks(request.hooks, hidden.get)
-        _reopen_streams()
         command = Command([os.fsdecode(word) for word in request.argv])
+        add_hooks(request.hooks, hidden.get, command)
+        _reopen_streams()
         command.set_up(path)
         hidden.open(Late(imports.importer.environment, imports.notes, self.log))
         return command

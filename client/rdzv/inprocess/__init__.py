@@ -5,16 +5,14 @@ group.py          the process group of a round: made, guarded, and kept until no
 kept_group.py     a group that stays the same object in all rounds, with its DDP wrappers
 state.py          `rdzv.State`
 repeat.py         `world.step()`: a training step that can be done again
-commit.py         whether a step counts, is repeated, or has torn the state
 tracker.py        follows a state through its steps, and knows where the script resumes
 undo.py           puts back the shared values after a broken step
 own.py            `rdzv.PerRank`, and all else that belongs to one rank
 copies.py         gives each worker a copy of these
+channel.py        the gloo group that carries the copies; meeting.py decides who waits there
 loaders.py        the position of a data loader
-default_generators.py  the random state of torch, Python and numpy
-contents.py       read, copy, compare and fill one value
-attributes.py     plain attributes of modules
-layout.py         modes of modules, and the groups of optimizers
+contents.py       the encoding of values in messages and files
+attributes.py     the attributes of modules that all ranks agree on
 wrappers.py       makes a new DDP wrapper round its sums like the last one
 lint.py           finds what a recovery cannot repeat; advice.py has the warnings
 sharing.py        gives the newest state to a new process group
@@ -24,11 +22,11 @@ saving.py         `state.save()` and `state.restore()`
 remade.py         `state.load()`: values that are made again in each round, like a sharded model
 shards.py         who has which part of a sharded tensor, and sends it
 join.py           the same loop without rdzvrun, after `rdzv.join()`
-launcher_link.py  the socket to the launcher, and the thread that ends a broken round
+launcher_link.py  messages to and from the launcher, and the end of a broken round
 round_store.py    the bootstrap store, whose waits end with the round
 gloo_sockets.py   end collectives of gloo, which has no function for it
 errors.py         RoundBroken and StateLostError
-torch_private.py  all private names of torch that this folder uses
 
+rdzv.state describes the state.
 A script uses the names in `rdzv`. Only functions import torch, because `import rdzv` must work without it.
 """

@@ -62,7 +62,7 @@ UNKNOWN_PARAMETERS = (
 )
 ATTRIBUTES = (
     "this worker continues without the value of {what}, because state_dict() does not have it. Of other attributes of "
-    "a module, a new worker gets only numbers, strings and flags that all ranks agree on. Make it a buffer, return it "
+    "a module, a new worker gets only small values that all ranks agree on. Make it a buffer, return it "
     "from get_extra_state(), or set it in each round"
 )
 NO_RESIZE = (

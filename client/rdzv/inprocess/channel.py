@@ -1,7 +1,7 @@
 """All-gathers between the steps of all ranks, apart from the collectives of the script.
 
 They have their own gloo group, so they never pair with a collective of the script. A rank that has not reached the
-exchange takes part too: a thread sends where it is. All ranks receive the same rows, and `commit.meet` gives them the
+exchange takes part too: a thread sends where it is. All ranks receive the same rows, and `meeting.meet` gives them the
 same verdict. So ranks that make different numbers of steps stop waiting for each other, and a dead rank, which sends
 nothing, is never taken for one of these.
 """
@@ -21,9 +21,10 @@ from typing import Any
 
 import torch
 
-from rdzv.inprocess import contents, torch_private
-from rdzv.inprocess.commit import Place, Point, Verdict, meet
 from rdzv.inprocess.errors import RoundBroken
+from rdzv.inprocess.meeting import Place, StepPhase, Verdict, meet
+from rdzv.state import torch_private
+from rdzv.state.tensors import bytes_of
 
 BEAT_S = 0.25  # a rank that has sent no row for this long sends where it is
 # After QUIET beats for which no rank has waited, only each SPARSE-th is sent. Each takes an entry of torch's Flight
@@ -74,7 +75,7 @@ class Channel:
             self._thread.join()
         self.is_closed, self._group = True, None
 
-    def exchange(self, point: Point, step: int, message: bytes) -> list[memoryview] | None:
+    def exchange(self, point: StepPhase, step: int, message: bytes) -> list[memoryview] | None:
         """Return the messages of all ranks. None: the ranks go on without them, for good if `is_closed` is true.
         Raises RuntimeError if a connection fails."""
         if self._group is None:
@@ -82,8 +83,8 @@ class Channel:
         with self._lock:
             found = self._exchange(point, step, message)
             self._step, self._quiet = step, -1
-            self._counts_at_begin = torch_private.collectives_by_group() if point is Point.BEGIN else None
-            if point is Point.BASE:
+            self._counts_at_begin = torch_private.collectives_by_group() if point is StepPhase.BEGIN else None
+            if point is StepPhase.BASE:
                 self._first_counts = torch_private.collectives_by_group()
             return found
 
@@ -92,7 +93,7 @@ class Channel:
         self._has_left = True
         if waits and self._thread.is_alive():
             with suppress(RuntimeError, RoundBroken):  # `World.done` notices the end of the round
-                self.exchange(Point.END, self._step, b"")
+                self.exchange(StepPhase.END, self._step, b"")
         if waits:
             self.stop()
 
@@ -106,7 +107,7 @@ class Channel:
             self._quiet += 1
             is_due = self._quiet > 0 and (self._quiet <= QUIET or self._quiet % SPARSE == 0)
             if self._pending is None and not self.is_closed and is_due:
-                self._send(self._row(Point.END if self._has_left else Point.ELSEWHERE, self._step, b"", 0.0))
+                self._send(self._row(StepPhase.END if self._has_left else StepPhase.ELSEWHERE, self._step, b"", 0.0))
         finally:
             self._lock.release()
 
@@ -115,23 +116,23 @@ class Channel:
             while not self.is_closed and not self._stopped.wait(BEAT_S):
                 self.beat()
 
-    def _exchange(self, point: Point, step: int, message: bytes) -> list[memoryview] | None:
+    def _exchange(self, point: StepPhase, step: int, message: bytes) -> list[memoryview] | None:
         began = time.monotonic()
-        if point is Point.END:
+        if point is StepPhase.END:
             self._check()
-        while not self.is_closed and (point is not Point.BEGIN or step != self._waived):
+        while not self.is_closed and (point is not StepPhase.BEGIN or step != self._waived):
             if self._pending is not None:
                 self._receive()
                 continue
             self._send(self._row(point, step, message, time.monotonic() - began))
             verdict, rows = self._receive()
             if verdict is Verdict.MET:
-                is_wanted = point is not Point.COMMIT or any(_HEADER.unpack_from(row)[1] for row in rows)
+                is_wanted = point is not StepPhase.COMMIT or any(_HEADER.unpack_from(row)[1] for row in rows)
                 self._waived = None if is_wanted else step
                 return self._messages(rows, message)
         return None
 
-    def _row(self, point: Point, step: int, message: bytes, waited_s: float) -> bytearray:
+    def _row(self, point: StepPhase, step: int, message: bytes, waited_s: float) -> bytearray:
         counts = torch_private.collectives_by_group()
         has_met = self._counts_at_begin not in (None, counts)
         pairs = [(zlib.crc32(name.encode()), it - self._first_counts.get(name, 0)) for name, it in counts.items()]
@@ -161,21 +162,21 @@ class Channel:
                     waited = f"{1000 * self._silence_s:.0f}ms"
                     raise RuntimeError(f"Timed out waiting {waited} for recv operation: a rank has stopped responding")
         work.wait()
-        self._pending, content, length = None, memoryview(contents.bytes_of(rows)), row.numel()
+        self._pending, content, length = None, memoryview(bytes_of(rows)), row.numel()
         return [content[at : at + length] for at in range(0, len(content), length)]
 
     def _receive(self) -> tuple[Verdict, list[memoryview]]:
         rows = self._wait()
         places = list(map(_place, rows))
         verdict = meet(places)
-        if any(it.point is not Point.ELSEWHERE for it in places):
+        if any(it.point is not StepPhase.ELSEWHERE for it in places):
             self._quiet = 0
         if verdict is Verdict.APART:
             self.is_closed = True
-            in_steps = (rank for rank, it in enumerate(places) if it.point in (Point.BEGIN, Point.COMMIT))
+            in_steps = (rank for rank, it in enumerate(places) if it.point in (StepPhase.BEGIN, StepPhase.COMMIT))
             self.first_waiting = next(in_steps, None)
         elif verdict is Verdict.WAIVED:
-            self._waived = next(it.step for it in places if it.point is Point.BEGIN)
+            self._waived = next(it.step for it in places if it.point is StepPhase.BEGIN)
         return verdict, rows
 
     def _messages(self, rows: list[memoryview], message: bytes) -> list[memoryview]:
@@ -194,4 +195,4 @@ class Channel:
 def _place(row: memoryview) -> Place:
     _, _, point, step, waited_s, has_met, *pairs = _HEADER.unpack_from(row)
     counts = {group: count for group, count in zip(pairs[::2], pairs[1::2], strict=True) if group}
-    return Place(Point(point), step, waited_s, has_met, counts)
+    return Place(StepPhase(point), step, waited_s, has_met, counts)

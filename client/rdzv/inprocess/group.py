@@ -19,9 +19,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import gloo_sockets, kept_group, torch_private
+from rdzv.inprocess import gloo_sockets, kept_group
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.publishing import wait_for_gpu
+from rdzv.state import nccl, torch_private
 
 log = logging.getLogger("rdzv")
 
@@ -41,10 +41,6 @@ _HIDDEN = (
     "gloo's sockets are not visible in /proc: sockets that the script opens while a process group is made are closed "
     "when the round breaks"
 )
-# torch reads this when it makes a group. Otherwise, its watchdog sees the end of a peer before the launcher does, and
-# ends this process, at once or in the next round.
-_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
-_NONE = "0"
 # NCCL's manual allows an abort at any time only for communicators that do not block.
 _NONBLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"
 POLL_S = 0.005
@@ -82,7 +78,7 @@ class Groups:
         self._sockets: set[gloo_sockets.Socket] = set()  # that appeared with the present group
         self._aborts: dict[Any, threading.Thread] = {}  # by group
         self._starting_aborts = threading.Lock()  # two threads do, and one that has not started cannot be joined
-        self._variables: dict[str, str | None] = {}  # the script's values of those that `form` has set
+        self._put_back_variables: Callable[[], None] | None = None
         self._store: Any = None
         self._round: object = None
         self._is_aborting = False
@@ -101,10 +97,8 @@ class Groups:
         self._store, self._round = store, round_
         before = gloo_sockets.open_sockets()
         self._aborts, self._sockets = {}, set()
-        if survives:
-            self._variables = self._variables or {name: os.environ.get(name) for name in (_HANDLING, _NONBLOCKING)}
-            os.environ[_HANDLING] = _NONE
-            os.environ.setdefault(_NONBLOCKING, "1")
+        if survives and self._put_back_variables is None:
+            self._put_back_variables = nccl.keep_alive({_NONBLOCKING: "1"})
         if not dist.is_initialized():
             # It names the group. torch does not reset it if a group breaks while it is made, and then this process and
             # a new one would wait for each other.
@@ -197,8 +191,7 @@ class Groups:
 
     def nccl_error(self) -> str:
         """Return the error that torch's watchdog has found in a communicator. Empty: there is none."""
-        groups = self._present if torch.cuda.is_initialized() and self._connecting is None else []
-        return next(filter(None, map(torch_private.nccl_error, groups)), "")
+        return nccl.failure(self._present if torch.cuda.is_initialized() and self._connecting is None else [])
 
     @property
     def may_be_stale(self) -> bool:
@@ -217,16 +210,12 @@ class Groups:
         return self._is_aborting or any(thread.is_alive() for thread in list(self._aborts.values()))
 
     def _abort_nccl(self) -> None:
-        """Begin to abort the communicators of all groups at the same time. The end of one waits for the GPU, and so for
-        the collectives of the others."""
+        """Begin to abort the communicators of all groups."""
         if not torch.cuda.is_initialized():
             return
         with self._starting_aborts:
             for group in [group for group in torch_private.all_groups() if group not in self._aborts]:
-                thread = self._aborts[group] = threading.Thread(
-                    target=torch_private.abort_nccl, args=(group,), daemon=True
-                )
-                thread.start()
+                self._aborts[group] = nccl.begin_abort(group)
 
     def destroy(self, round_: int, *, failed: bool = False) -> None:
         """Destroy the default process group and all others. `failed`: some workers may have left their collectives."""
@@ -245,12 +234,9 @@ class Groups:
         if dist.is_initialized():
             dist.destroy_process_group()
         self._aborts = {}  # it would keep them
-        while self._variables:
-            name, value = self._variables.popitem()
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
+        if self._put_back_variables is not None:
+            self._put_back_variables()
+            self._put_back_variables = None
 
     def _abort(self) -> None:
         """Destroy all groups with NCCL. destroy_process_group() would wait for collectives that never end, and for a
@@ -304,13 +290,6 @@ def _references(groups: list[Any]) -> int:
 
 
 _REFERENCES = _references([object()])  # of an object that only such a list refers to
-
-
-def settle(check: Callable[[], None]) -> None:
-    """Wait until the GPU has done all collectives so far. If some may have been aborted, `check` raises an
-    exception."""
-    if wait_for_gpu():
-        check()
 
 
 def default_device() -> torch.device:

@@ -1,4 +1,4 @@
-"""The socket between a worker and its launcher (`rdzvrun --recovery=inprocess`).
+"""What a worker and its launcher send each other under `rdzvrun --recovery=inprocess`.
 
 Messages from the launcher have a field `do`:
 
@@ -24,17 +24,15 @@ and again, until the main thread is out.
 from __future__ import annotations
 
 import os
-import select
 import signal
-import socket
 import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, NoReturn
 
-from rdzv.bare.wire import Channel, Gone, to_bytes
+from rdzv.bare.wire import to_bytes
+from rdzv.state.link import Link, inherited
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -59,12 +57,8 @@ OTHERS_UNIT_S = 0.05
 def connect(end: Callable[[], object], tidy: Callable[[], None]) -> LauncherLink | None:
     """Return the link to the launcher. None: this process cannot be recovered inside itself, because the launcher has
     not asked for it, or a program in between has closed the descriptor. For `end` and `tidy` see LauncherLink."""
-    fd, _, inode = os.environ.pop(VARIABLE, "").partition(":")
-    try:
-        is_ours = os.fstat(int(fd)).st_ino == int(inode)
-    except (ValueError, OSError):
-        is_ours = False
-    return LauncherLink(int(fd), end, tidy) if is_ours else None
+    fd = inherited(os.environ.pop(VARIABLE, ""))
+    return None if fd is None else LauncherLink(fd, end, tidy)
 
 
 class LauncherLink:
@@ -72,13 +66,11 @@ class LauncherLink:
     aborted, which can take seconds. `tidy`: called from time to time."""
 
     def __init__(self, fd: int, end: Callable[[], object], tidy: Callable[[], None]) -> None:
-        os.set_inheritable(fd, False)
-        self._channel = Channel(socket.socket(fileno=fd))
-        self._sending = threading.Lock()
+        self._link = Link(fd)
         self._end = end
         self._tidy = tidy
         self._worker = threading.get_ident()
-        self._is_closed = False
+        self._blocked: tuple[Position | None, float] = None, 0.0  # where the training thread is, and since when
         self._uid = os.environ.get(ROUND_UID, "")
         self._over = ""  # the last round that was broken
         self._finished = ""  # the last round in which another worker has finished
@@ -86,7 +78,9 @@ class LauncherLink:
         self._news = threading.Condition()
         self.broken = threading.Event()  # the present round is over
         self.is_out = True  # the main thread does nothing that the end of its round must interrupt
-        threading.Thread(target=self._run, name="rdzv-rounds", daemon=True).start()
+        for order in ("break", "finished", "form", "end"):
+            self._link.on(order, self._receive)
+        self._link.serve("rdzv-rounds", between=self._watch, gone=self._launcher_died)
 
     def enter(self) -> None:
         """Report that this worker takes part in the present round. The calling thread is the one that trains."""
@@ -146,14 +140,10 @@ class LauncherLink:
 
     def close(self) -> None:
         """Close the socket, for example in a forked child, which is no worker."""
-        self._is_closed = True
-        self._channel.close()
+        self._link.close()
 
     def _post(self, word: str, **more: str | bool) -> None:
-        if self._is_closed:
-            return
-        with self._sending, suppress(Gone):  # the thread notices it too
-            self._channel.post({"is": word, "round": self._uid, **more})
+        self._link.send(word, round=self._uid, **more)
 
     # ------------------------------------------------------------------------- what differs without rdzvrun (join.py)
 
@@ -176,46 +166,32 @@ class LauncherLink:
 
     # ------------------------------------------------------------------------------------------------ the thread
 
-    def _run(self) -> None:
-        poll = select.poll()
-        poll.register(self._channel, select.POLLIN)
-        blocked: Position | None = None
-        since = 0.0
-        while not self._is_closed:
-            ending = self.broken.is_set() and not self.is_out
-            if poll.poll((AGAIN_S if ending else TIDY_S) * 1000):
-                self._receive()
-            if not (self.broken.is_set() and not self.is_out):
-                blocked = None
-                self._tidy()
-                continue
-            is_aborting = self._end()
-            at, now = _position(self._worker), time.monotonic()
-            if at is None or at != blocked or is_aborting:
-                blocked, since = at, now
-            elif now >= since + STUCK_S:
-                _give_up()
+    def _watch(self) -> float:
+        """End the collectives of a broken round. Return the seconds until the next call."""
+        if not self.broken.is_set() or self.is_out:
+            self._blocked = None, 0.0
+            self._tidy()
+            return TIDY_S
+        is_aborting = self._end()
+        at, now = _position(self._worker), time.monotonic()
+        if at is None or at != self._blocked[0] or is_aborting:
+            self._blocked = at, now
+        elif now >= self._blocked[1] + STUCK_S:
+            _give_up()
+        return AGAIN_S
 
-    def _receive(self) -> None:
-        try:
-            frames = self._channel.receive()
-        except Gone:
-            with self._sending:
-                self.close()
-            self._launcher_died()
-            return
-        for body, _ in frames:
-            with self._news:
-                match body["do"]:
-                    case "break":
-                        self._over = body["round"]
-                        if self._over == self._uid:
-                            self.broken.set()
-                    case "finished":
-                        self._finished = body["round"]
-                    case _:
-                        self._next = body
-                self._news.notify_all()
+    def _receive(self, body: Body) -> None:
+        with self._news:
+            match body["do"]:
+                case "break":
+                    self._over = body["round"]
+                    if self._over == self._uid:
+                        self.broken.set()
+                case "finished":
+                    self._finished = body["round"]
+                case _:
+                    self._next = body
+            self._news.notify_all()
 
 
 def _position(thread: int) -> Position | None:

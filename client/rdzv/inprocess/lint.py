@@ -7,10 +7,13 @@ from typing import Any
 
 import torch
 
-from rdzv.inprocess import advice, contents, default_generators, layout, own, torch_private
+from rdzv.inprocess import advice, contents, own
 from rdzv.inprocess.copies import Copy
-from rdzv.inprocess.default_generators import States
-from rdzv.inprocess.undo import is_audit, sample
+from rdzv.state import generators, modules, torch_private
+from rdzv.state.changes import AUDITED, is_audit
+from rdzv.state.generators import States
+from rdzv.state.tensors import bytes_of, is_plain, sample
+from rdzv.state.values import is_optimizer
 
 HEAVY_BYTES = 1 << 20  # of one rank in one step
 HEAVY_STEPS = 3  # in a row. A new permutation for each epoch does no harm
@@ -29,10 +32,10 @@ def model_digests(values: Mapping[str, Any], changing: Container[int]) -> dict[s
     found = {}
     for name, model in values.items():
         if isinstance(model, torch.nn.Module):
-            parameters = filter(contents.is_plain_tensor, model.parameters())
-            firsts = [contents.bytes_of(it.detach().reshape(-1)[:COMPARED]) for it in parameters]
+            parameters = filter(is_plain, model.parameters())
+            firsts = [bytes_of(it.detach().reshape(-1)[:COMPARED]) for it in parameters]
             found[f"the parameters of state.{name}"] = contents.digest(b"".join(firsts))
-            if buffers := [contents.bytes_of(sample(it)) for it in model.buffers() if id(it) in changing]:
+            if buffers := [bytes_of(sample(it, AUDITED)) for it in model.buffers() if id(it) in changing]:
                 found[f"the buffers of state.{name}"] = contents.digest(b"".join(buffers))
     return found
 
@@ -56,7 +59,7 @@ class Lint:
         self._changed, self._gradients = None, _first_gradients(values)
         if not self._has_begun:
             self._has_begun = True
-            for name, groups in layout.groups(values).items():
+            for name, groups in modules.groups(values).items():
                 if any(None in group for group in groups):
                     self._give(advice.UNKNOWN_PARAMETERS, name=name)
 
@@ -87,7 +90,7 @@ class Lint:
             if own.items_of(committed, name) != own.items_of(items, name):
                 self._give(advice.LATE, what=f"state.{name}")
                 self.has_late_changes = True
-        if default_generators.differ(own.part(committed, own.RESUME), states):
+        if generators.differ(own.part(committed, own.RESUME), states):
             self._give(advice.LATE_DRAWS)
             self.has_late_changes = True
         if committed and committed.get(own.BUFFERS) != items.get(own.BUFFERS):  # DDP sends those of rank 0
@@ -123,8 +126,8 @@ def _first_gradients(values: Mapping[str, Any]) -> dict[str, tuple[int, int] | N
     """Return a stamp of one gradient of each optimizer. None: it has none."""
     found = {}
     for name, value in values.items():
-        if contents.is_optimizer(value):
+        if is_optimizer(value):
             learning = (it for group in value.param_groups for it in group["params"] if it.requires_grad)
             gradient: Any = getattr(next(learning, None), "grad", None)
-            found[name] = torch_private.stamp(gradient) if contents.is_plain_tensor(gradient) else None
+            found[name] = torch_private.stamp(gradient) if is_plain(gradient) else None
     return found

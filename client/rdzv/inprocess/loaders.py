@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from rdzv.inprocess import contents
 from rdzv.samples.draws import LoaderDraws
+from rdzv.state.values import copied, has_state_dict
 
 
 def is_loader(value: object) -> bool:
     """Return whether this is an object with a state from which a script takes its batches."""
     is_iterable = hasattr(value, "__iter__") or hasattr(value, "__next__")
-    return is_iterable and contents.has_state_dict(value) and not isinstance(value, torch.nn.Module | dict)
+    return is_iterable and has_state_dict(value) and not isinstance(value, torch.nn.Module | dict)
 
 
 class Position:
@@ -48,7 +48,7 @@ class Position:
     def put(self, content: Any) -> None:
         loaded = self._first if content is None else content
         if loaded is not None:
-            self.loader.load_state_dict(contents.copied(loaded, torch.clone))
+            self.loader.load_state_dict(copied(loaded, torch.clone))
             self.puts += 1
         self._given, self._is_iterating, self._resumes = content, False, content is not None
 
@@ -70,7 +70,7 @@ class Position:
         """Prepare for a batch."""
         self._is_iterating = True
         if self._first is None and self._is_lazy:
-            self._first = contents.copied(self.read(), torch.clone)
+            self._first = copied(self.read(), torch.clone)
         self._before_fetch()
 
     def _subclass(self, base: Any) -> type:

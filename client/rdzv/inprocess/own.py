@@ -11,9 +11,12 @@ from typing import Any, TypeAlias
 import torch
 from torch.utils.data import DistributedSampler
 
-from rdzv.inprocess import advice, contents, default_generators, loaders, torch_private, transfer
+from rdzv.inprocess import advice, contents, loaders, transfer
 from rdzv.inprocess.copies import Copy
-from rdzv.inprocess.default_generators import States
+from rdzv.state import generators, torch_private
+from rdzv.state.generators import States
+from rdzv.state.tensors import CONSTANT, bytes_of
+from rdzv.state.values import copied, fill_content, generator_functions, read_content
 
 Resize: TypeAlias = Callable[[list[Any], int, int], Any]
 
@@ -78,14 +81,14 @@ def content_of(copy: Copy, name: str) -> Any:
         if isinstance(content, _Large):
             return pickle.loads(tensors[str(content.number)])
         if isinstance(content, dict):
-            content.update({key: whole(it) for key, it in content.items() if type(it) not in contents.CONSTANT})
+            content.update({key: whole(it) for key, it in content.items() if type(it) not in CONSTANT})
         return type(content)(map(whole, content)) if type(content) in (list, tuple) else content
 
     content = pickle.loads(copy[VALUE + name])
     return whole(content) if tensors else content
 
 
-class Own:
+class RankState:
     """The values of a state that belong to this worker's rank. `holder` has all values by name."""
 
     def __init__(self, holder: MutableMapping[str, Any], before_fetch: Callable[[], None]) -> None:
@@ -108,7 +111,7 @@ class Own:
             self.positions.pop(name, None)
         elif name not in self.positions or self.positions[name].loader is not value:
             self.positions[name] = loaders.Position(value, self._before_fetch, self._resumed)
-        if contents.generator_functions(value) is None:
+        if generator_functions(value) is None:
             self._generators.discard(name)
         else:
             self._generators.add(name)
@@ -118,10 +121,10 @@ class Own:
         self.declared.update(dict.fromkeys(set(names) - self.names))
 
     def _resumed(self) -> None:
-        default_generators.put(self.resume_states)
+        generators.put(self.resume_states)
 
     def content(self, name: str) -> Any:
-        return self.positions[name].read() if name in self.positions else contents.read(self._holder[name])
+        return self.positions[name].read() if name in self.positions else read_content(self._holder[name])
 
     def read(self) -> Copy:
         """Return the items of all values and buffers."""
@@ -133,7 +136,7 @@ class Own:
             together = torch.cat([transfer.as_bytes(it.detach()).to(tensors[0].device) for it in tensors])
             sizes = [it.nbytes for it in tensors]
             copy[BUFFERS + "/names"] = contents.encode(list(zip(self.buffers, sizes, strict=True)))
-            copy[BUFFERS] = contents.bytes_of(together)
+            copy[BUFFERS] = bytes_of(together)
         return copy
 
     def _encode(self, name: str, content: Any) -> Copy:
@@ -147,7 +150,7 @@ class Own:
             return _Large(len(copy) - 1)
 
         try:
-            structure = contents.encode(contents.copied(content, keep))
+            structure = contents.encode(copied(content, keep))
         except (pickle.PicklingError, TypeError, AttributeError) as error:
             raise TypeError(f"state.{name} cannot be sent to other workers: {error}") from error
         return {VALUE + name: structure, **copy}
@@ -156,7 +159,7 @@ class Own:
         if name in self.positions:
             self.positions[name].put(content)
         else:
-            self._holder[name] = contents.fill(self._holder.get(name), content)
+            self._holder[name] = fill_content(self._holder.get(name), content)
 
     def put_buffers(self, copy: Copy) -> None:
         if not copy.get(BUFFERS):
@@ -167,7 +170,7 @@ class Own:
                 module, _, name = path.rpartition(".")
                 self.buffers[owner, path] = self._holder[owner].get_submodule(module), name
                 buffer = self._holder[owner].get_buffer(path)
-                contents.fill(buffer, together[at : at + size].clone().view(buffer.dtype).reshape(buffer.shape))
+                fill_content(buffer, together[at : at + size].clone().view(buffer.dtype).reshape(buffer.shape))
             at += size
 
     def put_resized(self, copies: Sequence[Copy], rank: int, size: int, give: Callable[..., None]) -> None:

@@ -19,8 +19,10 @@ import torch.distributed as dist
 
 from rdzv.inprocess import shards, transfer
 from rdzv.inprocess.errors import StateLostError
-from rdzv.inprocess.group import default_device, settle
-from rdzv.inprocess.torch_private import forget_meshes
+from rdzv.inprocess.group import default_device
+from rdzv.state.nccl import confirm_collectives
+from rdzv.state.shards import has_private_shards
+from rdzv.state.torch_private import forget_meshes
 
 if TYPE_CHECKING:
     from rdzv.inprocess.shards import Parts
@@ -48,7 +50,7 @@ class _Record:
     parts: Tensors
 
 
-class Remade:
+class PerRoundValues:
     """The values of a state that were given to `load`, and what is left of them after their round."""
 
     def __init__(self) -> None:
@@ -85,7 +87,7 @@ class Remade:
         self.has_gradients, self._must_agree = self._must_agree, False
         if not prepare() and self.has_gradients:
             _agree()
-            settle(check)
+            confirm_collectives(check)
         self.has_gradients = False
 
     def end_step(self) -> None:
@@ -124,7 +126,7 @@ class Remade:
         source = next((load for load in loads if _is_complete(_of(offers, load))), None)
         if source is not None:
             _fill(values, records.get(source), _of(offers, source), check)
-            settle(check)
+            confirm_collectives(check)
         elif checkpoint is not None:
             step = checkpoint(**values)
         elif self.were_loaded:
@@ -136,16 +138,11 @@ class Remade:
         """Release the values of earlier rounds when all workers have the new ones."""
         self.names = names
         _agree()
-        settle(check)
+        confirm_collectives(check)
         if self._records:
             self._records.clear()
             gc.collect()  # modules refer to themselves, and the old ones hold the threads and sockets of their round
         self.were_loaded = True
-
-
-def has_private_shards(value: object) -> bool:
-    """Return whether each rank has a part of this value that `state_dict()` does not show as a DTensor."""
-    return any(kind.__name__ in ("ZeroRedundancyOptimizer", "FullyShardedDataParallel") for kind in type(value).__mro__)
 
 
 def _of(offers: Sequence[dict[int, _Offer]], load: int) -> list[_Offer | None]:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 class Step:
     """`check` raises an exception if the round is over. `as_break` returns the exception to raise instead of another
-    one. commit.py decides what becomes of a step that an exception ends."""
+    one. rdzv.state.guard decides what becomes of a step that an exception ends."""
 
     def __init__(
         self, state: State, check: Callable[[], None], as_break: Callable[[BaseException], BaseException]

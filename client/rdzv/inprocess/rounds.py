@@ -16,7 +16,7 @@ import rdzv.publishing as publishing
 import rdzv.reporting as reporting
 from rdzv.inprocess import launcher_link
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.secondary import looks_like_victim
+from rdzv.state.link import is_secondary
 
 if TYPE_CHECKING:
     from types import CodeType, FrameType, TracebackType
@@ -122,7 +122,7 @@ class Loop:
         """Return a RoundBroken if this error comes from the end of the round, and otherwise the error itself."""
         if self.link is None or isinstance(error, (RoundBroken, *_EXITS)):
             return error
-        if _may_be_secondary(error):
+        if is_secondary(error):
             is_same = time.monotonic() < self._no_word_at + SAME_ERROR_S
             if not is_same and not self._ends_round(error):
                 self._no_word_at = time.monotonic()
@@ -374,7 +374,7 @@ class _Group:
         broken = error is not None and isinstance(self._loop.as_break(error), RoundBroken)
         if error is not None and not broken and self._loop.link is not None:
             self._loop.link.script_failed(error)
-            if _may_be_secondary(error):
+            if is_secondary(error):
                 self._loop.need_groups().explain(error)
         self._end(failed=error is not None)
         return broken
@@ -425,15 +425,6 @@ def _store(loop: Loop) -> Any:
         else:
             loop.store = dist.HashStore()  # no launcher has started this process, so it is alone
     return loop.store
-
-
-def _may_be_secondary(error: BaseException | None) -> bool:
-    """Return whether an exception, or one before it, looks as if another worker has caused it."""
-    found: list[BaseException] = []
-    while error is not None and error not in found:  # scripts can chain them in a circle
-        found.append(error)
-        error = error.__cause__ or error.__context__
-    return looks_like_victim("\n".join(f"{type(it).__name__}: {it}" for it in found))
 
 
 _loop: Loop | None = None  # a process has one, because it has one socket

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -12,13 +11,12 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess.transfer import Path, Route, Tensors, Waiting, as_bytes, name_of
-
-Region: TypeAlias = tuple[tuple[int, int], ...]  # begin and end in each dimension of the whole tensor
+from rdzv.state.shards import Region, covers, cut, overlap, shard_of
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """The part of a tensor that a worker has."""
+    """A shard without its elements. Workers of all releases send this class to each other."""
 
     size: tuple[int, ...]  # of the whole tensor
     dtype: torch.dtype
@@ -30,26 +28,17 @@ Parts: TypeAlias = dict[Path, Part]
 
 def parts_of(tensors: Tensors) -> Parts:
     """Return which parts of these DTensors are in this process."""
-    found = {}
-    for path, tensor in tensors.items():
-        chunk = tensor.__create_chunk_list__()[0]
-        region = tuple((begin, begin + size) for begin, size in zip(chunk.offsets, chunk.sizes, strict=True))
-        found[path] = Part(tuple(tensor.size()), tensor.dtype, region)
-    return found
+    shards = {path: shard_of(name_of(path), tensor) for path, tensor in tensors.items()}
+    return {path: Part(it.shape, it.local.dtype, it.region or ()) for path, it in shards.items()}
 
 
 def incomplete(offers: Iterable[Parts]) -> list[Path]:
-    """Return the tensors that all workers together do not have as a whole. Their parts must come from one mesh: then
-    two parts are equal, or do not overlap."""
-    found: dict[Path, set[Part]] = defaultdict(set)
+    """Return the tensors that all workers together do not have as a whole."""
+    found: dict[Path, list[Part]] = defaultdict(list)
     for parts in offers:
         for path, part in parts.items():
-            found[path].add(part)
-    return [path for path, parts in found.items() if sum(map(_volume, parts)) < math.prod(next(iter(parts)).size)]
-
-
-def _volume(part: Part) -> int:
-    return math.prod(end - begin for begin, end in part.region)
+            found[path].append(part)
+    return [path for path, parts in found.items() if not covers((it.region for it in parts), parts[0].size)]
 
 
 def exchange(wanted: Tensors, own: Tensors, offers: Sequence[Parts], route: Route) -> None:
@@ -63,9 +52,9 @@ def exchange(wanted: Tensors, own: Tensors, offers: Sequence[Parts], route: Rout
     calls, copies = [], []
     for rank, regions in enumerate(needed):
         for tag, (path, region) in enumerate(regions):
-            place = _cut(places[path], mine[path], region)
+            place = cut(places[path], mine[path].region, region)
             if rank == me:
-                place.copy_(_cut(own[path], offers[me][path], region))
+                place.copy_(cut(own[path], offers[me][path].region, region))
                 continue
             is_direct = place.is_contiguous() and place.device.type == device.type
             received = place if is_direct else torch.empty(place.shape, dtype=place.dtype, device=device)
@@ -73,7 +62,7 @@ def exchange(wanted: Tensors, own: Tensors, offers: Sequence[Parts], route: Rout
             calls.append(dist.P2POp(dist.irecv, as_bytes(received), rank, tag=tag))
     for rank, by_source in enumerate(asked):
         for tag, (path, region) in enumerate(by_source[me]):
-            sent = _cut(own[path], offers[me][path], region).to(device).contiguous()
+            sent = cut(own[path], offers[me][path].region, region).to(device).contiguous()
             calls.append(dist.P2POp(dist.isend, as_bytes(sent), rank, tag=tag))
     works = dist.batch_isend_irecv(calls) if calls else []
     if device.type == "cuda":
@@ -97,13 +86,6 @@ def _needed(mine: Parts, offers: Sequence[Parts], me: int) -> list[list[tuple[Pa
         for other, ranks in owners[path].items():
             if (other.size, other.dtype) != (part.size, part.dtype):
                 raise ValueError(f"{name_of(path)} was {other.dtype} {other.size}, and is {part.dtype} {part.size} now")
-            pairs = zip(part.region, other.region, strict=True)
-            region = tuple((max(one[0], two[0]), min(one[1], two[1])) for one, two in pairs)
-            if all(begin < end for begin, end in region):
+            if (region := overlap(part.region, other.region)) is not None:
                 needed[me if me in ranks else ranks[me % len(ranks)]].append((path, region))
     return needed
-
-
-def _cut(local: torch.Tensor, part: Part, region: Region) -> torch.Tensor:
-    """Return this region of a local tensor, which is a part of the whole one."""
-    return local[tuple(slice(begin - at, end - at) for (begin, end), (at, _) in zip(region, part.region, strict=True))]

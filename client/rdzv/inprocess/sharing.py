@@ -5,18 +5,21 @@ from __future__ import annotations
 import pickle
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import advice, contents, lint, own, transfer, wrappers
+from rdzv.inprocess import advice, lint, own, transfer, wrappers
 from rdzv.inprocess.channel import Channel
-from rdzv.inprocess.copies import Copy, Exchange, Gather, Table
+from rdzv.inprocess.copies import Copies, Copy, Table
 from rdzv.inprocess.errors import StateLostError
-from rdzv.inprocess.group import settle
 from rdzv.inprocess.newest import newest, waves
 from rdzv.inprocess.tracker import Tracker, nothing
+from rdzv.state.exchange import Gather
+from rdzv.state.nccl import confirm_collectives
+from rdzv.state.values import has_state_dict, read_content
 
 DESCRIBED = "_described"  # sent beside the values
 
@@ -85,14 +88,14 @@ def share(tracker: Tracker | None, member: Member) -> Shared:
 
 def _steps(tracker: Tracker | None, member: Member) -> tuple[list[tuple[int, bool]], bool]:
     """Return the step of each rank (-1: torn) and whether it is a survivor, and whether any has called `load`."""
-    if tracker is not None and not tracker.commit.is_whole and tracker.remade.give_up():
-        tracker.commit.is_whole = True
-    step = tracker.holder["step"] if tracker is not None and tracker.commit.is_whole else -1
+    if tracker is not None and not tracker.guard.is_whole and tracker.remade.give_up():
+        tracker.guard.is_whole = True
+    step = tracker.holder["step"] if tracker is not None and tracker.guard.is_whole else -1
     were_loaded = tracker is not None and tracker.remade.were_loaded
     mine = torch.tensor([step, member.has_state, were_loaded], dtype=torch.int64).to(member.device)
     all_of_them = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
     dist.all_gather(all_of_them, mine)
-    settle(member.check)
+    confirm_collectives(member.check)
     rows = [it.tolist() for it in all_of_them]
     return [(step, bool(old)) for step, old, _ in rows], any(row[2] for row in rows)
 
@@ -104,7 +107,7 @@ def _leave_round(tracker: Tracker) -> None:
         for position in tracker.own.positions.values():
             position.forget_iteration()
         tracker.forget_resume_point()
-    elif tracker.round is not None and tracker.commit.is_whole:
+    elif tracker.round is not None and tracker.guard.is_whole:
         tracker.left = tracker.place[0], tracker.holder["step"], tracker.number, tracker.copy()
     tracker.round = None  # its values may change before the next group is complete
     tracker.go_back()
@@ -117,7 +120,7 @@ def _behind(found: Sequence[tuple[int, bool]], source: int) -> list[int]:
 def _share_with_old_peers(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) -> None:
     source = newest(found)
     if behind := _behind(found, source):
-        mine = {name: it.state_dict() if contents.has_state_dict(it) else it for name, it in tracker.values().items()}
+        mine = {name: it.state_dict() if has_state_dict(it) else it for name, it in tracker.values().items()}
         route = transfer.Route(source, member.device, member.check)
         _send(tracker, mine, route, keeps=dist.get_rank() in behind, skipped=set())
     tracker.forget_resume_point()
@@ -125,13 +128,13 @@ def _share_with_old_peers(tracker: Tracker, member: Member, found: Sequence[tupl
 
 def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) -> None:
     rank, size, greatest = dist.get_rank(), len(found), found[newest(found)][0]
-    gather = Gather(member.device, member.check)
+    gather = Gather(member.device, partial(confirm_collectives, member.check))
     table = next((it for it in reversed(tracker.tables) if it.step == greatest), None)
     is_start = not any(old for _, old in found) and len({step for step, _ in found}) == 1 and size > 1
     mine = _Offer(
         member.keeps_copies,
         tracker.round is not None,
-        tracker.commit.is_cut,
+        tracker.guard.is_cut,
         tracker.number,
         None if table is None else table.age,
         tracker.digests(with_weights=False) if is_start else {},
@@ -145,7 +148,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
         tracker.give(advice.CUT, step=greatest)
     _report_differences(tracker, [offer.digests for offer in offers], source)
     is_present = all(offer.is_present for offer in offers)
-    copies = None if is_present else _newest_copies(tracker, table, offers, gather)
+    copies = None if is_present else _newest_copies(tracker, table, offers, member, gather)
     if copies is not None:
         tracker.own.adopt(list(own.part(copies[0], own.VALUE)))
     # Without copies, a worker that is behind can get only the values of another rank.
@@ -153,7 +156,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
     for name in sorted(tracker.own.declared.keys() | tracker.own.positions.keys()) if lends else ():
         tracker.give(advice.NO_COPY, name=name, step=greatest, rank=source)
     _send_to_all_behind(tracker, member, found, source, lends=lends)
-    tracker.commit.is_cut = False
+    tracker.guard.is_cut = False
     if tracker.place is not None:
         tracker.own.follow_rank(tracker.place, (rank, size), tracker.give)
     tracker.place = rank, size
@@ -162,7 +165,7 @@ def _share(tracker: Tracker, member: Member, found: Sequence[tuple[int, bool]]) 
     elif not is_present:
         _keep_own(tracker, greatest)
     number = max(offer.number for offer in offers) + 1
-    tracker.join_group(None if channel is None else Exchange(number, rank, channel))
+    tracker.join_group(None if channel is None else Copies(number, rank, channel))
     tracker.number, tracker.left = number, None
 
 
@@ -190,7 +193,7 @@ def _report_differences(tracker: Tracker, digests: Sequence[dict[str, bytes]], s
     """Deal with undeclared values that differ at the start. An object with a state is a reader or the like, and a plain
     value is rather a seed or a name that each process has chosen."""
     for name in lint.differing(digests):
-        if contents.has_state_dict(tracker.holder.get(name)):
+        if has_state_dict(tracker.holder.get(name)):
             tracker.own.adopt([name])
             tracker.give(advice.KEPT_APART, name=name)
         else:
@@ -198,14 +201,14 @@ def _report_differences(tracker: Tracker, digests: Sequence[dict[str, bytes]], s
 
 
 def _newest_copies(
-    tracker: Tracker, table: Table | None, offers: Sequence[_Offer], gather: Gather
+    tracker: Tracker, table: Table | None, offers: Sequence[_Offer], member: Member, gather: Gather
 ) -> list[Copy] | None:
     """Return the copies of all earlier ranks at the greatest step. None: no worker has them."""
     ages = [(offer.age, -rank) for rank, offer in enumerate(offers) if offer.age is not None]
     if not ages:
         return None
     age, holder = max(ages)
-    route = transfer.Route(-holder, gather.device, gather.check)
+    route = transfer.Route(-holder, member.device, member.check)
     step, copies = transfer.send_structure((table.step, table.copies()) if table and route.is_source else None, route)
     copies, left, mine = list(copies), tracker.left, {}
     if left is not None and left[1:3] == (step, age[0]) and left[3] != copies[left[0]]:
@@ -225,7 +228,7 @@ def _send_to_all_behind(
     for pairs in waves(len(found), source, behind):
         for sender, receivers in pairs:
             if rank == sender or rank in receivers:
-                mine = {name: contents.read(value) for name, value in tracker.shared().items()}
+                mine = {name: read_content(value) for name, value in tracker.shared().items()}
                 if rank == sender:
                     mine[DESCRIBED] = tracker.describe()
                     mine |= {name: tracker.own.content(name) for name in tracker.own.names} if lends else {}
@@ -239,11 +242,11 @@ def _send(tracker: Tracker, mine: dict[str, Any], route: transfer.Route, *, keep
     places: transfer.Tensors = {}
     structure = transfer.send_structure(transfer.split(mine, places), route)
     if keeps:
-        tracker.commit.is_whole = False  # until everything has arrived
+        tracker.guard.is_whole = False  # until everything has arrived
     tensors = transfer.send_tensors(structure, places, route, keeps=keeps)
     if keeps:
-        settle(route.check)
+        confirm_collectives(route.check)
         received = transfer.fill(structure, tensors)
         described = received.pop(DESCRIBED, None)
         tracker.put({name: it for name, it in received.items() if name not in skipped}, described)
-        tracker.commit.is_whole = True
+        tracker.guard.is_whole = True

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from rdzv.inprocess import advice, contents, saving, torch_private
+from rdzv.inprocess import advice, saving
 from rdzv.inprocess.own import PerRank
-from rdzv.inprocess.remade import has_private_shards
 from rdzv.inprocess.tracker import Tracker
+from rdzv.state import updates
+from rdzv.state.shards import has_private_shards
+from rdzv.state.values import has_state_dict, is_model_or_optimizer, is_optimizer
 
 
 class State:
@@ -26,7 +28,8 @@ class State:
     """
 
     def __init__(self, *, step: int = 0, **values: Any) -> None:
-        vars(self)["_tracker"] = Tracker(vars(self))
+        tracker = Tracker(vars(self))
+        vars(self).update(_tracker=tracker, _source=saving.StateSource(tracker))
         self.step = step
         for name, value in values.items():
             setattr(self, name, value)
@@ -34,9 +37,9 @@ class State:
     def __setattr__(self, name: str, value: Any) -> None:
         tracker = tracker_of(self)
         declared, value = (value, value.value) if isinstance(value, PerRank) else (None, value)
-        if not contents.has_state_dict(value) and _has_objects(value):
+        if not has_state_dict(value) and _has_objects(value):
             raise TypeError(f"state.{name} has objects with load_state_dict() inside: give each one its own name")
-        if declared is not None and (name == "step" or contents.is_model_or_optimizer(value)):
+        if declared is not None and (name == "step" or is_model_or_optimizer(value)):
             raise TypeError(
                 f"state.{name} cannot be PerRank: ranks exchange their values before optimizer.step(), which changes "
                 "it. Leave it out of the state, and let each rank save it in its own checkpoint"
@@ -53,7 +56,7 @@ class State:
             tracker.own.notice(name, value)
         if is_new and isinstance(value, torch.amp.GradScaler):
             value.update = _Update(value, tracker.before_scaler_update)
-        if is_new and contents.is_optimizer(value):
+        if is_new and is_optimizer(value):
             value.register_step_pre_hook(self._begin_step)
             value.register_step_post_hook(partial(self._end_step, name))
 
@@ -99,21 +102,13 @@ class State:
 
     @property
     def _is_whole(self) -> bool:
-        return tracker_of(self).commit.is_whole
+        return tracker_of(self).guard.is_whole
 
     def _begin_step(self, optimizer: torch.optim.Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Called before each step of an optimizer. Return other arguments for it; None: they do not change."""
-        if callable(closure := options.get("closure")):
-            return args, {**options, "closure": _Closure(closure, optimizer, tracker_of(self).before_change)}
-        if len(args) > 1 and callable(args[1]):
-            return (args[0], _Closure(args[1], optimizer, tracker_of(self).before_change), *args[2:]), options
-        tracker_of(self).before_change()
-        return None
+        return updates.before_step(tracker_of(self).before_change, optimizer, args, options)
 
     def _end_step(self, name: str, _: torch.optim.Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> None:
-        for closure in (*args, *options.values()):
-            if isinstance(closure, _Closure):
-                closure.begin_change()  # the optimizer may not have called it
+        updates.after_step(args, options)
         tracker_of(self).after_change(name)
 
 
@@ -135,35 +130,6 @@ class _Update:
 
     def __reduce__(self) -> Any:
         return getattr, (self._scaler, "update")  # a copy of the scaler gets the plain method
-
-
-class _Closure:
-    """The function with which some scripts compute the gradients inside `optimizer.step()`. Parameters change after its
-    first call."""
-
-    def __init__(
-        self, compute: Callable[[], Any], optimizer: torch.optim.Optimizer, begin_change: Callable[[], None]
-    ) -> None:
-        self._compute = compute
-        self._parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
-        self._versions = self._present_versions()
-        self._begin_change = begin_change
-        self._has_begun = False
-
-    def __call__(self) -> Any:
-        if self._present_versions() != self._versions:  # SAM has changed them already
-            self.begin_change()
-        loss = self._compute()
-        self.begin_change()
-        return loss
-
-    def begin_change(self) -> None:
-        if not self._has_begun:
-            self._has_begun = True
-            self._begin_change()
-
-    def _present_versions(self) -> list[int]:
-        return [torch_private.version(parameter) for parameter in self._parameters]
 
 
 def _has_objects(value: Any) -> bool:

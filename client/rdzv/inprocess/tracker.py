@@ -10,19 +10,24 @@ import os
 import pickle
 import threading
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
 
-from rdzv.inprocess import advice, contents, default_generators, layout, own, wrappers
-from rdzv.inprocess.attributes import Attributes
-from rdzv.inprocess.commit import Commit, Outcome, Point
-from rdzv.inprocess.copies import Copy, Exchange, Table
-from rdzv.inprocess.default_generators import States
-from rdzv.inprocess.group import settle
+from rdzv.inprocess import advice, contents, own, wrappers
+from rdzv.inprocess.attributes import Changed, SharedAttributes
+from rdzv.inprocess.copies import Copies, Copy, Table
 from rdzv.inprocess.lint import Lint, model_digests
-from rdzv.inprocess.remade import Remade
-from rdzv.inprocess.undo import LargeTensors, Snapshot, Undo, is_audit
+from rdzv.inprocess.meeting import StepPhase
+from rdzv.inprocess.remade import PerRoundValues
+from rdzv.inprocess.undo import SmallValues, Undo
+from rdzv.state import generators, modules
+from rdzv.state.changes import LargeTensors, is_audit
+from rdzv.state.generators import States
+from rdzv.state.guard import Outcome, StepGuard
+from rdzv.state.nccl import confirm_collectives
+from rdzv.state.values import is_model_or_optimizer, is_optimizer, read_content
 from rendezvousd.common.text import listed
 
 DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find those that are not
@@ -40,11 +45,11 @@ class Tracker:
 
     def __init__(self, holder: dict[str, Any]) -> None:
         self.holder = holder
-        self.commit = Commit()
-        self.remade = Remade()
-        self.own = own.Own(holder, self._before_fetch)
+        self.guard = StepGuard()
+        self.remade = PerRoundValues()
+        self.own = own.RankState(holder, self._before_fetch)
         self.large = LargeTensors()
-        self.attributes = Attributes()
+        self.attributes = SharedAttributes()
         self.give = advice.Advice().give
         self.buckets = wrappers.Buckets(self.give)
         self.lint = Lint(self.give)
@@ -54,11 +59,11 @@ class Tracker:
         self.number = 0  # of the last group
         # This worker's rank, step, group and own values when its last round ended.
         self.left: tuple[int, int, int, Copy] | None = None
-        self.exchange: Exchange | None = None  # None: no worker would survive this one, or the ranks are apart
+        self.exchange: Copies | None = None  # None: no worker would survive this one, or the ranks are apart
         self.tables: list[Table] = []  # the last two
         self.undo: Undo | None = None  # during a step
         self._thread = os.getpid(), threading.get_ident()  # that trains
-        self._parts: layout.Parts | None = None
+        self._parts: modules.Parts | None = None
         self._steps = 0  # with this group
         self._exchanged = -1  # the last step whose beginning the others know
         self._draws_between = True  # between the last two steps, or maybe before the first one
@@ -69,7 +74,7 @@ class Tracker:
         self.forget_resume_point()
 
     def forget_resume_point(self) -> None:
-        self.mark: Snapshot | None = None  # the shared values at the first fetch
+        self.mark: SmallValues | None = None  # the shared values at the first fetch
         self._resume: Copy | None = None  # this rank's values at the resume point, if the script has passed it
         self._at_end: States | None = None  # of the last step
 
@@ -84,9 +89,9 @@ class Tracker:
 
     def digests(self, *, with_weights: bool = True) -> dict[str, bytes]:
         """Return a digest of each shared value, except modules and optimizers."""
-        compared = {name: it for name, it in self.shared().items() if not contents.is_model_or_optimizer(it)}
+        compared = {name: it for name, it in self.shared().items() if not is_model_or_optimizer(it)}
         del compared["step"]
-        return {name: contents.digest(contents.read(it), with_weights=with_weights) for name, it in compared.items()}
+        return {name: contents.digest(read_content(it), with_weights=with_weights) for name, it in compared.items()}
 
     def _light_digests(self) -> dict[str, bytes]:
         return self.digests(with_weights=False)
@@ -95,8 +100,8 @@ class Tracker:
 
     def _before_fetch(self) -> None:
         if self.undo is None and self._resume is None and self._thread == (os.getpid(), threading.get_ident()):
-            self.mark = Snapshot(self.shared(), None)
-            self._reach_resume_point(self.own.read(), default_generators.read())
+            self.mark = SmallValues(self.shared(), None)
+            self._reach_resume_point(self.own.read(), generators.read())
 
     def _reach_resume_point(self, items: Copy, states: States) -> None:
         self._resume = items | own.random_items(states, None)
@@ -109,32 +114,36 @@ class Tracker:
         values = self.values()
         self._thread = os.getpid(), threading.get_ident()
         if self._awaited is not None and self._awaited[0] == values["step"]:
-            default_generators.put(self._awaited[1])
-        items, states = self._at_begin = self.own.read(), default_generators.read()
+            generators.put(self._awaited[1])
+        items, states = self._at_begin = self.own.read(), generators.read()
         if self._resume is None:
             self._reach_resume_point(items, states)
             # Draws before the step are made again. Those behind the last one are not, so the step needs its own states.
             self._resume = items | own.random_items(self._at_end or self.own.resume_states or states, None)
             if self._at_end is not None:
-                self._draws_between = default_generators.differ(self._at_end, states)
+                self._draws_between = generators.differ(self._at_end, states)
         assert self._resume is not None
         self._resume |= own.random_items(own.part(self._resume, own.RESUME), states)
         self._awaited, self.own.resume_states, self._committed = None, {}, {}
         # An audit also finds changes that have bypassed torch's hooks, like the end of a lazy module's first pass.
-        if self._parts is None or is_audit(self._steps + 1) or not self._parts.are_those_of(values):
-            self._parts = layout.Parts(values)
-            self.attributes.note(self._modules())
-        else:
-            self._parts.record_modes()
+        parts = self._record_modes(values, rebuilds=is_audit(self._steps + 1))
         apart = self.own.names
-        undone = {name: it for name, it in values.items() if name not in apart or contents.is_model_or_optimizer(it)}
-        self.undo = Undo(undone, self._parts, self.large)
-        self.commit.begin_step(name for name, value in values.items() if contents.is_optimizer(value))
+        undone = {name: it for name, it in values.items() if name not in apart or is_model_or_optimizer(it)}
+        self.undo = Undo(undone, parts, self.large, self.attributes)
+        self.guard.begin_step(name for name, value in values.items() if is_optimizer(value))
         self.remade.begin_step()
         self.lint.begin_step(values)
         for name, position in self.own.positions.items():
             if position.draws.were_seen:
                 self.give(advice.LOADER_DRAWS, name=name)
+
+    def _record_modes(self, values: Mapping[str, Any], *, rebuilds: bool = False) -> modules.Parts:
+        if self._parts is None or rebuilds or not self._parts.are_those_of(values):
+            self._parts = modules.Parts(values)
+            self.attributes.follow(self._modules())
+        else:
+            self._parts.record_modes()
+        return self._parts
 
     def announce_step(self) -> None:
         """Give the other workers this rank's values at the resume point."""
@@ -145,7 +154,7 @@ class Tracker:
         if self.exchange is not None:
             self._send_begin(step, compares=self.exchange.rank == 0)
         assert self._parts is not None
-        self.buckets.begin_step(self.values(), self._parts.learning)
+        self.buckets.begin_step(self.values(), sum(self._parts.modes.learning))
 
     def _send_begin(self, step: int, *, compares: bool) -> None:
         assert self._resume is not None
@@ -153,8 +162,8 @@ class Tracker:
         copy = dict(self._resume)
         if audits:
             copy[DIGESTS] = pickle.dumps((self.digests(), model_digests(self._lasting(), self._changing)))
-            copy[ATTRIBUTES] = pickle.dumps(self.attributes.changed(self._modules()))
-        if (table := self._send(Point.BEGIN, step, copy)) is None or not audits:
+            copy[ATTRIBUTES] = pickle.dumps(self.attributes.to_compare())
+        if (table := self._send(StepPhase.BEGIN, step, copy)) is None or not audits:
             return
         self.attributes.compare(
             [pickle.loads(it) for it in {it[ATTRIBUTES] for it in table.copies() if ATTRIBUTES in it}]
@@ -164,10 +173,10 @@ class Tracker:
             self.lint.compare([of_values for of_values, _ in found])
             self.lint.compare_models([of_models for _, of_models in found])
 
-    def _send(self, point: Point, step: int, copy: Copy) -> Table | None:
+    def _send(self, point: StepPhase, step: int, copy: Copy) -> Table | None:
         assert self.exchange is not None
         if (table := self.exchange(point, step, copy)) is not None:
-            self.tables = [table] if point is Point.BASE else [*self.tables[-1:], table]
+            self.tables = [table] if point is StepPhase.BASE else [*self.tables[-1:], table]
         elif self.exchange.channel.is_closed:
             if self.exchange.channel.first_waiting in (None, self.exchange.rank):  # rank 0 may make no more steps
                 names = ", ".join(f"state.{name}" for name in sorted(self.own.names))
@@ -177,13 +186,13 @@ class Tracker:
 
     def before_change(self) -> None:
         """Called before an optimizer changes parameters."""
-        if self.undo is not None and not self.commit.has_changed:
+        if self.undo is not None and not self.guard.has_changed:
             self._pass_commit_point()
         else:
-            settle(self.check)
+            confirm_collectives(self.check)
             self.lint.before_another_change()
             self.note_step("an optimizer of the state makes a step")
-        self.commit.begin_change()
+        self.guard.begin_update()
 
     def note_step(self, what: str) -> None:
         """Warn if this sign of a step shows outside of one."""
@@ -192,17 +201,17 @@ class Tracker:
 
     def before_scaler_update(self) -> None:
         """A GradScaler calls no optimizer if the gradients are not finite. Its update takes their place then."""
-        if self.undo is not None and not self.commit.has_changed:
+        if self.undo is not None and not self.guard.has_changed:
             self._pass_commit_point()
-            self.commit.skip_change()
+            self.guard.skip_update()
 
     def _pass_commit_point(self) -> None:
-        settle(self.check)
+        confirm_collectives(self.check)
         self._learn()
         self.remade.before_change(self._prepare_commit, self.check)
 
     def after_change(self, optimizer: str) -> None:
-        self.commit.end_change(optimizer)
+        self.guard.end_update(optimizer)
         if self.undo is not None:
             self.lint.after_change(optimizer)
 
@@ -218,14 +227,14 @@ class Tracker:
     def _prepare_commit(self) -> bool:
         """Return when the step may count: its results are complete, and all workers can replace this one after it.
         Return False if the ranks do not wait for each other."""
-        settle(self.check)
-        states = default_generators.read()
+        confirm_collectives(self.check)
+        states = generators.read()
         self._committed = self.own.read() | own.random_items(states, states if self._has_quiet_gaps else None)
         self.lint.weigh(self._at_begin[0], self._committed)
         if self.exchange is None:
             return False
         self.exchange.channel.wants_begin = self.lint.has_late_changes or is_audit(self._steps + 1)
-        return self._send(Point.COMMIT, self.holder["step"] + 1, self._committed) is not None
+        return self._send(StepPhase.COMMIT, self.holder["step"] + 1, self._committed) is not None
 
     @property
     def _has_quiet_gaps(self) -> bool:
@@ -247,9 +256,9 @@ class Tracker:
 
     def finish_step(self) -> None:
         """Let a step count that has reached the end of its block. Raises an exception if the round is over."""
-        if not self.commit.has_changed:  # there is no optimizer, or the script has left it out
-            settle(self.check)
-            if not any(map(contents.is_optimizer, self.values().values())):
+        if not self.guard.has_changed:  # there is no optimizer, or the script has left it out
+            confirm_collectives(self.check)
+            if not any(map(is_optimizer, self.values().values())):
                 self._learn()
             try:
                 self._prepare_commit()
@@ -257,25 +266,25 @@ class Tracker:
                 if not self.large.can_put_back():  # an average has changed, and the step is complete
                     self._count()
                 raise
-        self.lint.finish_step(self.values(), has_changed=self.commit.has_changed)
-        self.commit.finish_step()
+        self.lint.finish_step(self.values(), has_changed=self.guard.has_changed)
+        self.guard.finish_step()
         self._count()
 
     def break_step(self) -> None:
         """End a step that an exception has interrupted."""
         assert self.undo is not None
-        outcome = self.commit.break_step()
+        outcome = self.guard.break_step()
         if outcome is Outcome.COUNTS:
             self._count()
             return
         if outcome is Outcome.REPEATED:
             if not self.undo.put_back(self.holder, keeps_gradients=self.remade.has_gradients):
-                self.commit.is_whole = False
+                self.guard.is_whole = False
             (items, states), now = self._at_begin, self.own.read()
             for name in own.part(items, own.VALUE):
                 if own.items_of(now, name) != own.items_of(items, name):
                     self.own.put(name, own.content_of(items, name))
-            default_generators.put(states)
+            generators.put(states)
         self._end_step(counts=False)
 
     def _count(self) -> None:
@@ -284,7 +293,7 @@ class Tracker:
         self._parts.record_modes()
         self._end_step(counts=True)
         self.forget_resume_point()
-        self._at_end = default_generators.read()
+        self._at_end = generators.read()
         self.lint.after_step(self._light_digests)
 
     def _end_step(self, *, counts: bool) -> None:
@@ -298,7 +307,7 @@ class Tracker:
         """Return this rank's values at the resume point, or the present ones if the script has not passed it."""
         if self._resume is not None:
             return self._resume
-        states = default_generators.read()
+        states = generators.read()
         if self._awaited is not None and self._awaited[0] == self.holder["step"]:
             return self.own.read() | own.random_items(self.own.resume_states or states, self._awaited[1])
         is_quiet = not self._draws_between and not self.own.positions
@@ -306,13 +315,13 @@ class Tracker:
 
     def holds_state(self) -> bool:
         """Return whether this worker alone could give others the whole state."""
-        return self.commit.is_whole and not self.remade.were_loaded
+        return self.guard.is_whole and not self.remade.were_loaded
 
     def leave_group(self) -> None:
         """Let go of everything that belongs to the last process group."""
-        self.attributes.note(self._modules())
+        self.attributes.follow(self._modules())
         if self._parts is not None:
-            self._parts.put_back_modes()
+            self._parts.modes.put_back()
         self._parts, self.exchange, self.check = None, None, nothing  # a sharded model must not outlive its round
         self.large.release()
         self.lint.forget_group()
@@ -335,15 +344,15 @@ class Tracker:
         if rank < len(copies):
             self.own.put_buffers(copies[rank])
             self.own.resume_states = own.part(copies[rank], own.RESUME)
-            default_generators.put(self.own.resume_states)
+            generators.put(self.own.resume_states)
             self._awaited = self.holder["step"], own.begin_states(copies[rank])
 
-    def join_group(self, exchange: Exchange | None) -> None:
+    def join_group(self, exchange: Copies | None) -> None:
         """Begin to exchange copies in a new group, or again after the state has changed as a whole."""
         self.exchange, self._steps, self._exchanged = exchange, 0, -1
         self.buckets.begin_round()
         if exchange is not None:
-            self._send(Point.BASE, self.holder["step"], self.copy())
+            self._send(StepPhase.BASE, self.holder["step"], self.copy())
 
     def keep_table(self, copies: list[Copy]) -> None:
         """Keep the copies of a checkpoint, because a worker may die before the next exchange."""
@@ -351,26 +360,37 @@ class Tracker:
 
     def describe(self) -> dict[str, Any]:
         """Return what other workers need besides the contents of the values."""
-        more = {"gradients": list(self.buckets.order), "attributes": self.attributes.describe(self._modules())}
-        return layout.describe(self._lasting()) | more
+        self.attributes.follow(self._modules())
+        return self._described(None, self.attributes.changed())
+
+    def record_layout(self) -> Callable[[], dict[str, Any]]:
+        """Return a function that returns the present result of `describe`, at a cost that each step can afford."""
+        modes = self._record_modes(self.values()).modes
+        return partial(self._described, modes, self.attributes.changed())
+
+    def _described(self, modes: modules.Modes | None, changed: Changed) -> dict[str, Any]:
+        more = {"gradients": list(self.buckets.order), "attributes": self.attributes.describe(changed)}
+        return modules.layout_of(self._lasting(), modes) | more
 
     def put(self, found: Mapping[str, Any], described: Mapping[str, Any] | None, *, on_all_ranks: bool = False) -> None:
         """Change values to these contents, by name. `described`: see `describe`."""
         if described is not None:
-            layout.apply(self._lasting(), described)
+            modules.put_layout(self._lasting(), described)
             self.buckets.order = dict.fromkeys(described["gradients"])
         for name, content in found.items():
             self.own.put(name, content)
         attributes = (described or {}).get("attributes")  # release 0.3 has none
-        if attributes is not None and (names := self.attributes.apply(self._modules(), attributes)):
+        self.attributes.follow(self._modules())
+        device = next((it.device for it in modules.parameters(self._lasting()).values()), None)
+        if attributes is not None and (names := self.attributes.apply(attributes, device)):
             self.give(
                 advice.ATTRIBUTES, on_any_rank=not on_all_ranks, what=listed([f"state.{it}" for it in names], NAMES_MAX)
             )
         self._parts = None
         self.large.release()
 
-    def _modules(self) -> dict[layout.Name, torch.nn.Module]:
-        return layout.named_modules(self._lasting())
+    def _modules(self) -> dict[modules.Name, torch.nn.Module]:
+        return modules.named_modules(self._lasting())
 
     def _lasting(self) -> dict[str, Any]:
         return {name: value for name, value in self.values().items() if name not in self.remade.names}

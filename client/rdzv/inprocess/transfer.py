@@ -5,7 +5,6 @@ Pickled as a whole, they would need three times as long and their size again in 
 
 from __future__ import annotations
 
-import copy
 import math
 import pickle
 import threading
@@ -19,7 +18,10 @@ import torch
 import torch.distributed as dist
 
 from rdzv.inprocess.errors import RoundBroken
-from rdzv.inprocess.group import settle
+from rdzv.state.nccl import confirm_collectives
+from rdzv.state.shards import is_distributed
+from rdzv.state.tensors import has_own_elements
+from rdzv.state.values import empty_like
 
 PENDING_BYTES = 64 << 20  # sent at the same time; workers that keep their own state need as much memory
 # Smaller tensors are sent together in messages of this size, because a model can have tens of thousands.
@@ -81,20 +83,10 @@ class _Mapping:
     parts: dict[Any, Any]
 
 
-def empty_like(value: dict[Any, Any]) -> dict[Any, Any]:
-    """Return an empty dictionary of this type, with the same attributes. That of a module's state has the versions of
-    its parts."""
-    empty = copy.copy(value)
-    empty.clear()
-    for name, attribute in getattr(value, "__dict__", {}).items():
-        setattr(empty, name, attribute)
-    return empty
-
-
 def split(value: Any, tensors: Tensors, sharded: Tensors | None = None, path: Path = ()) -> Any:
     """Return the structure of a value, with its tensors added to `tensors`, or to `sharded` if they are DTensors.
     Raises TypeError for a DTensor if `sharded` is None."""
-    if isinstance(value, torch.Tensor) and hasattr(value, "to_local"):
+    if is_distributed(value):
         if sharded is None:
             raise TypeError(f"{name_of(path)} is sharded (a DTensor): give it to state.load() in each iteration")
         sharded[path] = value
@@ -221,19 +213,12 @@ class Waiting:
             raise self._error
 
 
-def all_gather(row: torch.Tensor) -> torch.Tensor:
-    """Return the rows of all ranks."""
-    rows = row.new_empty(dist.get_world_size() * len(row))
-    (getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor)(rows, row)  # its name until torch 2.12
-    return rows.view(-1, len(row))
-
-
 def send_structure(structure: Any, route: Route) -> Any:
     """Return the structure that the source has."""
     content = bytearray(pickle.dumps(structure) if route.is_source else b"")
     size = torch.tensor([len(content)], device="cpu").to(route.device).view(torch.uint8)
     route.wait_for_all([route.send(size)])
-    settle(route.check)
+    confirm_collectives(route.check)
     if not route.is_source:
         content = bytearray(int(size.cpu().view(torch.int64)))
     on_cpu = torch.frombuffer(content, dtype=torch.uint8)
@@ -242,7 +227,7 @@ def send_structure(structure: Any, route: Route) -> Any:
     if route.is_source:
         return structure
     on_cpu.copy_(message)
-    settle(route.check)
+    confirm_collectives(route.check)
     return pickle.loads(content)
 
 
@@ -306,11 +291,6 @@ def _without_shared_memory(tensors: Tensors) -> Tensors:
         for path, tensor in tensors.items()
         if owners[tensor.untyped_storage().data_ptr()] == 1 and has_own_elements(tensor)
     }
-
-
-def has_own_elements(tensor: torch.Tensor) -> bool:
-    """Return whether each element has its own memory. That is not so after `expand`."""
-    return tensor.layout is not torch.strided or 0 not in tensor.stride()
 
 
 def _holes(structure: Any) -> Iterator[_Hole]:

@@ -15,8 +15,9 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from rdzv.inprocess import advice, layout, torch_private
-from rdzv.inprocess.layout import Name
+from rdzv.inprocess import advice
+from rdzv.state import modules, torch_private
+from rdzv.state.modules import Name
 
 _made: list[weakref.ref[Any]] = []  # in the order of their making, which is the same on all ranks
 
@@ -63,7 +64,7 @@ class Buckets:
                     self._give(advice.FROZEN_LATER)
         for wrapper in (it for it in _present() if it not in self._done):
             mine = set(map(id, self._wrapped.setdefault(wrapper, _learning(wrapper))))
-            parameters = {name: it for name, it in layout.parameters(values).items() if id(it) in mine}
+            parameters = {name: it for name, it in modules.parameters(values).items() if id(it) in mine}
             if len(parameters) != len(mine) or not torch_private.sorts_buckets_on_cpu(wrapper):
                 self._done.add(wrapper)
             elif parameters.keys() <= self.order.keys():

@@ -1,13 +1,14 @@
-"""Callbacks for training frameworks. Each module needs its framework. Only these two modules are public:
+"""One folder for each training framework. Only the names in the first two are public, and each needs its framework:
 
-lightning.py           for `Trainer(callbacks=[...])` of Lightning
-transformers.py        for `Trainer(callbacks=[...])` of Hugging Face Transformers
+lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
+transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
+accelerate/       hand-written loops with an Accelerator
 
-phases.py              a phase between two callbacks
-global_batch.py        the numbers that keep the global batch at another world size
-world_size.py          asks the daemon for sizes that have such numbers
-transformers_batch.py  gives them to a Trainer of Transformers
-lightning_batch.py     gives them to a Trainer of Lightning
-lightning_loader.py    the batches of an epoch, from any position and at any size
-lightning_loop.py      where Lightning's loop stops for a drain, and how it goes on
+In each folder, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
+rescue.py has all that `--rescue` must know of the framework.
+
+private_names.py  checks and replaces such names
+phases.py         a phase between two callbacks
+global_batch.py   the numbers that keep the global batch at another world size
+world_size.py     asks the daemon for sizes that have such numbers
 """

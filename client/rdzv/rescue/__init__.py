@@ -3,22 +3,20 @@
 In data-parallel training each worker has all weights. They change only in the optimizer's update, so a thread can
 save them while the training thread is blocked. All small state is copied once in each step.
 
-link.py          messages to and from the launcher, and the thread that answers them
-replica.py       which step this worker can save, and the lock that keeps it unchanged
-writing.py       writes and checks the files
-folder.py        the hidden folder; the launcher uses it too
-exchange.py      gives each rank the small state of all ranks
-watchdog.py      reports a failed collective of NCCL, for which torch would end the process
-tensors.py       copies of small tensors, and probes of large ones
+rdzv.state describes the state, and rdzv.integrations has what is particular to a framework.
 
-point.py         `rdzv.rescue_point()`
-loop.py          follows a hand-written loop from one such call to the next
-loop_formats.py  the three kinds of checkpoint that it writes
+launcher.py        messages to and from the launcher
+holder.py          holds the last finished step, and writes it when the launcher asks
+checks.py          finds a training whose rescue would be wrong
+writer.py          writes and checks the files
+folder.py          the hidden folder; the launcher uses it too
+watchdog.py        reports a failed collective of NCCL, for which torch would end the process
 
-training.py      one call of a trainer's `train()` or `fit()`: its rescue, and the blank step that resumes from it
-choice.py        whether such a call resumes from a rescue; pure
-resuming.py      finds what that choice is between
-attributes.py    the state that callbacks and modules keep in attributes
-transformers.py  all that is particular to Transformers
-lightning.py     all that is particular to Lightning
+loop.py            follows a hand-written loop from one `rdzv.rescue_point()` to the next
+loop_formats.py    the kinds of checkpoint that it writes
+
+training.py        one call of a trainer's `train()` or `fit()`: its phases, and the replayed step that resumes it
+training_state.py  what its rescue has
+choice.py          whether such a call resumes from a rescue; pure
+resuming.py        finds what that choice is between
 """

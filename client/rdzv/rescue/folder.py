@@ -24,15 +24,12 @@ from typing import Any
 
 from rdzv import worker
 from rdzv.publishing import flush
+from rdzv.state.errors import Refused
 
 HIDDEN = ".rescue"
 VERSION = 1  # of all files here
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
 _ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped")
-
-
-class Refused(Exception):
-    """A state is not saved. The text says why, for people."""
 
 
 class Folder:

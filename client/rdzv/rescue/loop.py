@@ -1,6 +1,6 @@
 """Follow a hand-written loop from one `rdzv.rescue_point()` to the next.
 
-The state is locked from the first update of its weights until the next rescue point. There is no blank step, because
+The state is locked from the first update of its weights until the next rescue point. There is no replayed step, because
 the script's own code resumes from the file.
 """
 
@@ -16,17 +16,19 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from rdzv import reporting, stopping
-from rdzv.rescue import exchange, link
-from rdzv.rescue.exchange import Exchange, Table
-from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder, Refused
-from rdzv.rescue.loop_formats import Format, format_of
-from rdzv.rescue.replica import Point, Replica, obstacle_of
-from rdzv.rescue.writing import Contents
+from rdzv.rescue import launcher
+from rdzv.rescue.checks import obstacle_of
+from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
+from rdzv.rescue.holder import Holder, Rescue
+from rdzv.rescue.loop_formats import Format
+from rdzv.rescue.writer import Contents
+from rdzv.state import exchange, modules, torch_private, updates
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange, RankStates
 
 MEET_S = 30.0  # for all ranks to reach their first rescue point
 
@@ -37,62 +39,63 @@ class Loop:
     def __init__(self, target: Path, kind: Format) -> None:
         self._ranks, self.kind = Exchange(), kind
         self._hook: RemovableHandle | None = None
-        self._replica: Replica | None = None
-        self._table: Table | None = None  # of an update that no rescue point has followed yet
+        self._holder: Holder | None = None
+        self._table: RankStates | None = None  # of an update that no rescue point has followed yet
         self._steps = self._stop_calls = 0
         self._position: object = None  # at the last of the first two points
-        self._has_all_ranks = _all_ranks_come()
         folder = Folder(target.parent / HIDDEN / target.name)
-        link.say("uses", text=str(folder.stem))
+        launcher.send("uses", text=str(folder.stem))
         if obstacle := self._obstacle(target, folder):
-            link.name_obstacle(obstacle)
+            launcher.name_obstacle(obstacle)
             return
-        self._replica = Replica(folder, kind.model, self._ranks)
+        self._holder = Holder(folder, kind.model, self._ranks)
 
-        masters = (it for optimizer in kind.optimizers for group in optimizer.param_groups for it in group["params"])
-        weights = {*map(id, kind.model.parameters.values()), *map(id, masters)}
+        weights = {*map(id, kind.model.parameters.values()), *map(id, modules.optimized(kind.optimizers))}
 
-        def before_update(optimizer: Optimizer, *_: object) -> None:
-            is_ours = any(id(it) in weights for group in optimizer.param_groups for it in group["params"])
-            if is_ours and self._replica is not None:  # rank 0 alone may train another model
-                with _on_gpu_of(self.kind):
-                    self._table = self._replica.begin_update(self.kind.read_own)
+        def before_update(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+            if weights.isdisjoint(map(id, modules.optimized([optimizer]))):
+                return None  # rank 0 alone may train another model
+            return updates.before_step(self._begin_update, optimizer, args, options)
 
         vars(before_update)["_torchdynamo_disable"] = True
         self._hook = register_optimizer_step_pre_hook(before_update)
-        self._table = self._replica.begin_update(kind.read_own)  # the first update is behind it
+        self._begin_update()  # the first update is behind it
+
+    def _begin_update(self) -> None:
+        if self._holder is not None:
+            with _on_gpu_of(self.kind):
+                self._table = self._holder.begin_update(self.kind.rank_state)
 
     def reach(self, target: Path, state: Any, values: dict[str, Any]) -> None:
         """Make the state of this moment the one that a rescue saves."""
         step = self.kind.step(state, values)
-        table, self._table, replica = self._table, None, self._replica
-        if replica is not None and replica.is_armed:
+        table, self._table, holder = self._table, None, self._holder
+        if holder is not None and holder.is_armed:
             try:
-                self._offer(replica, target, step, table)
+                self._offer(holder, target, step, table)
             except Refused as why:
-                link.name_obstacle(str(why))
-                replica.close()
+                holder.give_up(str(why))
         reporting.report_step(step)
-        if replica is not None and replica.is_armed and table is not None:
-            replica.pause()
-            self._stop_if_asked(replica)
+        if holder is not None and holder.is_armed and table is not None:
+            holder.guard.pause()
+            self._stop_if_asked(holder)
 
     def close(self) -> None:
-        if self._replica is not None and self._hook is not None:
+        if self._holder is not None and self._hook is not None:
             self._hook.remove()
-            self._replica.close()
+            self._holder.close()
 
-    def _offer(self, replica: Replica, target: Path, step: int | None, table: Table | None) -> None:
+    def _offer(self, holder: Holder, target: Path, step: int | None, table: RankStates | None) -> None:
         """Raises Refused."""
         if table is None:  # it only accumulates gradients
-            if replica.is_early and replica.has_changed:
+            if holder.checks.is_early and holder.has_changed:
                 raise Refused("its weights change without the step of a torch optimizer")
             return
         self._steps += 1
         number = self._steps if step is None else step
-        for probe, contents in self.kind.points(table, self._ranks, is_early=replica.is_early):
-            point = Point(step=number, target=target, probe=probe, contents=partial(self._checked, target, contents))
-            replica.end_update(point if self._knows_its_step(step) else None)
+        for probe, contents in self.kind.offers(table, self._ranks, is_early=holder.checks.is_early):
+            rescue = Rescue(step=number, target=target, probe=probe, read=partial(self._checked, target, contents))
+            holder.end_update(rescue if self._knows_its_step(step) else None)
 
     def _knows_its_step(self, step: int | None) -> bool:
         """A script that knows only its epoch would leave out the rest of it. The second point shows that, and raises
@@ -109,15 +112,17 @@ class Loop:
             raise Refused(why)
         return contents()
 
-    def _stop_if_asked(self, replica: Replica) -> None:
+    def _stop_if_asked(self, holder: Holder) -> None:
         if stopping.calls() == self._stop_calls:  # otherwise the script asks, and saves by itself
             self._stop_calls += 1
             if stopping.should_stop():
-                replica.save_now()
+                holder.save_now()
                 stopping.leave()
 
     def _obstacle(self, target: Path, folder: Folder) -> str:
-        if not self._has_all_ranks:
+        if launcher.has_joined():
+            return launcher.UNEVEN
+        if not _all_ranks_come():
             return "not all ranks call rdzv.rescue_point()"
         if exchange.rank() == 0:
             with suppress(OSError):
@@ -131,7 +136,7 @@ class Loop:
 _loops: list[Loop] = []
 
 
-def reach(path: str, state: Any, values: dict[str, Any]) -> None:
+def reach(path: str, state: Any, values: dict[str, Any], format_of: Callable[[Any, dict[str, Any]], Format]) -> None:
     """See rdzv.rescue_point."""
     folder, name = os.path.split(path.rstrip("/"))
     target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
@@ -157,7 +162,7 @@ def _all_ranks_come() -> bool:
     the store of the process group. The first answer counts for all."""
     if exchange.size() == 1:
         return int(os.environ.get("WORLD_SIZE", "1")) == 1
-    store, until = dist.distributed_c10d._get_default_store(), time.monotonic() + MEET_S
+    store, until = torch_private.default_store(), time.monotonic() + MEET_S
     if store.add("rdzv/rescue/ranks", 1) == exchange.size():
         store.compare_set("rdzv/rescue/all", "", "yes")
     while not store.check(["rdzv/rescue/all"]) and time.monotonic() < until:

@@ -19,13 +19,15 @@ from rdzv import worker
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.publishing import flush
-from rdzv.rescue import choice, exchange, link
+from rdzv.rescue import choice, launcher
 from rdzv.rescue.choice import Asked, Saved
-from rdzv.rescue.exchange import Exchange
-from rdzv.rescue.folder import VERSION, Folder, Refused
-from rdzv.rescue.writing import reason
+from rdzv.rescue.folder import Folder
+from rdzv.state import exchange
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import Exchange
 
 FORMAT = "rdzv.rescue"  # the key of the version
+VERSION = 2
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,16 +62,18 @@ def agree(
         return Chosen(is_shared=False, checkpoint=asked)
     if unused is not None:
         does = f"has chosen {asked}" if asked else "starts afresh"
-        link.tell(f"the script {does}, so the rescue of step {unused.step} in {unused.path} is not used; {advice}")
+        launcher.log_on_rank_0(
+            f"the script {does}, so the rescue of step {unused.step} in {unused.path} is not used; {advice}"
+        )
         if unused.is_of_this_job and exchange.rank() == 0:  # it has gone back on purpose, and those steps are void
             Path(unused.path).unlink(missing_ok=True)
     if chosen is None:
         return Chosen(is_shared=True, checkpoint=asked)
     if not chosen.is_rescue:
-        link.tell(f"resuming from {chosen.path}, the last checkpoint of this training")
+        launcher.log_on_rank_0(f"resuming from {chosen.path}, the last checkpoint of this training")
         return Chosen(is_shared=True, checkpoint=chosen.path)
-    link.tell(f"resuming from the rescue of step {chosen.step}")
-    link.say("resumes", text=str(folder.stem))
+    launcher.log_on_rank_0(f"resuming from the rescue of step {chosen.step}")
+    launcher.send("resumes", text=str(folder.stem))
     return Chosen(is_shared=True, rescue=_load(folder))
 
 
@@ -129,7 +133,7 @@ def _rescue(folder: Folder) -> Saved | None:
     except (FileNotFoundError, NotADirectoryError):
         return None
     except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
-        link.tell(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
+        launcher.log_on_rank_0(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
         return None
     return Saved(
         path=str(path),

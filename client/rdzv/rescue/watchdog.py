@@ -19,10 +19,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rdzv.inprocess import torch_private
-from rdzv.rescue import link
+from rdzv.rescue import launcher
+from rdzv.state import nccl
 
-HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 MONITOR = "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC"  # up to torch 2.14, a thread ends the process this long after a failure
 MONITOR_S = 1800
 POLL_S = 0.5
@@ -31,45 +30,31 @@ POLLS = 6  # with a failure, until it is reported: a script may be aborting a gr
 _timeouts_s = [0.0]  # of the groups
 
 
-def make_group(is_default: bool, stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
-    """Stands for the function of torch that makes a process group; see rdzv.bare.hooks. `is_default`: the launcher has
-    set `HANDLING`, and not the user. torch reads the variables here, so children of the worker keep their watchdog."""
+def make_group(stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
+    """Stands for the function of torch that makes a process group, and reads the variables; see rdzv.bare.hooks."""
     backend = str(args[3] if len(args) > 3 else named.get("backend")).lower()
     has_nccl = ("nccl" in backend or backend == "undefined") and dist.is_nccl_available() and torch.cuda.device_count()
-    if not has_nccl or not link.is_open():
+    if not has_nccl or not launcher.is_open():
         return stock(*args, **named)
-    before, ours = dict(os.environ), {MONITOR: os.environ.get(MONITOR, str(MONITOR_S))}
     if not hasattr(dist.ProcessGroupNCCL, "get_error"):
         _warn("torch is older than 2.7")
         return stock(*args, **named)
-    if is_default and before.get(HANDLING) == "1":
-        ours[HANDLING] = "0"
-    elif before.get(HANDLING) not in ("0", "2"):
-        _warn(f"{HANDLING} is {before.get(HANDLING, 'not set')}")
     if torch.__version__ < "2.15":
-        for name in sorted({MONITOR, "TORCH_NCCL_DESYNC_DEBUG"} & before.keys()):
-            _warn(f"{name} is {before[name]}")
+        for name in sorted({MONITOR, "TORCH_NCCL_DESYNC_DEBUG"} & os.environ.keys()):
+            _warn(f"{name} is {os.environ[name]}")
     _timeouts_s.append((named.get("timeout") or timedelta()).total_seconds())
     _start()
-    os.environ.update(ours)
+    put_back = nccl.keep_alive({MONITOR: str(MONITOR_S)})
     try:
         return stock(*args, **named)
     finally:
-        for name in ours:
-            del os.environ[name]
-        os.environ.update({name: before[name] for name in ours.keys() & before.keys()})
-
-
-def failure() -> str:
-    """Return what torch has detected in any group, in words that rdzv.secondary recognises. Empty: nothing."""
-    text = next(filter(None, map(torch_private.nccl_error, torch_private.all_groups())), "")
-    return "NCCL operation timed out" if "timeout" in text else text
+        put_back()
 
 
 @functools.cache
 def _warn(why: str) -> None:
     if os.environ.get("RANK", "0") == "0":
-        link.log.warning("rdzv: %s, so torch may end a worker before it has written its rescue", why)
+        launcher.log.warning("rdzv: %s, so torch may end a worker before it has written its rescue", why)
 
 
 @functools.cache
@@ -96,8 +81,8 @@ def _watch(is_ending: threading.Event) -> None:
     while not is_ending.wait(POLL_S):
         if has_timer:
             system.timer_settime(timer, 0, (ctypes.c_long * 4)(0, 0, int(max(_timeouts_s)) + more_s, 0), None)
-        failed = failed + 1 if (text := failure()) else 0
+        failed = failed + 1 if (text := nccl.any_failure()) else 0
         if failed == POLLS:
-            link.say("victim", text=text)
+            launcher.send("victim", text=text)
     if has_timer:
         system.timer_delete(timer)

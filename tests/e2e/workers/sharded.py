@@ -21,8 +21,8 @@ from torch.distributed.fsdp import fully_shard
 
 import rdzv
 from rdzv.inprocess import remade
-from rdzv.inprocess.commit import Point
-from rdzv.inprocess.copies import Exchange
+from rdzv.inprocess.copies import Copies
+from rdzv.inprocess.meeting import StepPhase
 from tests.e2e.workers.survivor import Run, main, make_model, make_optimizer, train, write_round
 
 SHARD = 2
@@ -62,11 +62,11 @@ def die() -> None:
 
 def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
     """Replace functions that all workers call."""
-    exchange = Exchange.__call__
+    exchange = Copies.__call__
 
-    def exchange_or_die(self: Exchange, point: Point, step: int, copy: Any) -> Any:
+    def exchange_or_die(self: Copies, point: StepPhase, step: int, copy: Any) -> Any:
         table = exchange(self, point, step, copy)
-        if (world.round, point, step) == (1, Point.COMMIT, 10):
+        if (world.round, point, step) == (1, StepPhase.COMMIT, 10):
             (DIRECTORY / f"has-gradients-{world.rank}").touch()
             while world.rank == 3 and len(list(DIRECTORY.glob("has-gradients-*"))) < world.size:
                 time.sleep(0.01)
@@ -78,7 +78,7 @@ def prepare_deaths(world: rdzv.World, state: rdzv.State) -> None:
         return table
 
     if world.round == 1:
-        Exchange.__call__ = exchange_or_die
+        Copies.__call__ = exchange_or_die
     elif world.round == 2 and world.rank == 3:
         remade._fill = lambda *_: die()
 

@@ -1,6 +1,6 @@
 """The sockets to workers under `--rescue`, and the removal of rescues. Messages become facts, and orders messages.
 
-rdzv.node.agent.rescue has the decisions, and rdzv.rescue.link the other end.
+rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher the other end.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from rdzv.bare.hooks import RESCUE_SOCKET
+from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
 from rdzv.node.launcher.survivors import PLACE

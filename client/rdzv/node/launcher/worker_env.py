@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from rdzv.bare.hooks import RESCUE_SOCKET
+from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli.nesting import marked
@@ -80,11 +80,28 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
+# See rdzv.bare.hooks.
+STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
+RESCUE_HOOKS = (
+    f"socket={RESCUE_SOCKET}",
+    "step=rdzv.rescue.launcher:note_optimizer_step",
+    "end=rdzv.rescue.launcher:script_ends",
+    "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher:enter_join",
+    "torch.distributed.distributed_c10d:_new_process_group_helper=rdzv.rescue.watchdog:make_group",
+    "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
+    "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
+    "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
+)
+
+
+def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
+    return options.rescue and has_rdzv(environ) and is_recent(environ)
+
+
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return what is added to the script. See rdzv.bare.hooks."""
-    rescue = options.rescue and has_rdzv(environ)
-    wanted = {"steps": options.reports_steps, "rescue": rescue, "watchdog": rescue and _HANDLING not in environ}
-    return tuple(name for name, is_wanted in wanted.items() if is_wanted and is_recent(environ))
+    """Return what is added to the script."""
+    steps = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
+    return steps + (RESCUE_HOOKS if can_rescue(options, environ) else ())
 
 
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.

@@ -22,6 +22,7 @@ from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.node.launcher.worker_env import (
+    can_rescue,
     script_missing,
     torchruns_variables,
     worker_argv,
@@ -140,7 +141,7 @@ class Workers:
                 continue
             in_process = options.recovery == "inprocess"
             pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
-            if "rescue" in hooks:
+            if can_rescue(options, self._environ):
                 pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
             stdout, stderr = stdio[local_rank]
             argv = worker_argv(options, self._environ, local_rank)

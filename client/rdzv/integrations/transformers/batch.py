@@ -10,7 +10,7 @@ import json
 import logging
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ import transformers
 from rdzv import worker
 from rdzv.checkpoints import files
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
+from rdzv.integrations.transformers.private import NAMES
 from rdzv.integrations.world_size import keep
 from rdzv.reporting import note_world_sizes
 
@@ -31,7 +32,7 @@ RECORD_VERSION = 1
 KEY = "rdzv"  # in `stateful_callbacks` of a checkpoint's trainer_state.json
 
 
-class Keeper:
+class GlobalBatch:
     """The batch of one call of `train()`."""
 
     def __init__(self, trainer: Any, checkpoint: str | None) -> None:
@@ -93,27 +94,25 @@ class _Shortened:
 
 
 @contextmanager
-def keeping(trainer: Any, checkpoint: str | None) -> Iterator[Keeper | None]:
+def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None]:
     """Give the trainer the numbers that keep its global batch, and the script's own ones afterwards."""
     args = trainer.args
     if getattr(args.accelerator_config, "split_batches", False):  # its batch is global already
         note_world_sizes(1, args.train_batch_size)
         yield None
         return
-    keeper = Keeper(trainer, checkpoint)
+    keeper = GlobalBatch(trainer, checkpoint)
     batch, own = keeper.batch, (args.per_device_train_batch_size, args.gradient_accumulation_steps)
     args.gradient_accumulation_steps = batch.accumulated
     if batch.reduced:
         args.per_device_train_batch_size = trainer._train_batch_size = batch.reduced
-    stand_ins = {"set_initial_training_values": keeper.count_steps, "get_train_dataloader": keeper.make_loader}
-    replaced = {name: it for name, it in vars(trainer).items() if name in stand_ins}  # by the script
-    vars(trainer).update(stand_ins)
+    stack = ExitStack()
+    NAMES.replace(stack, trainer, "set_initial_training_values", keeper.count_steps)
+    NAMES.replace(stack, trainer, "get_train_dataloader", keeper.make_loader)
     try:
         yield keeper
     finally:
-        for name in stand_ins:
-            del vars(trainer)[name]
-        vars(trainer).update(replaced)
+        stack.close()
         args.per_device_train_batch_size, args.gradient_accumulation_steps = own
         if batch.reduced:
             trainer._train_batch_size = args.train_batch_size

@@ -13,9 +13,9 @@ import sys
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from rdzv.integrations import lightning_loader
-from rdzv.integrations.lightning_batch import Keeper
-from rdzv.integrations.lightning_loop import Loop
+from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.batch import GlobalBatch
+from rdzv.integrations.lightning.loop import Loop
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.reporting import progress
 from rdzv.stopping import leave, should_stop
@@ -40,7 +40,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         self._phase = CurrentPhase()
         self._total: dict[str, Any] = {}
         self._step = 0  # before the present batch
-        self._parts: tuple[Keeper, Loop] | None = None  # during `fit()`
+        self._parts: tuple[GlobalBatch, Loop] | None = None  # during `fit()`
         self._state: dict[str, Any] = {}  # for a checkpoint that the script saves after `fit()`
 
     @property
@@ -49,13 +49,13 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         return self._parts is not None and self._parts[1].must_stop
 
     def end_restart(self) -> None:
-        """Let Lightning go on as in a run that was not interrupted. A rescue calls this before its blank step."""
+        """Let Lightning go on as in a run that was not interrupted. A rescue calls this before its replayed step."""
         if self._parts is not None:
             self._parts[1].end_restart()
 
     def setup(self, trainer: Any, pl_module: Any = None, stage: str = "fit") -> None:
         if stage == "fit" and self._parts is None:
-            self._parts = Keeper(trainer), Loop(trainer, lambda: self._save(trainer))
+            self._parts = GlobalBatch(trainer), Loop(trainer, lambda: self._save(trainer))
 
     def teardown(self, *_: Any, **__: Any) -> None:
         self.state_dict()
@@ -86,7 +86,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
     def on_train_start(self, trainer: Any, *_: Any) -> None:
         for part in self._parts or ():
             part.begin_training()
-        if self.checkpoint and trainer.is_global_zero and (line := lightning_loader.problem(trainer.train_dataloader)):
+        if self.checkpoint and trainer.is_global_zero and (line := loaders.problem(trainer.train_dataloader)):
             log.warning("%s", line)
         self._step = trainer.global_step
         with suppress(Exception):  # it is unknown if the number of batches in a step changes, or without an end

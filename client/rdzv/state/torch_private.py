@@ -1,4 +1,4 @@
-"""Every private name of torch that this folder uses. tests/unit/test_torch_private.py resolves them."""
+"""Every private name of torch that a recovery uses. tests/unit/test_torch_private.py resolves them."""
 
 from __future__ import annotations
 

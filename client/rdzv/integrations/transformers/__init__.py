@@ -19,7 +19,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv.integrations.phases import CurrentPhase
-from rdzv.integrations.transformers_batch import RECORD, RECORD_VERSION, Keeper, keeping
+from rdzv.integrations.transformers.batch import RECORD, RECORD_VERSION, GlobalBatch, keeping
 from rdzv.page import mine, sigterm
 from rdzv.page.layout import Word
 from rdzv.reporting import progress
@@ -40,15 +40,15 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         self._evaluated = 0  # batches of the present evaluation
         self._drained: Any = None  # the trainer's control, from the step at which it must stop
         self._ends_epoch = self._has_saved = False  # at this step
-        self._keeper: Keeper | None = None  # during `train()`
+        self._batch: GlobalBatch | None = None  # during `train()`
         _wrap_train()
 
     def on_init_end(self, args: Any, *_: Any, **__: Any) -> None:
         _wrap_train()  # for a callback that was made in another process
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
-        if self._keeper is not None:
-            self._keeper.begin(state)
+        if self._batch is not None:
+            self._batch.begin(state)
         if getattr(args, "enable_jit_checkpoint", False) and args.world_size > 1:
             _replace_save_on_sigterm(args)
 
@@ -148,14 +148,14 @@ def train_with_callback(
     checkpoint = resume_from_checkpoint or None
     if checkpoint is True:
         checkpoint = get_last_checkpoint(trainer.args.output_dir)
-    with keeping(trainer, checkpoint) as ours._keeper:
+    with keeping(trainer, checkpoint) as ours._batch:
         return train(trainer, resume_from_checkpoint, *more, **named)
 
 
 @functools.cache
 def _wrap_train() -> None:
     original: Callable[..., Any] = Trainer.train
-    if hasattr(original, "rdzv_rescues"):  # that wrapper calls `train_with_callback`, once it knows the checkpoint
+    if hasattr(original, "rdzv_hook"):  # that wrapper calls `train_with_callback`, once it knows the checkpoint
         return
 
     @functools.wraps(original)

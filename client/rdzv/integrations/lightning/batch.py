@@ -7,15 +7,16 @@ The numbers are chosen when Lightning asks the script for its training loader. T
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
 from torch.utils.data import DistributedSampler
 
-from rdzv.integrations import lightning_loader
 from rdzv.integrations.global_batch import Batch, Fixed, describe, describe_unknown, is_one_step_longer
-from rdzv.integrations.lightning_loader import Batches
+from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.loader import Batches
+from rdzv.integrations.lightning.private import NAMES
 from rdzv.integrations.world_size import keep
 
 log = logging.getLogger("rdzv.integrations.lightning")
@@ -23,7 +24,7 @@ log = logging.getLogger("rdzv.integrations.lightning")
 IN_BATCHES = ("val_check_interval", "limit_train_batches")  # as whole numbers, these options count micro-batches
 
 
-class Keeper:
+class GlobalBatch:
     """The batch of one call of `fit()`, and the position in its epoch."""
 
     def __init__(self, trainer: Any) -> None:
@@ -36,11 +37,12 @@ class Keeper:
         self._is_early = trainer.strategy.restore_checkpoint_after_setup  # the checkpoint is still to be read
         self._was_early = False  # at a request for the loader
         source = trainer.fit_loop._data_source
-        source.dataloader = lambda: self._adapt(type(source).dataloader(source))
+        self._stack = ExitStack()
+        NAMES.wrap(self._stack, source, "dataloader", lambda stock: self._adapt(stock()))
 
     def close(self) -> None:
         """Give the trainer the script's own numbers again."""
-        vars(self._trainer.fit_loop._data_source).pop("dataloader", None)
+        self._stack.close()
         if self._batch is not None and self._batch.accumulated != self._batch.asked:
             vars(self._trainer).update(self._own)
 
@@ -64,7 +66,7 @@ class Keeper:
         trainer, asked = self._trainer, self._own["accumulate_grad_batches"]
         self._was_early |= self._is_early
         workers = (trainer.distributed_sampler_kwargs or {}).get("num_replicas", trainer.world_size)
-        is_known = lightning_loader.has_known_order(loader) and not trainer.overfit_batches
+        is_known = loaders.has_known_order(loader) and not trainer.overfit_batches
         if is_known:
             loader = trainer._data_connector._prepare_dataloader(loader, shuffle=True, mode="train")
             sampler = loader.batch_sampler.sampler
@@ -78,11 +80,11 @@ class Keeper:
         )
 
         def steps_with(it: Batch) -> int:
-            return -(-len(lightning_loader.with_batches(loader, it.micro_batch)) // it.accumulated)
+            return -(-len(loaders.with_batches(loader, it.micro_batch)) // it.accumulated)
 
         batch = self._keep(before, now, steps_with if is_known and loader.batch_sampler.drop_last else None)
         if is_known:
-            steps, loader = steps_with(batch), lightning_loader.with_batches(loader, batch.micro_batch)
+            steps, loader = steps_with(batch), loaders.with_batches(loader, batch.micro_batch)
             if loader.batch_sampler.drop_last and is_one_step_longer(before, batch, steps):
                 loader.batch_sampler.limit = batch.steps * batch.accumulated
             else:
@@ -108,7 +110,7 @@ class Keeper:
     def _what_is_fixed(self, loader: Any, *, is_known: bool) -> Fixed:
         trainer, name = self._trainer, type(loader).__name__
         workers = micro_batch = accumulation = ""
-        if lightning_loader.is_mapped(loader) and lightning_loader.resumes_itself(loader):
+        if loaders.is_mapped(loader) and loaders.resumes_itself(loader):
             workers = f"the state of its {name} counts the batches of one worker"
         if not is_known:
             micro_batch = f"the batch of its {name} cannot be changed"

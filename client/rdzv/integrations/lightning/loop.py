@@ -12,10 +12,12 @@ checkpoint has.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 
+from rdzv.integrations.lightning.private import NAMES
 from rdzv.stopping import leave
 
 # Where the loop was when a drain saved. Checkpoints have these words.
@@ -33,16 +35,13 @@ class Loop:
         self._saves_at = ""
         self._saved: dict[str, Any] = {}
         self._resumes_at = ""
-        self._epoch.on_run_start, self._epoch.on_advance_end = self._begin_epoch, self._after_batch
-        self._fit.on_advance_end = self._after_epoch
+        self._stack = ExitStack()
+        NAMES.replace(self._stack, self._epoch, "on_run_start", self._begin_epoch)
+        NAMES.replace(self._stack, self._epoch, "on_advance_end", self._after_batch)
+        NAMES.replace(self._stack, self._fit, "on_advance_end", self._after_epoch)
 
     def close(self) -> None:
-        for loop, name in (
-            (self._epoch, "on_run_start"),
-            (self._epoch, "on_advance_end"),
-            (self._fit, "on_advance_end"),
-        ):
-            vars(loop).pop(name, None)
+        self._stack.close()
 
     def state(self) -> dict[str, Any]:
         """Return what a checkpoint must have. Schedules and callbacks may read a metric before it is logged again."""

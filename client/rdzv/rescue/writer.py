@@ -16,9 +16,11 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from rdzv.publishing import flush
-from rdzv.rescue import link
-from rdzv.rescue.folder import Folder, Refused
-from rdzv.rescue.tensors import leaves, on_cpu
+from rdzv.rescue import launcher
+from rdzv.rescue.folder import Folder
+from rdzv.state.errors import Refused
+from rdzv.state.snapshot import Snapshot
+from rdzv.state.tensors import is_finite, leaves
 
 REPORT_S = 0.2  # between two reports of the progress
 GPU_S = 3.0  # for the kernels of the last update
@@ -36,10 +38,6 @@ class Contents:
 def who() -> str:
     """Return this worker's name. The script may have destroyed its process group."""
     return f"rank {os.environ.get('RANK', 0)}"
-
-
-def reason(error: Exception) -> str:
-    return str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}".partition("\n")[0]
 
 
 @contextmanager
@@ -70,9 +68,9 @@ class WithoutCollectives(TorchDispatchMode):  # type: ignore[misc]  # it has no 
         return func(*args, **kwargs or {})
 
 
-def write(folder: Folder, target: Path, step: int, contents: Contents, verify: Callable[[], None]) -> str:
-    """Write a rescue, and return a line about it. `verify` raises Refused if the state has changed."""
-    began_at = time.monotonic()
+def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
+    """Write a rescue, and return a line about it. Raises Refused, and the errors of the file system."""
+    began_at, step, contents = time.monotonic(), snapshot.step, snapshot.read()
     dense = (it for it in leaves(dict(contents.files)) if it.layout == torch.strided)
     total = sum({it.untyped_storage().data_ptr(): it.nbytes for it in dense}.values())
     with folder.publish(target) as temporary:
@@ -83,9 +81,9 @@ def write(folder: Folder, target: Path, step: int, contents: Contents, verify: C
             for path, value in paths.items():
                 path.parent.mkdir(exist_ok=True)
                 torch.save(value, path)
-            if not all(map(_is_finite, leaves(contents.finite))):  # only now, while the disk works
+            if not all(map(is_finite, leaves(contents.finite))):  # only now, while the disk works
                 raise Refused(f"the state of step {step} is not finite")
-            verify()
+            snapshot.verify()
             contents.check(temporary)
         for path in {*paths, temporary}:
             flush(path)
@@ -104,7 +102,7 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
                 begun = [path for path in paths if path.exists()]
                 if (written := sum(path.stat().st_size for path in begun)) > reported:
                     reported = written
-                    link.say("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
+                    launcher.send("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
                     for path in begun[-1:]:
                         flush(path)
             if is_done.wait(REPORT_S):
@@ -117,13 +115,6 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
     finally:
         is_done.set()
         thread.join()
-
-
-def _is_finite(tensor: torch.Tensor) -> bool:
-    if not tensor.is_floating_point() or not tensor.ndim or not tensor.numel() or tensor.element_size() == 1:
-        return True
-    tensor = on_cpu(tensor)
-    return bool(tensor.sum().isfinite() or tensor.isfinite().all())  # a sum is quick, but may overflow
 
 
 def _size(count: int) -> str:

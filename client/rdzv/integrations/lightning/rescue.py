@@ -1,4 +1,4 @@
-"""Rescue a Trainer of Lightning. All private names that this needs are listed at the top."""
+"""Rescue a Trainer of Lightning."""
 
 from __future__ import annotations
 
@@ -16,56 +16,34 @@ from typing import Any
 
 from torch import Tensor
 
-from rdzv.integrations import lightning_loader
 from rdzv.integrations.lightning import RendezvousCallback
-from rdzv.rescue import link
-from rdzv.rescue.tensors import snapshot
-from rdzv.rescue.training import Training, missing_name, replaced, start_workers
-from rdzv.rescue.writing import WithoutCollectives
+from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.private import NAMES, OF_SAVER
+from rdzv.rescue import launcher
+from rdzv.rescue.training import Training, outermost, start_workers
+from rdzv.rescue.writer import WithoutCollectives
+from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
 
-TESTED_MAJOR = 2
-PRIVATE = (
-    "trainer._checkpoint_connector._restore_modules_and_callbacks",
-    "trainer._signal_connector._sigterm_notifier_fn",
-    "trainer._logger_connector._callback_metrics",
-    "trainer.fit_loop._load_combined_loader_states",
-    "trainer.fit_loop._data_fetcher",
-    "trainer.fit_loop.restarted_mid_epoch",
-    "trainer.fit_loop.on_run_end",
-    "trainer.fit_loop.epoch_loop.advance",
-    "trainer.fit_loop.epoch_loop.on_advance_end",
-    "trainer.fit_loop.epoch_loop._results.update_metrics",
-    "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
-    "call._call_callback_hooks",
-    "call._call_lightning_module_hook",
-)
-# The state_dict() of a ModelCheckpoint lacks these.
-PRIVATE_OF_SAVER = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
-# Of a ModelCheckpoint, of WeightAveraging, of a logged value and of a step's closure. Only a test looks for these.
-PRIVATE_PARTS = (
-    *(f"saver.{name}" for name in PRIVATE_OF_SAVER),
-    "average._swap_models",
-    "logged._forward_cache",
-    "logged._computed",
-    "logged._defaults",
-    "logged.has_reset",
-    "closure._result",
-)
 ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
 MTIME_S = 0.02  # the clock of a file system is this coarse
 _UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
 _folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # by trainer
 
 
-def fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named: Any) -> Any:
+def fit(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
     """Stands for `Trainer.fit` under `--rescue`; see rdzv.bare.hooks."""
+    with outermost() as is_outermost:
+        return _fit(stock, *more, **named) if is_outermost else stock(*more, **named)
+
+
+def _fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named: Any) -> Any:
     package = stock.__module__.removesuffix(".trainer.trainer")
-    if not link.is_open() or not link.has_all_workers(trainer.world_size):
+    if not launcher.is_open() or not launcher.has_all_workers(trainer.world_size):
         return stock(trainer, model, *more, **named)
     if any(type(it).__name__.endswith("Finder") for it in trainer.callbacks):  # it trains and takes that back
-        link.name_obstacle("it searches for its learning rate or its batch size")
+        launcher.name_obstacle("it searches for its learning rate or its batch size")
         return stock(trainer, model, *more, **named)
     base = importlib.import_module(package).Callback
     added = []
@@ -73,10 +51,12 @@ def fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **named
         added.append(callback := _subclass(RendezvousCallback, base)())
     with ExitStack() as stack:
         if why := _untested(trainer, package):
-            link.name_obstacle(why)
+            launcher.name_obstacle(why)
         else:
             asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
-            added.append(_subclass(Follower, base)(trainer, model, callback, stack, package, asks_newest=asks_newest))
+            added.append(
+                _subclass(RescueCallback, base)(trainer, model, callback, stack, package, asks_newest=asks_newest)
+            )
         savers = trainer.checkpoint_callbacks  # Lightning has put them last
         trainer.callbacks = [*(it for it in trainer.callbacks if it not in savers), *added, *savers]
         try:
@@ -93,12 +73,10 @@ def _subclass(kind: type, base: type) -> Any:
 
 def _untested(trainer: Any, package: str) -> str:
     """Return why nothing of this module may be applied to the trainer. Empty: it may."""
-    version = importlib.import_module(package).__version__
-    if int(version.partition(".")[0]) != TESTED_MAJOR:
-        return f"Lightning {version} is not tested, only version {TESTED_MAJOR}"
     if "://" in _folder_of(trainer):
         return "its checkpoints are not on a mounted file system"
-    return missing_name({"trainer": trainer, "call": importlib.import_module(f"{package}.trainer.call")}, PRIVATE)
+    roots = {"trainer": trainer, "call": importlib.import_module(f"{package}.trainer.call")}
+    return NAMES.obstacle("Lightning", importlib.import_module(package).__version__, roots)
 
 
 def _folder_of(trainer: Any) -> str:
@@ -119,15 +97,15 @@ def _obstacle(trainer: Any) -> str:
     for callback in trainer.callbacks:
         if any(it.__name__ in _UNSUPPORTED for it in type(callback).__mro__):
             return f"{type(callback).__name__} rebuilds its model or its schedule"
-    if lightning_loader.problem(trainer.train_dataloader):
+    if loaders.problem(trainer.train_dataloader):
         return "its loader cannot continue an epoch (torch's own samplers can, and torchdata's StatefulDataLoader)"
     return ""
 
 
-class Follower:
+class RescueCallback:
     """A callback of one call of `fit()`, and the `Framework` of its `Training`.
 
-    Lightning reads no file of a rescue. It gets the position of its loop, and the blank step restores all else.
+    Lightning reads no file of a rescue. It gets the position of its loop, and the replayed step restores all else.
     """
 
     def __init__(
@@ -159,7 +137,7 @@ class Follower:
     def on_fit_start(self, *_: Any) -> None:
         fit_loop = self._trainer.fit_loop
         if self.training.saved is not None:
-            fit_loop.load_state_dict(self.training.own()["framework"]["position"]["loop"])
+            fit_loop.load_state_dict(self.training.saved_rank_state()["framework"]["position"]["loop"])
             if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
                 fit_loop._load_combined_loader_states()
                 iter(fit_loop._data_fetcher)
@@ -182,7 +160,7 @@ class Follower:
         self.training.begin_update()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.training.settle()
+        self.training.refresh_snapshot()
 
     def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
         self._has_validated = True
@@ -190,7 +168,7 @@ class Follower:
 
     def on_train_epoch_end(self, *_: Any) -> None:
         if self._sums:
-            link.tell(f"the rescue does not have this epoch's value of {listed(sorted(self._sums))}")
+            launcher.log_on_rank_0(f"the rescue does not have this epoch's value of {listed(sorted(self._sums))}")
             self._sums.clear()
 
     def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
@@ -199,7 +177,7 @@ class Follower:
     def teardown(self, *_: Any, **__: Any) -> None:
         self.training.close()
 
-    def read_own(self) -> dict[str, Any]:
+    def rank_state(self) -> dict[str, Any]:
         logged = {key: _states(it) | {"_forward_cache": it._forward_cache} for key, it in self._epoch._results.items()}
         return {
             "position": self._position,
@@ -213,7 +191,7 @@ class Follower:
             "has_validated": self._has_validated,
         }
 
-    def put_own(self, own: dict[str, Any]) -> None:
+    def put_rank_state(self, own: dict[str, Any]) -> None:
         trainer, device = self._trainer, self._trainer.strategy.root_device
         for callback in self._declaring():
             if (state := own["callbacks"].get(callback.state_key)) is not None:
@@ -246,7 +224,7 @@ class Follower:
         )
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
-    def read_more(self, _: Any) -> dict[str, Any]:
+    def extra_state(self, _: Any) -> dict[str, Any]:
         added = {}
         if hooks := list(self._hooks("on_save_checkpoint")):
             stock = set(checkpoint := self._skeleton())
@@ -256,15 +234,16 @@ class Follower:
             added = {name: it for name, it in checkpoint.items() if name not in stock}
         return {"added": added, "savers": self._read_savers()}
 
-    def put_more(self, more: dict[str, Any]) -> None:
-        for hook in self._hooks("on_load_checkpoint") if more["added"] else ():
-            hook(self._skeleton() | more["added"])
+    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
+        for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
+            hook(self._skeleton() | extra["added"])
+        return []
 
     def stateful(self) -> Sequence[Any]:
         return [*(it.scheduler for it in self._trainer.lr_scheduler_configs), self._trainer.precision_plugin]
 
     def _replace(self, target: Any, name: str, method: Callable[..., Any]) -> None:
-        self._stack.enter_context(replaced(target, name, lambda stock: partial(method, stock)))
+        NAMES.wrap(self._stack, target, name, method)
 
     def _savers(self) -> list[Any]:
         return [it for it in self._trainer.callbacks if hasattr(it, "_last_global_step_saved")]
@@ -280,7 +259,7 @@ class Follower:
 
     def _read_savers(self) -> list[tuple[dict[str, Any], dict[str, Any]]]:
         return [
-            (it.state_dict(), {name: getattr(it, name) for name in PRIVATE_OF_SAVER if hasattr(it, name)})
+            (it.state_dict(), {name: getattr(it, name) for name in OF_SAVER if hasattr(it, name)})
             for it in self._savers()
         ]
 
@@ -291,8 +270,9 @@ class Follower:
 
     def _declaring(self) -> list[Any]:
         """Return the callbacks whose `state_dict` is read in each step. The others have their tensors in attributes."""
-        callbacks = (it for it in self._trainer.callbacks if it is not self._callback and it not in self._savers())
-        return [it for it in callbacks if not (_is_own(it.state_dict) and self.training.has_large_state(it))]
+        apart = [self._callback, *self._savers()]
+        callbacks = (it for it in self._trainer.callbacks if it not in apart)
+        return [it for it in callbacks if not (_is_own(it.state_dict) and self.training.state.has_large_state(it))]
 
     def _hooks(self, name: str) -> Iterator[Callable[[dict[str, Any]], None]]:
         trainer, module = self._trainer, self._trainer.lightning_module
@@ -328,7 +308,7 @@ class Follower:
             self._callback.checkpoint = str(training.folder.file(".ckpt"))
             self._stack.callback(setattr, self._callback, "checkpoint", None)
         if training.saved is not None:
-            own = training.own()["framework"]
+            own = training.saved_rank_state()["framework"]
             self._callback.load_state_dict(own["batch"] | {"is_begun": True})
             if own["position"]["data"] and trainer.datamodule is not None:
                 trainer.datamodule.load_state_dict(own["position"]["data"])
@@ -348,7 +328,7 @@ class Follower:
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         validation = self._epoch.val_loop._combined_loader
-        if self.training.own()["framework"]["has_validated"] or trainer.num_sanity_val_steps:
+        if self.training.saved_rank_state()["framework"]["has_validated"] or trainer.num_sanity_val_steps:
             start_workers(validation.flattened if validation is not None else ())
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
@@ -376,22 +356,22 @@ class Follower:
         return result
 
     def _after_batch(self, stock: Callable[..., None], *more: Any) -> None:
-        if self.training.is_blank:
+        if self.training.is_replaying:
             return  # a validation between two batches of this step is done, and had other weights
-        self.training.settle()
-        self.training.seal()
+        self.training.refresh_snapshot()
+        self.training.finalize_snapshot()
         if self._callback.must_stop and self.training.save_now() and self._leaves:
             leave()
         stock(*more)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
-        if self.training.is_blank:
+        if self.training.is_replaying:
             return
-        self.training.seal()
+        self.training.finalize_snapshot()
         began_at = time.monotonic()
         stock(filepath, *more, **named)
         is_whole = not named.get("weights_only", more[0] if more else False)
-        if is_whole and not lightning_loader.problem(self._trainer.train_dataloader):
+        if is_whole and not loaders.problem(self._trainer.train_dataloader):
             self.training.note_checkpoint(os.fspath(filepath), time.monotonic() - began_at)
 
     def _exists(self, saver: Any, stock: Callable[..., bool], filepath: Any, trainer: Any) -> bool:

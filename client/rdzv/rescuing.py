@@ -1,11 +1,15 @@
-"""`rdzv.rescue_point()`. It imports torch and the rest of this package only under `--rescue`."""
+"""`rdzv.rescue_point()`. It imports torch and the rest of rdzv.rescue only under `--rescue`."""
 
 from __future__ import annotations
 
 import os
-from typing import Any
+import sys
+from typing import TYPE_CHECKING, Any
 
-from rdzv.rescue import link
+from rdzv.rescue import launcher
+
+if TYPE_CHECKING:
+    from rdzv.rescue.loop_formats import Format
 
 
 def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: Any) -> None:
@@ -23,7 +27,23 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
     Unless the script does these itself, it also reports progress, and in a drain it saves and raises SystemExit(0).
     Raises TypeError if `state` is something else, or if there is no value.
     """
-    if link.is_open():
+    if launcher.is_open():
         from rdzv.rescue import loop
 
-        loop.reach(os.fspath(path), state, values)
+        loop.reach(os.fspath(path), state, values, _format_of)
+
+
+def _format_of(state: Any, values: dict[str, Any]) -> Format:
+    """Raises TypeError."""
+    from rdzv.integrations.accelerate.rescue import OfAccelerator
+    from rdzv.rescue.loop_formats import Format, OfState
+    from rdzv.state.snapshot import source_of
+
+    if state is None and values:
+        return Format(state, values)
+    if values.keys() <= {"step"}:
+        if isinstance(state, getattr(sys.modules.get("accelerate"), "Accelerator", ())):
+            return OfAccelerator(state, values)
+        if (source := source_of(state)) is not None:
+            return OfState(state, values, source)
+    raise TypeError("rdzv.rescue_point() needs values by name, or else an rdzv.State or an Accelerator after its path")

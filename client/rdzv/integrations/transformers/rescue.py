@@ -1,4 +1,4 @@
-"""Rescue a Trainer of Transformers, or of a subclass. All private names that this needs are listed at the top."""
+"""Rescue a Trainer of Transformers, or of a subclass."""
 
 from __future__ import annotations
 
@@ -8,9 +8,8 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,35 +19,30 @@ import transformers
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
-from rdzv.inprocess import default_generators
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
-from rdzv.rescue import link
+from rdzv.integrations.transformers.fetches import Fetches
+from rdzv.integrations.transformers.private import NAMES, SUMS
+from rdzv.rescue import launcher
 from rdzv.rescue.folder import HIDDEN
-from rdzv.rescue.tensors import snapshot
-from rdzv.rescue.training import TRAINER, Training, missing_name, replaced, start_workers
+from rdzv.rescue.training import Training, outermost, start_workers
+from rdzv.rescue.training_state import TRAINER
+from rdzv.state import generators
+from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
-from rendezvousd.common.text import listed
 
-TESTED_MAJOR = 5
-PRIVATE = (
-    "trainer._load_from_checkpoint",
-    "trainer._load_callback_state",
-    "trainer._save_checkpoint",
-    "trainer._init_training_state",
-    "trainer._finalize_training",
-    "trainer.get_batch_samples",
-    "trainer.callback_handler.on_optimizer_step",
-    "trainer.accelerator.scaler",
-)
-# Sums for the log. They exist during a training, and older versions lack some.
-PRIVATE_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
-PRIVATE_IN_TRAINING = (*(f"trainer.{it}" for it in PRIVATE_SUMS), "trainer.optimizer._is_overflow")  # for a test
 ADVICE = "resume_from_checkpoint=True would use it"
 
 
-def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any) -> Any:
+def train(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
     """Stands for `Trainer.train` under `--rescue`; see rdzv.bare.hooks."""
-    if not link.is_open() or not link.has_all_workers(trainer.args.world_size):
+    with outermost() as is_outermost:
+        return _train(stock, *more, **named) if is_outermost else stock(*more, **named)
+
+
+def _train(
+    stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *more: Any, **named: Any
+) -> Any:
+    if not launcher.is_open() or not launcher.has_all_workers(trainer.args.world_size):
         return train_with_callback(stock, trainer, resume_from_checkpoint, *more, **named)
     handler, checkpoint = trainer.callback_handler, resume_from_checkpoint or None
     with ExitStack() as stack:
@@ -57,25 +51,23 @@ def train(stock: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any =
             handler.callbacks.append(callback)
             stack.callback(handler.remove_callback, callback)
         if why := _untested(trainer, named.get("trial", more[0] if more else None)):
-            link.name_obstacle(why)
+            launcher.name_obstacle(why)
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         _keep_from_hub()
-        follower = Follower(trainer, callback, stack, leaves=is_implicit)
+        ours = RescueCallback(trainer, callback, stack, leaves=is_implicit)
         try:
-            checkpoint = follower.choose(checkpoint)
+            checkpoint = ours.choose(checkpoint)
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         except BaseException as error:
-            follower.training.fail(error)
+            ours.training.fail(error)
             raise
 
 
 def _untested(trainer: Any, trial: Any) -> str:
     """Return why nothing of this module may be applied to the trainer. Empty: it may."""
-    if int(transformers.__version__.partition(".")[0]) != TESTED_MAJOR:
-        return f"Transformers {transformers.__version__} is not tested, only version {TESTED_MAJOR}"
     if trial is not None or trainer.args.auto_find_batch_size:
         return "it searches for its batch size" if trial is None else "it is a trial of a search"
-    return missing_name({"trainer": trainer}, PRIVATE)
+    return NAMES.obstacle("Transformers", transformers.__version__, {"trainer": trainer})
 
 
 def _keep_from_hub() -> None:
@@ -96,7 +88,7 @@ def _settings(args: Any) -> dict[str, Any]:
     return {name: it for name, it in list(vars(args).items()) if type(it) in (bool, int, float, str)}
 
 
-class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
+class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types here
     """The last callback of one call of `train()`, and the `Framework` of its `Training`."""
 
     def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
@@ -107,7 +99,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         self.training = Training(trainer.args.output_dir, trainer.model, samples)
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
-        self._fetches = _Fetches()
+        self._fetches = Fetches()
         self._arguments: dict[str, Any] = {}  # at the beginning
         self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
@@ -121,7 +113,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
             (trainer, "_finalize_training", self._finish),
         )
         for target, name, method in stand_ins:
-            stack.enter_context(replaced(target, name, partial(partial, method)))
+            NAMES.wrap(stack, target, name, method)
 
     def choose(self, asked: Any) -> Any:
         """Return the value of `resume_from_checkpoint`."""
@@ -134,12 +126,12 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         self._resumes = saved is not None or chosen != path
         if not self._resumes:
             return asked
-        self._stack.enter_context(replaced(args, "eval_on_start", lambda _: False))
+        NAMES.replace(self._stack, args, "eval_on_start", False)
         if saved is None:
             return chosen
-        # The trainer gets only its position. The blank step restores all else.
+        # The trainer gets only its position. The replayed step restores all else.
         for name in ("_load_from_checkpoint", "_load_callback_state"):
-            self._stack.enter_context(replaced(trainer, name, lambda _: lambda *_, **__: None))
+            NAMES.replace(self._stack, trainer, name, lambda *_, **__: None)
         folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="rdzv-rescue-"))
         Path(folder, "trainer_state.json").write_text(saved["more"]["state"])
         return folder
@@ -155,7 +147,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         others = [it for it in trainer.callback_handler.callbacks if it is not self]
         holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
         training.begin(self, trainer.model, trainer.optimizer, holders, _obstacle(trainer))
-        own = training.own()["framework"] if training.saved is not None else {}
+        own = training.saved_rank_state()["framework"] if training.saved is not None else {}
         self._arguments = _settings(args)
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
@@ -164,8 +156,8 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         loader = getattr(train_dataloader, "base_dataloader", None)
         if loader is not None and not loader.num_workers:
             self._fetches.resumed = own.get("before_prefetch")
-            self._stack.enter_context(replaced(loader, "collate_fn", self._fetches.collating))
-            self._stack.enter_context(replaced(trainer, "get_batch_samples", self._fetches.fetching))
+            NAMES.wrap(self._stack, loader, "collate_fn", self._fetches.collate)
+            NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
         """A sampler may draw its order from the default generator, as that of `group_by_length` does."""
@@ -173,11 +165,11 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         is_persistent = getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
-            self._epoch_random = self.training.gather((default_generators.read(), draws_seed))
+            self._epoch_random = self.training.gather((generators.read(), draws_seed))
             return
         self._epoch_random = saved["more"]["epoch_random"]
         states, draws_seed = self._epoch_random[args.process_index % len(self._epoch_random)]
-        default_generators.put(states)
+        generators.put(states)
         if is_persistent and loader.generator is None:  # only the start of its processes draws one
             loader.generator = torch.Generator().manual_seed(args.seed)
             if draws_seed:
@@ -197,8 +189,8 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self._epoch_steps += 1
-        self.training.settle()
-        self.training.seal()
+        self.training.refresh_snapshot()
+        self.training.finalize_snapshot()
         if has_stopped() and self.training.save_now() and self._leaves:
             leave()
 
@@ -209,29 +201,28 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
 
-    def read_own(self) -> dict[str, Any]:
-        sums = {name: it for name in PRIVATE_SUMS if (it := getattr(self._trainer, name, None)) is not None}
+    def rank_state(self) -> dict[str, Any]:
+        sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
         return {"sums": sums, "has_evaluated": self._has_evaluated, "before_prefetch": self._fetches.before_last}
 
-    def put_own(self, own: dict[str, Any]) -> None:
+    def put_rank_state(self, own: dict[str, Any]) -> None:
         self._has_evaluated = own["has_evaluated"]
         for name, value in own["sums"].items():
             setattr(
                 self._trainer, name, value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
             )
 
-    def read_more(self, mark: Any) -> dict[str, Any]:
-        state, logged, position, epoch_random = mark
+    def extra_state(self, loop_position: Any) -> dict[str, Any]:
+        state, logged, position, epoch_random = loop_position
         state = dataclasses.replace(state, log_history=state.log_history[:logged])
         text = json.dumps(dataclasses.asdict(state), default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
         more = {"position": position, "epoch_random": epoch_random, "arguments": changed}
         return {"state": text, "was_skipped": self._was_skipped, **more}
 
-    def put_more(self, more: dict[str, Any]) -> None:
+    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
         now = _settings(self._trainer.args)
-        if lost := [f"args.{name}" for name, it in more["arguments"].items() if now.get(name) != it]:
-            link.tell(f"the rescue does not have {listed(lost)}, which the training had changed")
+        return [f"args.{name}" for name, it in extra["arguments"].items() if now.get(name) != it]
 
     def stateful(self) -> Sequence[Any]:
         return [it for it in (self._trainer.lr_scheduler, self._trainer.accelerator.scaler) if it is not None]
@@ -263,7 +254,7 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
     def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
         optimizer, saved = self._trainer.optimizer, self.training.saved
-        if saved is not None and self.training.is_blank:  # after an overflow of fp16 the schedule makes no step
+        if saved is not None and self.training.is_replaying:  # after an overflow of fp16 the schedule makes no step
             optimizer._is_overflow = saved["more"]["was_skipped"]
         self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
         self.training.end_update(state.global_step + 1)
@@ -291,39 +282,3 @@ class Follower(TrainerCallback):  # type: ignore[misc]  # it has no types here
         best = state.best_model_checkpoint
         self.training.keep_end({"best": best}, has_new_weights=args.load_best_model_at_end and best is not None)
         return hooks(args, state, *more, **named)
-
-
-class _Fetches:
-    """Accelerate reads one batch ahead. If that draws random numbers in this process, as masking does, the blank step
-    must read the first batch of the next step with the random state that the original one had."""
-
-    def __init__(self) -> None:
-        self.before_last: default_generators.States | None = None  # before the batch that was read last
-        self.resumed: default_generators.States | None = None  # the same in the rescue
-        self._before_next: default_generators.States | None = None
-        self._left = 0  # batches of this step that are still to be read
-        self._batches: object = None  # the iterator of the last step, which has read one in advance
-        self._is_new = False
-
-    def fetching(self, fetch: Callable[..., Any]) -> Callable[..., Any]:
-        def get_batch_samples(batches: Iterator[Any], count: int, *more: Any, **named: Any) -> Any:
-            self._is_new, self._batches = batches is not self._batches, batches
-            self._before_next, self._left = default_generators.read(), count
-            try:
-                return fetch(batches, count, *more, **named)
-            finally:
-                self.resumed, self._left = None, 0
-
-        return get_batch_samples
-
-    def collating(self, collate: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def collate_fn(samples: Any) -> Any:
-            batch, self.before_last = collate(samples), self._before_next
-            self._left -= 1
-            if self._left == 0 and self.resumed is not None:
-                default_generators.put(self.resumed)
-            if self._left == 1 or (self._left == 0 and self._is_new):  # the last one may follow
-                self._before_next = default_generators.read()
-            return batch
-
-        return collate_fn

@@ -1,0 +1,1 @@
+"""A hand-written loop with an `accelerate.Accelerator`. This folder is private, and imports nothing of Accelerate."""

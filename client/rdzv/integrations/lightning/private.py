@@ -1,0 +1,47 @@
+"""All names of Lightning that this folder replaces, and the private ones that it reads.
+
+`trainer` is a new Trainer, and `call` the module of that name. Only a test looks at the other roots: a ModelCheckpoint,
+a WeightAveraging, a logged value, and the closure of a step.
+"""
+
+from __future__ import annotations
+
+from rdzv.integrations.private_names import PrivateNames
+
+# The state_dict() of a ModelCheckpoint lacks these.
+OF_SAVER = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
+
+NAMES = PrivateNames(
+    major=2,
+    replaced=(
+        "trainer.fit",  # in its class
+        # for the global batch, and for a drain
+        "trainer.fit_loop._data_source.dataloader",
+        "trainer.fit_loop.epoch_loop.on_advance_end",
+        "trainer.fit_loop.epoch_loop.on_run_start",
+        "trainer.fit_loop.on_advance_end",
+        # for a rescue
+        "trainer._checkpoint_connector._restore_modules_and_callbacks",
+        "trainer._signal_connector._sigterm_notifier_fn",
+        "trainer.fit_loop.epoch_loop._results.update_metrics",
+        "trainer.fit_loop.epoch_loop.advance",
+        "trainer.fit_loop.on_run_end",
+        "trainer.save_checkpoint",
+        "trainer.strategy.optimizer_step",
+        "average._swap_models",
+        "saver.file_exists",
+    ),
+    read=(
+        "trainer._data_connector._prepare_dataloader",
+        "trainer._logger_connector._callback_metrics",
+        "trainer.fit_loop._data_fetcher",
+        "trainer.fit_loop._load_combined_loader_states",
+        "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
+        "trainer.fit_loop.restarted_mid_epoch",
+        "call._call_callback_hooks",
+        "call._call_lightning_module_hook",
+        *(f"saver.{name}" for name in OF_SAVER),
+        *(f"logged.{name}" for name in ("_forward_cache", "_computed", "_defaults", "has_reset")),
+        "closure._result",
+    ),
+)

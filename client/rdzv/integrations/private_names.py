@@ -1,0 +1,49 @@
+"""The names of a framework that an integration replaces or reads, although the framework does not promise them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+_MISSING = object()
+
+
+@dataclass(frozen=True, kw_only=True)
+class PrivateNames:
+    """Each name is a path that begins with a root, such as `trainer`. A test looks for all of them."""
+
+    major: int  # the version that is tested
+    replaced: tuple[str, ...]
+    read: tuple[str, ...]
+
+    def obstacle(self, title: str, version: str, roots: Mapping[str, Any]) -> str:
+        """Return why this version cannot be followed, by the names below these roots. Empty: it can."""
+        if int(version.partition(".")[0]) != self.major:
+            return f"{title} {version} is not tested, only version {self.major}"
+        for path in (*self.replaced, *self.read):
+            first, *parts = path.split(".")
+            found = roots.get(first)
+            for part in parts if first in roots else ():
+                if (found := getattr(found, part, _MISSING)) is _MISSING:
+                    return f"this version of its framework has no {path}"
+        return ""
+
+    def replace(self, stack: ExitStack, target: Any, name: str, value: Any) -> None:
+        """Give one object another attribute until the stack is closed."""
+        assert any(path.endswith(f".{name}") for path in self.replaced), f"{name} is not in the list"
+        stack.callback(_put_back, target, name, vars(target).get(name, _MISSING))
+        vars(target)[name] = value
+
+    def wrap(self, stack: ExitStack, target: Any, name: str, method: Callable[..., Any]) -> None:
+        """The same for a method. `method` gets the present one as its first argument."""
+        self.replace(stack, target, name, partial(method, getattr(target, name)))
+
+
+def _put_back(target: Any, name: str, before: Any) -> None:
+    if before is _MISSING:
+        vars(target).pop(name, None)
+    elif name in vars(target):  # otherwise the owner of `before` has ended, and removed both
+        vars(target)[name] = before

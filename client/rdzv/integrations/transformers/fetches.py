@@ -1,0 +1,40 @@
+"""The random state with which a Trainer reads ahead in its loader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from rdzv.state import generators
+
+
+class Fetches:
+    """Accelerate reads one batch ahead. If that draws random numbers in this process, as masking does, the replayed
+    step must read the first batch of the next step with the random state that the original one had."""
+
+    def __init__(self) -> None:
+        self.before_last: generators.States | None = None  # before the batch that was read last
+        self.resumed: generators.States | None = None  # the same in the rescue
+        self._before_next: generators.States | None = None
+        self._left = 0  # batches of this step that are still to be read
+        self._batches: object = None  # the iterator of the last step, which has read one in advance
+        self._is_new = False
+
+    def fetch(self, stock: Callable[..., Any], batches: Iterator[Any], count: int, *more: Any, **named: Any) -> Any:
+        """Stands for `Trainer.get_batch_samples`."""
+        self._is_new, self._batches = batches is not self._batches, batches
+        self._before_next, self._left = generators.read(), count
+        try:
+            return stock(batches, count, *more, **named)
+        finally:
+            self.resumed, self._left = None, 0
+
+    def collate(self, stock: Callable[[Any], Any], samples: Any) -> Any:
+        """Stands for the loader's `collate_fn`."""
+        batch, self.before_last = stock(samples), self._before_next
+        self._left -= 1
+        if self._left == 0 and self.resumed is not None:
+            generators.put(self.resumed)
+        if self._left == 1 or (self._left == 0 and self._is_new):  # the last one may follow
+            self._before_next = generators.read()
+        return batch

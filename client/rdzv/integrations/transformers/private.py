@@ -1,0 +1,39 @@
+"""All names of Transformers that this folder replaces, and the private ones that it reads.
+
+`trainer` is a new Trainer. `training` is one during `train()`, and `loader` its loader: only a test looks there.
+"""
+
+from __future__ import annotations
+
+from rdzv.integrations.private_names import PrivateNames
+
+# Sums for the log. Older versions lack some.
+SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
+
+NAMES = PrivateNames(
+    major=5,
+    replaced=(
+        "trainer.train",  # in its class
+        # for the global batch
+        "trainer.get_train_dataloader",
+        "trainer.set_initial_training_values",
+        # for a rescue
+        "trainer._finalize_training",
+        "trainer._init_training_state",
+        "trainer._load_callback_state",
+        "trainer._load_from_checkpoint",
+        "trainer._save_checkpoint",
+        "trainer.args.eval_on_start",
+        "trainer.callback_handler.on_optimizer_step",
+        "trainer.callback_handler.on_train_end",
+        "trainer.get_batch_samples",
+        "loader.collate_fn",
+    ),
+    read=(
+        "trainer._get_train_sampler",
+        "trainer._train_batch_size",
+        "trainer.accelerator.scaler",
+        "training.optimizer._is_overflow",
+        *(f"training.{it}" for it in SUMS),
+    ),
+)

@@ -1,0 +1,195 @@
+"""Hold the last finished step of a training, and write it when the launcher asks."""
+
+from __future__ import annotations
+
+import threading
+import time
+import zipfile
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from rdzv.page.layout import RESCUE
+from rdzv.publishing import wait_for_gpu
+from rdzv.reporting import phase
+from rdzv.rescue import launcher, writer
+from rdzv.rescue.checks import EarlyChecks
+from rdzv.rescue.folder import Folder
+from rdzv.state import exchange
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import Exchange, RankStates
+from rdzv.state.guard import StepGuard
+from rdzv.state.modules import ModuleTensors
+from rdzv.state.snapshot import Snapshot
+
+ALWAYS_S = 10.0  # a rescue that takes less is never skipped: it also keeps the random numbers
+BYTES_A_S = 500e6  # of a file system, until a save was timed
+CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which `time` has no name for
+COPIES = 3  # of the trained weights in a checkpoint, with Adam
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rescue(Snapshot[writer.Contents]):
+    """A snapshot, and where it would be written."""
+
+    target: Path
+    made_at: float = field(default_factory=lambda: time.clock_gettime(CLOCK_OF_FILES))
+
+
+class Holder:
+    """One training in this worker. The link's thread calls `hold` and `write`, and the training thread all else."""
+
+    def __init__(self, folder: Folder, model: ModuleTensors, ranks: Exchange) -> None:
+        self.guard, self.checks = StepGuard(), EarlyChecks(model, ranks)
+        self._folder, self._ranks = folder, ranks
+        self._device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+        self._writing = threading.Lock()
+        self._rescue: Rescue | None = None  # None: the worker has nothing that its checkpoint lacks
+        self._undo: Callable[[], None] | None = None
+        self._safe_at = time.time()  # of the state that the job would go back to
+        trained = sum(it.nbytes for it in model.parameters.values() if it.requires_grad)
+        self._save_s: float = COPIES * trained / BYTES_A_S
+        self.is_armed = True
+        launcher.arm(self, str(folder.stem))
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether the state is no longer that of the last step. It waits for the GPU."""
+        return self._rescue is not None and not self._rescue.probe.holds()
+
+    def begin_update(self, read: Callable[[bool], Any]) -> RankStates | None:
+        """Exchange the values that `read` returns, and lock the state until `end_update`. None: it is not armed.
+
+        The argument of `read` is False if the value must do without the buffers of its rank.
+        """
+        if not self.is_armed:
+            return None
+        had_buffers = self._ranks.has_optional
+        try:
+            if not self.guard.is_updating:  # a step may have several optimizers
+                self.checks.before_update(None if self._rescue is None else self._rescue.probe)
+            ranks = self._ranks.gather(read)
+        except Refused as why:
+            self.give_up(str(why))
+            return None
+        if had_buffers and not self._ranks.has_optional:
+            launcher.log_on_rank_0(
+                f"the small state of {len(ranks)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "
+                "gives all of them the buffers of one rank, such as the statistics of BatchNorm"
+            )
+        self.guard.begin_update()
+        return ranks
+
+    def end_update(self, rescue: Rescue | None) -> None:
+        """Unlock the state. Call it again if hooks have changed it since. None: the step is a replayed one."""
+        try:
+            self._ranks.collectives.confirm()  # the script may have made a collective since the update
+        except Refused as why:
+            self.give_up(str(why))
+            return
+        if not self.guard.is_updating:
+            self.guard.begin_update()
+        if rescue is not None and self._rescue is None:
+            launcher.send("advanced")
+        self._rescue = rescue
+        self.guard.finish_step()
+
+    def swap(self, swap: Callable[[], None]) -> None:
+        """Call a function that exchanges the weights for others. A second call takes that back."""
+        self.guard.begin_update()
+        swap()
+        wait_for_gpu()  # the writer takes it back on another stream
+        self._undo = None if self._undo else swap
+        if self._undo is None and self._rescue is not None:
+            self._rescue.probe.renew_stamps()
+        self.end_update(self._rescue)
+
+    def arrive(self) -> None:
+        self.guard.arrive()
+
+    def note_checkpoint(self, took_s: float) -> None:
+        self._safe_at, self._save_s = time.time(), took_s
+
+    def save_now(self, *, is_final: bool = False) -> bool:
+        """Let rank 0 write a rescue while all ranks wait, and return whether the job now loses nothing of worth.
+
+        `is_final`: the training has ended. A later failure would repeat all of it, so this rescue is never skipped.
+        """
+        if not self.is_armed:
+            return False
+        rescue = self._rescue
+        is_due = exchange.rank() == 0 and rescue is not None and (is_final or not self._is_quicker_to_repeat(rescue))
+        with phase(RESCUE):
+            return all(self._ranks.values(not is_due or self.write(is_quiet=is_final)))
+
+    def give_up(self, why: str) -> None:
+        """Say why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
+        launcher.name_obstacle(why)
+        self.close()
+
+    def close(self) -> None:
+        launcher.disarm(self)
+        self.is_armed, self._rescue = False, None
+
+    def wait_for_write(self) -> None:
+        with self._writing:
+            pass
+
+    def hold(self) -> None:
+        """Keep the state unchanged for ever, and report its step to the launcher."""
+        try:
+            rescue = self._freeze()
+        except Exception as error:  # noqa: BLE001  such as a sticky error of CUDA
+            launcher.send("holds nothing", text=f"on {writer.who()}, {reason(error)}")
+        else:
+            launcher.send("holds nothing" if rescue is None else "holds", 0 if rescue is None else rescue.step)
+
+    def write(self, *, is_quiet: bool = False) -> bool:
+        """Write the rescue, and report the result to the launcher."""
+        rescue = self._rescue
+        with self._writing:
+            if rescue is None or not self.is_armed:
+                return False  # the launcher is about to read that
+            try:
+                with writer.beside_training(self._device, rescue.on_gpu):
+                    text = writer.write(self._folder, rescue.target, rescue)
+            except Exception as error:  # noqa: BLE001  hooks of the script run too
+                text = f"{writer.who()} rescues nothing: {reason(error)}; the last checkpoint stands"
+                launcher.send("failed", text=text)
+                return False
+            launcher.send("saved", text="" if is_quiet else text)
+            return True
+
+    def _freeze(self) -> Rescue | None:
+        """Raises Refused if a write would be wrong, or not worth its time."""
+        if not self.guard.freeze():
+            raise Refused("the optimizer's step was not finished")
+        if (rescue := self._rescue) is None:
+            return None
+        with writer.beside_training(self._device, rescue.on_gpu):
+            if self._undo is not None:
+                self._undo()
+                rescue.probe.renew_stamps()
+            rescue.verify()
+        if _is_saved(rescue):
+            raise Refused(f"{rescue.target} has been saved since step {rescue.step}")
+        if self._is_quicker_to_repeat(rescue):
+            raise Refused(f"saving takes about {self._save_s:.0f} s, and repeating the steps is quicker")
+        return rescue
+
+    def _is_quicker_to_repeat(self, rescue: Rescue) -> bool:
+        safe_at = self._safe_at
+        with suppress(OSError):
+            safe_at = max(safe_at, rescue.target.stat().st_mtime)
+        return self._save_s > max(ALWAYS_S, rescue.made_at - safe_at)
+
+
+def _is_saved(rescue: Rescue) -> bool:
+    """Return whether the script has replaced its file since. It may have changed a schedule before that."""
+    with suppress(OSError):  # a file of torch.save that a kill has cut short is no archive
+        return rescue.target.stat().st_mtime >= rescue.made_at and zipfile.is_zipfile(rescue.target)
+    return False

@@ -1,0 +1,161 @@
+"""What a worker and its launcher send each other under `rdzvrun --rescue`.
+
+The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`
+and `victim`. rdzv.node.launcher.rescues is the other end.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Protocol
+
+from rdzv.bare.wire import RESCUE_SOCKET
+from rdzv.state.link import Link, inherited, is_secondary
+from rendezvousd.common.text import cut
+
+if TYPE_CHECKING:
+    from rdzv.bare.wire import Body
+
+log = logging.getLogger("rdzv.rescue")
+
+TEXT_MAX = 8000  # bytes of a message
+FRAMES = 12  # of a victim's traceback, so that it fits a message
+UNEVEN = "its ranks may make different numbers of steps, in DDP's join()"
+UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued is named
+
+
+class Holding(Protocol):
+    """See rdzv.rescue.holder.Holder."""
+
+    def hold(self) -> None: ...
+    def write(self) -> bool: ...
+    def arrive(self) -> None: ...
+    def wait_for_write(self) -> None: ...
+    def give_up(self, why: str) -> None: ...
+
+
+class _Worker:
+    def __init__(self) -> None:
+        self.link: Link | None = None
+        self.is_served = self.is_used = self.has_joined = False
+        self.holder: Holding | None = None
+        self.steps = 0
+
+
+_worker = _Worker()
+
+
+def _forget() -> None:
+    """A forked child is another worker, or none: that of a data loader."""
+    global _worker
+    _worker = _Worker()
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+def is_open() -> bool:
+    """Return whether this process is a worker under `--rescue`."""
+    if _worker.link is None and RESCUE_SOCKET in os.environ:
+        address = os.environ[RESCUE_SOCKET]
+        if address.count(":") == 2 and (fd := inherited(address)) is not None:
+            _worker.link = Link(os.dup(fd))
+    return _worker.link is not None
+
+
+def send(word: str, number: int = 0, text: str = "") -> None:
+    """Send a message, from any thread."""
+    _worker.is_used = True
+    if is_open() and _worker.link is not None:
+        _worker.link.send(word, number=number, text=cut(text, TEXT_MAX))
+
+
+def log_on_rank_0(text: str) -> None:
+    """Print a line once for the job."""
+    _worker.is_used = True
+    if os.environ.get("RANK", "0") == "0":
+        log.warning("rdzv: %s", text)
+
+
+def name_obstacle(why: str) -> None:
+    """Say that a training cannot be rescued, and what a failure repeats instead."""
+    log_on_rank_0(
+        f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint"
+    )
+
+
+def has_all_workers(size: int) -> bool:
+    """Return whether a trainer with this many ranks can be followed. Rank 0 alone may train a small model."""
+    if not (has_all := size == int(os.environ.get("WORLD_SIZE", "1"))):
+        name_obstacle(f"it has {size} of the job's {os.environ.get('WORLD_SIZE')} workers")
+    return has_all
+
+
+def arm(holder: Holding, training: str) -> None:
+    """Let this object answer the launcher from now on."""
+    _worker.holder = holder
+    if not _worker.is_served and _worker.link is not None:
+        _worker.is_served = True
+        _worker.link.on("hold", _answer)
+        _worker.link.on("write", _answer)
+        _worker.link.serve("rdzv-rescue")
+    send("armed", text=training)
+
+
+def _answer(order: Body) -> None:
+    if (holder := _worker.holder) is not None:  # otherwise the launcher is about to read that it is disarmed
+        (holder.hold if order["do"] == "hold" else holder.write)()
+
+
+def disarm(holder: Holding) -> None:
+    holder.wait_for_write()
+    if _worker.holder is holder:
+        _worker.holder = None
+        send("disarmed")
+
+
+def note_optimizer_step() -> None:
+    """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
+    _worker.steps += 1
+    if _worker.steps == UNNOTICED_STEPS and not _worker.is_used and is_open():
+        name_obstacle("it has no trainer of Transformers or Lightning, and its loop has not called rdzv.rescue_point()")
+
+
+def enter_join(stock: Callable[[Any], Any], join: Any) -> Any:
+    """Stands for `Join.__enter__`. A rank that has run out of data answers only DDP's own collectives, so the exchange
+    of the others would wait for ever. All ranks come here between the same two steps."""
+    if getattr(join, "_enable", True):
+        _worker.has_joined = True
+        if _worker.holder is not None:
+            _worker.holder.give_up(UNEVEN)
+    return stock(join)
+
+
+def has_joined() -> bool:
+    """Return whether the ranks of this script may make different numbers of steps."""
+    return _worker.has_joined
+
+
+def script_ends(error: BaseException | None) -> None:
+    """Keep a worker alive whose script has failed only because another worker did, until the launcher stops it.
+
+    rdzv.bare.script calls this. Up to here the exception has taken its usual way, so a script can still handle it.
+    """
+    if (holder := _worker.holder) is None:
+        return
+    if error is None or not is_secondary(error):
+        disarm(holder)
+        return
+    holder.arrive()
+    text = "".join(traceback.format_exception(error, limit=-FRAMES))
+    with suppress(OSError, ValueError):
+        sys.stderr.write(text)
+        sys.stderr.flush()
+    send("victim", text=text)
+    threading.Event().wait()

@@ -1,0 +1,30 @@
+"""One description of a training's state, for both kinds of recovery: rdzv.rescue and rdzv.inprocess.
+
+What the state is:
+
+values.py         read, copy, encode, compare and fill one value
+plain.py          a small value as plain data, which a file can have without pickled code
+tensors.py        the elements of a tensor
+shards.py         a tensor as a part of a whole; a replica is the part that covers it
+modules.py        the tensors and modes of modules, and the groups of optimizers
+attributes.py     what an object keeps outside of its `state_dict()`
+generators.py     the random state of torch, Python and numpy
+
+When it may be read:
+
+guard.py          whether an update is in progress, and the lock that keeps the next one from beginning
+updates.py        the moment at which an optimizer begins to change parameters
+changes.py        notices changes of tensors that are too large to be copied in each step
+snapshot.py       a finished step
+nccl.py           whether the results of all collectives are complete
+
+How it gets to others:
+
+exchange.py       gives each rank the small state of all ranks
+link.py           the socket between a worker and its launcher
+
+errors.py         Refused
+torch_private.py  all private names of torch that a worker uses
+
+errors.py, guard.py and link.py need no torch.
+"""

@@ -1,0 +1,229 @@
+"""Notice changes of tensors that are too large to be copied in each step.
+
+torch counts most changes of a tensor, and its *stamp* shows them. Changes through `.data` are not counted, so evenly
+spaced elements are compared too. A change of a few elements through `.data` can escape both.
+
+A `Probe` only notices a change. `LargeTensors` can also take it back: it copies a tensor that is known to change before
+the optimizers do. So a constant table costs nothing in a step, and neither does an average that is updated after
+`optimizer.step()`. It compares the elements in steps 1, 2, 4, 8 and so on of a process.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv.state import torch_private
+from rdzv.state.tensors import PLAIN, SAMPLE, bytes_of, has_own_elements, same_bits, sample, spacing
+from rdzv.state.values import LARGE_BYTES
+
+AUDIT_EVERY = 4096  # steps, after the powers of two
+AUDITED = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
+
+
+class Samples:
+    """Copies of about `count` elements of each tensor. It does not keep the tensors alive."""
+
+    def __init__(self, tensors: Sequence[Tensor], count: int = SAMPLE) -> None:
+        self._count = count
+        # One operation copies all of a kind, because each has a fixed cost.
+        self._copies = [torch_private.flat_copy(views) for views in self._views(tensors)]
+
+    def are_those_of(self, tensors: Sequence[Tensor]) -> bool:
+        """This runs no kernel on a GPU. Raises Refused for a tensor whose elements cannot be read."""
+        return [b"".join(map(bytes_of, views)) for views in self._views(tensors)] == list(map(bytes_of, self._copies))
+
+    def _views(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+        kinds: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+        with torch.no_grad():
+            for at, it in enumerate(tensors):
+                if type(it) in PLAIN and it.layout is torch.strided and it.is_contiguous():
+                    kinds[it.dtype, it.is_cpu or it.device].append(it.as_strided(*spacing(it.numel(), self._count)))
+                else:
+                    kinds[it.dtype, it.device, type(it) in PLAIN or at].append(sample(it, self._count))
+        return list(kinds.values())
+
+
+class Probe:
+    """Notices whether tensors have changed since it was made."""
+
+    def __init__(self, stamped: Sequence[Tensor], sampled: Sequence[Tensor], whole: Sequence[Tensor] = ()) -> None:
+        """Of `stamped` the stamps are compared, of `sampled` some elements, and of `whole` all."""
+        self._stamped, self._sampled, self._samples = stamped, sampled, Samples(sampled)
+        self._whole = [(it, it.detach().clone()) for it in whole]
+        self.renew_stamps()
+
+    def renew_stamps(self) -> None:
+        """Accept all counted changes so far. The caller knows that they were taken back."""
+        self._stamps = torch_private.stamps(self._stamped)
+
+    def holds(self) -> bool:
+        """Return whether nothing has changed. It waits for the present stream of a GPU. Raises Refused as `Samples`."""
+        return (
+            self._stamps == torch_private.stamps(self._stamped)
+            and self._samples.are_those_of(self._sampled)
+            and all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
+        )
+
+
+def is_audit(count: int) -> bool:
+    """Return whether the step with this number, from 1 on, makes checks that cost too much for each step."""
+    return count & (count - 1) == 0 or count % AUDIT_EVERY == 0
+
+
+class _Followed:
+    """One tensor that no optimizer has, from step to step."""
+
+    __slots__ = ("changes_early", "copy", "is_compared", "is_old", "samples", "stamp", "tensor")
+
+    def __init__(self) -> None:
+        self.changes_early = False  # before the optimizers
+        self.release()
+
+    def release(self) -> None:
+        self.tensor: Any = None
+        self.stamp: tuple[int, int] | None = None  # at the beginning of the step
+        self.copy: Tensor | None = None  # of the elements with this stamp
+        self.samples: Samples | None = None  # in the place of a copy
+        self.is_compared = False
+        self.is_old = False  # the copy is from an earlier step
+
+    def begin(self, tensor: Tensor, *, audits: bool, is_parameter: bool) -> None:
+        stamp = torch_private.stamp(tensor)
+        self.is_compared = not self.changes_early and (audits or self.stamp is None)
+        changes_late, self.is_old = self.stamp not in (None, stamp), False
+        if self.is_compared and self.stamp == stamp:
+            if self.copy is not None:
+                changes_late = not same_bits(sample(self.copy, AUDITED), sample(tensor, AUDITED))
+            else:
+                changes_late = self.samples is not None and not self.samples.are_those_of([tensor])
+        if self.is_compared and (is_parameter or changes_late) and tensor.nbytes >= LARGE_BYTES:
+            self.copy, self.samples = None, Samples([tensor], AUDITED)
+        elif self.is_compared and not changes_late and self.copy is not None and self.stamp == stamp:
+            self.is_old = True
+        elif self.is_compared or self.changes_early:
+            self._copy(tensor)
+        elif stamp != self.stamp:
+            self.copy = None
+        self.tensor, self.stamp = tensor, stamp
+
+    def _copy(self, tensor: Tensor) -> None:
+        old = self.copy
+        if old is not None and (old.shape, old.dtype, old.device) == (tensor.shape, tensor.dtype, tensor.device):
+            overwrite(old, tensor)  # new memory takes ten times as long
+        else:
+            self.copy = tensor.detach().clone()
+
+    def has_changed(self) -> bool:
+        if torch_private.stamp(self.tensor) != self.stamp:
+            return True
+        if not self.is_compared:
+            return False
+        if self.copy is None:
+            return self.samples is None or not self.samples.are_those_of([self.tensor])
+        return not same_bits(self.copy, self.tensor)
+
+    def put_back(self) -> bool:
+        """Return False if the tensor has changed, and there is no copy."""
+        self.changes_early = self.changes_early or self.has_changed()
+        if self.is_old and self.changes_early and torch_private.stamp(self.tensor) == self.stamp:
+            return False  # the change may be older than this step
+        if self.changes_early and self.copy is not None and self.copy.shape == self.tensor.shape:
+            overwrite(self.tensor, self.copy)
+            return True
+        return not self.changes_early
+
+
+def overwrite(tensor: Tensor, copy: Tensor) -> None:
+    if has_own_elements(tensor):
+        with torch.inference_mode(tensor.is_inference()), torch.no_grad():
+            tensor.copy_(copy)
+
+
+class _Owner:
+    """The followed tensors of one value. In most steps, one comparison of all stamps is enough."""
+
+    def __init__(self, count: int) -> None:
+        self.followed = [_Followed() for _ in range(count)]
+        self.release()
+
+    def release(self) -> None:
+        for it in self.followed:
+            it.release()
+        self._tensors: list[Tensor] = []
+        self._stamps: tuple[list[int], list[int]] = [], []
+        # None is copied or compared in this step, and `followed` lacks its tensors and stamps.
+        self._is_calm = False
+        self._has_copies = False
+
+    def begin(self, tensors: list[Tensor], *, audits: bool, are_parameters: bool) -> None:
+        stamps = torch_private.stamps(tensors)
+        if not self._is_calm or audits or (self._has_copies and stamps != self._stamps):
+            for it, tensor in zip(self.each(), tensors, strict=True):
+                it.begin(tensor, audits=audits, is_parameter=are_parameters)
+            self._is_calm = not any(it.changes_early or it.is_compared for it in self.followed)
+            self._has_copies = any(it.copy is not None for it in self.followed)
+            for it in self.followed if self._is_calm else ():
+                it.tensor = None  # the script may replace it
+        self._tensors, self._stamps = tensors, stamps
+
+    def each(self) -> list[_Followed]:
+        if self._is_calm:
+            for it, tensor, address, version in zip(self.followed, self._tensors, *self._stamps, strict=True):
+                it.tensor, it.stamp = tensor, (address, version)
+        self._is_calm = False
+        return self.followed
+
+    def suspects(self) -> list[_Followed]:
+        """Return those that may have changed in this step."""
+        return [] if self._is_calm and torch_private.stamps(self._tensors) == self._stamps else self.each()
+
+
+class LargeTensors:
+    """The large tensors of a state, and its parameters that no optimizer has."""
+
+    def __init__(self) -> None:
+        self._all: dict[str, _Owner] = {}
+        self._present: list[_Owner] = []
+        self._steps = 0
+
+    def begin_step(self) -> None:
+        self._steps += 1
+        self._present = []
+
+    def follow(self, name: str, tensors: list[Tensor], *, are_parameters: bool = False) -> None:
+        """Each step must find the tensors of a value in the same order."""
+        if name not in self._all or len(self._all[name].followed) != len(tensors):
+            self._all[name] = _Owner(len(tensors))
+        self._all[name].begin(tensors, audits=is_audit(self._steps), are_parameters=are_parameters)
+        self._present.append(self._all[name])
+
+    def _suspects(self) -> list[_Followed]:
+        return [it for owner in self._present for it in owner.suspects()]
+
+    def learn(self) -> None:
+        """Record which tensors have changed in this step so far. Later steps copy them."""
+        for it in self._suspects():
+            if not it.changes_early and it.has_changed():
+                it.changes_early = True
+
+    def changing_early(self) -> list[Tensor]:
+        """Return the tensors that are known to change before the optimizers."""
+        return [it.tensor for it in self._suspects() if it.changes_early]
+
+    def can_put_back(self) -> bool:
+        return all(it.copy is not None or not it.has_changed() for it in self._suspects())
+
+    def put_back(self) -> bool:
+        """Return whether all are as they were at the beginning of the step."""
+        return all([it.put_back() for it in self._suspects()])  # noqa: C419  # each one must be put back
+
+    def release(self) -> None:
+        """Let go of all tensors, which are about to be overwritten or made again."""
+        self._present = []
+        for owner in self._all.values():
+            owner.release()

@@ -1,0 +1,12 @@
+"""Why a state is not saved. The launcher imports this too."""
+
+from __future__ import annotations
+
+
+class Refused(Exception):
+    """A state is not saved. The text says why, for people."""
+
+
+def reason(error: Exception) -> str:
+    """Return one line about an exception."""
+    return str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}".partition("\n")[0]

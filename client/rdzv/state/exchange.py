@@ -1,0 +1,210 @@
+"""Give each rank the small state of all ranks, just before an update.
+
+So a worker that has made an update has all that a lost node knew of this step. An exchange encodes one value of each
+rank, all-gathers the bytes, and decodes them only for a recovery. There are two transports:
+
+- `Gather` uses the default group. It follows the all-reduce of the gradients on the same communicator, so its result
+  also proves that these are complete. It needs no other network, but all ranks must make the same steps.
+- rdzv.inprocess.channel uses its own gloo group, and lets the ranks make different steps.
+"""
+
+from __future__ import annotations
+
+import itertools
+import pickle
+import struct
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from enum import IntEnum
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from rdzv.publishing import wait_for_gpu
+from rdzv.state import nccl, tensors, values
+from rdzv.state.errors import Refused
+
+LENGTH_BYTES = 8  # a row begins with the length of its message
+UNIT_BYTES = 256
+DIRECT_RANKS = 8  # up to here, gloo's all_to_all is twice as quick as its all_gather, which goes round a ring
+WHOLE_BYTES = 256 << 10  # a smaller table is read with one copy
+ROW_BYTES_MAX = 4 << 20
+TABLE_BYTES = 32 << 20  # of all ranks together. Above this, the optional part of a value is left out
+TABLE_BYTES_MAX = 256 << 20
+VERSION = 2  # of the messages of `Exchange`
+_HEADER = struct.Struct("<HBQI")  # version, kind, number of the exchange, checksum
+_HEAD = struct.Struct("<Q" + _HEADER.format[1:])
+
+_numbers = itertools.count(1)  # of this process, because an aborted collective leaves the bytes of an earlier one
+
+
+def size() -> int:
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+
+
+def rank() -> int:
+    return dist.get_rank() if size() > 1 else 0
+
+
+class Gather:
+    """All-gathers bytes of any length in the default group. This takes one collective, unless they have grown.
+
+    Workers of release 0.3 and later send these rows to each other, so their layout and their widths must not change.
+    """
+
+    def __init__(self, device: torch.device, confirm: Callable[[], None], *, is_direct: bool = False) -> None:
+        """`confirm` returns when all collectives so far are complete."""
+        self.device = device
+        self._confirm, self._is_direct = confirm, is_direct
+        self._width = UNIT_BYTES
+
+    def __call__(self, message: bytes) -> list[bytes]:
+        while True:
+            table = self.attempt(message).cpu()
+            lengths = [it for (it,) in struct.iter_unpack("<Q", heads_of(table, LENGTH_BYTES))]
+            if not self.grow(max(lengths)):
+                return [message_in(row, length) for row, length in zip(table, lengths, strict=True)]
+
+    def attempt(self, message: bytes) -> torch.Tensor:
+        """Return one row of each rank, on the device. A long message is cut short."""
+        row = bytearray(len(message).to_bytes(LENGTH_BYTES, "little") + message[: self._width - LENGTH_BYTES])
+        row += bytes(self._width - len(row))
+        if self._is_direct:
+            sent = torch.frombuffer(row * dist.get_world_size(), dtype=torch.uint8)
+            dist.all_to_all_single(table := torch.empty_like(sent), sent)
+        else:
+            sent = torch.frombuffer(row, dtype=torch.uint8).to(self.device)
+            table = sent.new_empty(dist.get_world_size() * self._width)
+            # It has the second name until torch 2.12. The list form is one broadcast for each rank in torch 2.16.
+            (getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor)(table, sent)
+        self._confirm()
+        return table.view(-1, self._width)
+
+    def grow(self, longest: int) -> bool:
+        """Make room for a message of this length. Return whether the last attempt has cut it short."""
+        if is_cut := (needed := longest + LENGTH_BYTES) > self._width:
+            self._width = needed // UNIT_BYTES * UNIT_BYTES + UNIT_BYTES
+        return is_cut
+
+
+def heads_of(table: torch.Tensor, count: int) -> bytes:
+    """Return the first bytes of each row."""
+    heads = table[:, :count]
+    return tensors.bytes_of(heads if table.nbytes <= WHOLE_BYTES else heads.contiguous())
+
+
+def message_in(row: torch.Tensor, length: int) -> bytes:
+    return tensors.bytes_of(row[LENGTH_BYTES : LENGTH_BYTES + length])
+
+
+class RankStates:
+    """What all ranks have sent in one exchange. A value is decoded when it is read, which raises Refused if it has not
+    arrived whole."""
+
+    def __init__(self, message_of: Callable[[int], bytes | memoryview], count: int) -> None:
+        self._message_of, self._count = message_of, count
+
+    @classmethod
+    def of(cls, messages: Sequence[bytes | memoryview]) -> RankStates:
+        return cls(messages.__getitem__, len(messages))
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __getitem__(self, of_rank: int) -> Any:
+        return pickle.loads(self._message_of(of_rank))
+
+    def __iter__(self) -> Iterator[Any]:
+        return map(self.__getitem__, range(self._count))
+
+
+class _Kind(IntEnum):
+    VALUE = 0
+    PROBLEM = 1  # the text of one
+
+
+class Exchange:
+    """The exchanges of one training in the default group. All ranks make the same calls, from the training thread."""
+
+    def __init__(self) -> None:
+        self.has_optional = True  # until the table has become too large for it
+        self.collectives = nccl.Collectives()
+        self._gathers: dict[bool, Gather] = {}  # that of each step keeps its own width
+
+    def gather(self, read: Callable[[bool], Any]) -> RankStates:
+        """Return the values that `read` returns on all ranks, for one step. Its argument is `has_optional`.
+
+        Raises Refused on all ranks if `read` has raised on any, so that all of them stop exchanging at the same step.
+        """
+        while True:
+            limit = TABLE_BYTES if self.has_optional else TABLE_BYTES_MAX
+            if (states := self._exchange(lambda: read(self.has_optional), limit, is_step=True)) is not None:
+                return states
+            if not self.has_optional:
+                raise Refused(f"the small state of its {size()} ranks has more than {limit >> 20} MB")
+            self.has_optional = False
+            self._gathers.pop(True, None)
+
+    def values(self, mine: Any) -> list[Any]:
+        """Return a value of all ranks, for what is exchanged rarely. Raises Refused."""
+        if (states := self._exchange(lambda: mine, TABLE_BYTES_MAX, is_step=False)) is None:
+            raise Refused(f"a state of its {size()} ranks has more than {TABLE_BYTES_MAX >> 20} MB")
+        return list(states)
+
+    def _exchange(self, read: Callable[[], Any], limit: int, *, is_step: bool) -> RankStates | None:
+        """None: the table would have more than `limit` bytes."""
+        wait_for_gpu()
+        self.collectives.confirm()
+        kind, data = _encoded(read)
+        if size() == 1:
+            if kind is _Kind.PROBLEM:
+                raise Refused(pickle.loads(data))
+            return RankStates.of([data])
+        gather = self._gather(is_step=is_step)
+        while True:
+            number = next(_numbers)
+            table = gather.attempt(_HEADER.pack(VERSION, kind, number, zlib.crc32(data)) + data)
+            lengths, versions, kinds, numbers, checksums = zip(
+                *_HEAD.iter_unpack(heads_of(table, _HEAD.size)), strict=True
+            )
+            if set(numbers) != {number}:
+                raise dist.DistBackendError(nccl.ABORTED)
+            if set(versions) != {VERSION}:
+                raise Refused(f"its workers have versions {min(versions)} to {max(versions)} of the exchange")
+            if max(lengths) * len(lengths) > limit:
+                return None
+            if not gather.grow(max(lengths)):
+                break
+        states = _states_in(table, lengths, checksums)
+        if _Kind.PROBLEM in kinds:
+            raise Refused(states[kinds.index(_Kind.PROBLEM)])
+        return states
+
+    def _gather(self, *, is_step: bool) -> Gather:
+        on_gpu = torch.cuda.is_initialized() and dist.get_backend() != "gloo"
+        device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
+        if is_step not in self._gathers or self._gathers[is_step].device != device:
+            is_direct = not on_gpu and size() <= DIRECT_RANKS and "gloo" in dist.get_backend_config()
+            self._gathers[is_step] = Gather(device, self.collectives.confirm, is_direct=is_direct)
+        return self._gathers[is_step]
+
+
+def _encoded(read: Callable[[], Any]) -> tuple[_Kind, bytes]:
+    try:
+        if len(data := values.encode(read())) <= ROW_BYTES_MAX:
+            return _Kind.VALUE, data
+        why = f"buffers and callbacks have {len(data) >> 20} MB of state on each rank"
+    except Exception as error:  # noqa: BLE001  the state has objects of the script
+        why = str(error) if isinstance(error, Refused) else f"a part of its state cannot be copied ({error!r})"
+    return _Kind.PROBLEM, values.encode(why)
+
+
+def _states_in(table: torch.Tensor, lengths: Sequence[int], checksums: Sequence[int]) -> RankStates:
+    def message_of(of_rank: int) -> bytes:
+        data = message_in(table[of_rank], lengths[of_rank])[_HEADER.size :]
+        if zlib.crc32(data) != checksums[of_rank]:
+            raise Refused(f"the state of rank {of_rank} has not arrived whole")
+        return data
+
+    return RankStates(message_of, len(lengths))

@@ -1,0 +1,166 @@
+"""Read the elements of tensors.
+
+A rescue reads while the GPU waits in a collective. Only copies may run then, because CUDA loads a kernel at its first
+use and may wait for all streams. So `on_cpu`, `bytes_of` and `fingerprint` run no kernel.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, TypeAlias, TypeVar
+
+import torch
+from torch import Tensor
+
+from rdzv.state import torch_private
+from rdzv.state.errors import Refused
+
+T = TypeVar("T")
+# For each type and device: the names and shapes of tensors, and their elements.
+Packed: TypeAlias = list[tuple[list[tuple[str, tuple[int, ...]]], Tensor]]
+
+SMALL = 16384  # elements; BatchNorm's statistics are far below
+WHOLE = 4 << 20  # bytes up to which a fingerprint covers all of a tensor
+SAMPLE = 16  # elements of a tensor
+SPREAD = 4  # tensors of a group
+CONSTANT = frozenset({int, float, bool, str, bytes, type(None)})
+PLAIN = (Tensor, torch.nn.Parameter)
+_memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.CDLL(None))
+)
+
+
+def is_plain(value: Any) -> bool:
+    """Return whether this is a tensor whose elements are in one block of this process's memory."""
+    return type(value) in PLAIN and value.layout is torch.strided and not value.is_quantized and not value.is_meta
+
+
+def is_small(tensor: Tensor) -> bool:
+    """Return whether each step can afford a copy of this tensor."""
+    return bool(tensor.numel() <= SMALL and tensor.layout == torch.strided)
+
+
+def has_own_elements(tensor: Tensor) -> bool:
+    """Return whether each element has its own memory. That is not so after `expand`."""
+    return tensor.layout is not torch.strided or 0 not in tensor.stride()
+
+
+def leaves(value: Any) -> Iterator[Tensor]:
+    """Yield the tensors in nested dictionaries and lists."""
+    if isinstance(value, Tensor):
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        items = list(value.values() if isinstance(value, dict) else value)
+        for it in () if CONSTANT.issuperset(map(type, items)) else items:
+            yield from leaves(it)
+
+
+def spread(items: Sequence[T]) -> list[T]:
+    """Return a few items, with the first and the last."""
+    last = len(items) - 1
+    return [items[at] for at in sorted({last * part // (SPREAD - 1) for part in range(SPREAD)})] if items else []
+
+
+def dense(tensor: Tensor) -> Tensor:
+    """Return the tensor, or the values of a sparse one."""
+    if tensor.layout is torch.strided:
+        return tensor
+    return tensor._values() if tensor.is_sparse else tensor.values()
+
+
+@functools.lru_cache(maxsize=1024)
+def spacing(elements: int, count: int) -> tuple[tuple[int], tuple[int]]:
+    """Return the shape and the stride of a sample of about `count` elements. An odd stride meets all columns."""
+    step = max(1, elements // count) | 1
+    return (-(-elements // step),), (step,)
+
+
+def sample(tensor: Tensor, count: int = SAMPLE) -> Tensor:
+    """Return a view of about `count` evenly spaced elements. Of a tensor with gaps, these are in its last dimension."""
+    tensor = dense(tensor).detach()
+    if tensor.is_contiguous() or _span(tensor) == tensor.numel():
+        return tensor.as_strided(*spacing(tensor.numel(), count))
+    shape, (step,) = spacing(tensor.shape[-1], count)
+    return tensor.as_strided(shape, (step * tensor.stride(-1),))
+
+
+def _span(tensor: Tensor) -> int:
+    return 1 + sum(int((size - 1) * stride) for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+
+
+def on_cpu(tensor: Tensor) -> Tensor:
+    """Return the values of a tensor in host memory. For one with gaps, `cpu()` would run a kernel."""
+    tensor = tensor.detach()
+    if not tensor.is_cuda or tensor.layout is not torch.strided or tensor.is_contiguous():
+        return tensor.cpu()
+    if tensor.ndim == 1 and len(tensor) <= 2 * SAMPLE and _span(tensor) > SMALL:
+        return torch.stack([it.cpu() for it in tensor.unbind()])
+    return tensor.as_strided((_span(tensor),), (1,)).cpu().as_strided(tensor.shape, tensor.stride())
+
+
+def bytes_of(tensor: Tensor) -> bytes:
+    """Return the elements of a tensor. This needs no numpy. Raises Refused if they are in other tensors."""
+    block = on_cpu(dense(tensor)).resolve_conj().resolve_neg().contiguous()
+    if not block.numel():
+        return b""
+    if not block.data_ptr():
+        raise Refused(f"it has a tensor without memory of its own ({type(tensor).__name__})")
+    return bytes(memory_of(block))
+
+
+def memory_of(block: Tensor) -> memoryview:
+    """Return the memory of a contiguous tensor on the CPU. The caller keeps the tensor alive."""
+    return memoryview((ctypes.c_ubyte * block.nbytes).from_address(block.data_ptr()))
+
+
+def from_bytes(content: bytes, dtype: torch.dtype, shape: tuple[int, ...], device: str = "cpu") -> Tensor:
+    if not content:
+        return torch.empty(shape, dtype=dtype, device=device)
+    return torch.frombuffer(bytearray(content), dtype=dtype).reshape(shape).to(device, copy=True)
+
+
+def same_bits(one: Tensor, other: Tensor) -> bool:
+    """Return whether two plain tensors have the same elements, also if some are NaN."""
+    if (one.shape, one.dtype, one.device) != (other.shape, other.dtype, other.device):
+        return False
+    if all(it.is_cpu and it.is_contiguous() and not it.is_conj() and not it.is_neg() for it in (one, other)):
+        return not _memcmp(one.data_ptr(), other.data_ptr(), one.nbytes)  # torch.equal takes twice as long
+    return bool(torch.equal(one, other)) or bytes_of(one) == bytes_of(other)
+
+
+def fingerprint(tensor: Tensor) -> int:
+    """Return a checksum of a tensor, or of a sample of a large one. It is too slow for each step."""
+    if type(tensor) not in PLAIN or tensor.is_meta or tensor.is_nested:
+        return 0  # such as quantized weights, whose elements are elsewhere
+    return zlib.crc32(bytes_of(tensor if dense(tensor).nbytes < WHOLE else sample(tensor)))
+
+
+def is_finite(tensor: Tensor) -> bool:
+    """Return False if a tensor of weights has NaN or an infinity. A scalar, like a best loss, may be infinite."""
+    if not tensor.is_floating_point() or not tensor.ndim or not tensor.numel() or tensor.element_size() == 1:
+        return True
+    tensor = on_cpu(dense(tensor))
+    return bool(tensor.sum().isfinite() or tensor.isfinite().all())  # a sum is quick, but may overflow
+
+
+def pack(tensors: Mapping[str, Tensor]) -> Packed:
+    """Return copies of many small tensors in a few flat ones. One copy for each would take a millisecond."""
+    groups: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
+    for name, it in tensors.items():
+        groups.setdefault((it.dtype, it.device), {})[name] = it
+    with torch.no_grad():
+        return [
+            ([(name, tuple(it.shape)) for name, it in group.items()], torch_private.flat_copy(list(group.values())))
+            for group in groups.values()
+        ]
+
+
+def unpack(packed: Packed) -> dict[str, Tensor]:
+    found: dict[str, Tensor] = {}
+    for layout, flat in packed:
+        parts = flat.cpu().split([torch.Size(shape).numel() for _, shape in layout])
+        found |= {name: part.view(shape).clone() for (name, shape), part in zip(layout, parts, strict=True)}
+    return found

@@ -1,0 +1,173 @@
+"""What a script has changed in its attributes is carried over a rescue, or named."""
+
+import enum
+import io
+import random
+import threading
+from collections import Counter, defaultdict, deque
+from fractions import Fraction
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from rdzv.rescue import resuming
+from rdzv.state import plain
+from rdzv.state.attributes import Attributes
+from rdzv.state.changes import Probe
+from rdzv.state.errors import Refused
+
+
+class Average:
+    def __init__(self):
+        self.shadow, self.updates = {"weight": torch.zeros(3)}, 0
+
+    def state_dict(self):
+        return {"shadow": self.shadow, "updates": self.updates}
+
+    def load_state_dict(self, state):
+        vars(self).update(state)
+
+
+class Meter:
+    def __init__(self):
+        self.count = 0
+
+
+class DeclaredMeter(Meter):
+    def state_dict(self):
+        return {"n": self.count}
+
+    def load_state_dict(self, state):
+        self.count = state["n"]
+
+
+class Callback:
+    def __init__(self):
+        self.average, self.meter, self.declared, self.best, self.rank = Average(), Meter(), DeclaredMeter(), None, 0
+        self.turn, self.history, self.seen, self.batches, self.lock = 0, [], [], None, threading.Lock()
+
+
+def process():
+    model, callback = torch.nn.Sequential(torch.nn.Dropout(), torch.nn.Linear(1, 1)), Callback()
+    model[1].mean, model[1].mask, model[1].seen = torch.zeros(2), torch.ones(2), []
+    return model, callback
+
+
+def followed(owners, *, of_layers):
+    attributes = Attributes(of_layers=of_layers)
+    attributes.follow(owners)
+    return attributes
+
+
+def through_a_file(value):
+    torch.save(value, file := io.BytesIO())
+    file.seek(0)
+    return resuming._read(file)
+
+
+def differing(before, after):
+    return {key[1] for key, it in before.marks().items() if after.marks().get(key) != it}
+
+
+def test_the_attributes_of_a_holder_are_carried_or_named():
+    old, new = Callback(), Callback()
+    new.rank = 1
+    before, after = (followed({"callback": it}, of_layers=False) for it in (old, new))
+    old.average.shadow["weight"] += 1
+    old.average.updates, old.declared.count, old.meter.count, old.best = 7, 3, 2, 0.5
+    old.history.append(0.5)
+    old.seen.append(object())
+    old.batches, new.batches = ([{"prompt": torch.ones(1), "answer": torch.tensor(it)}] for it in (1, 2))
+    new.turn, new.made = 1, 1  # by the replayed step
+    assert after.put_small(through_a_file(before.small())) | after.put(through_a_file(before.large())) == set()
+    assert (new.average.updates, new.average.shadow["weight"].tolist(), new.declared.count) == (7, [1, 1, 1], 3)
+    assert (new.best, new.history, new.turn, hasattr(new, "made")) == (0.5, [0.5], 0, False)
+    assert new.rank == 1, "it belongs to the process"
+    assert differing(before, after) == {"batches", "seen", "meter"}
+
+
+def test_the_attributes_of_layers_are_carried_or_named():
+    (old, _), (new, _) = process(), process()
+    before, after = (followed(dict(it.named_modules()), of_layers=True) for it in (old, new))
+    assert before.small() == {}
+    old[0].p, old[1].output = 0.1, old(torch.ones(1))
+    old[1].mean += 1
+    old[1].mask.data += 1  # no stamp shows this
+    old[1].seen.append(1)
+    new[1].mean += 5
+    assert after.put_small(through_a_file(before.small())) == set()
+    assert (new[0].p, new[1].mean.tolist(), new[1].seen) == (0.1, [1, 1], [1])
+    assert differing(before, after) == {"mask"}
+
+
+def test_a_step_reads_only_the_attributes_that_have_ever_changed(monkeypatch):
+    model = torch.nn.Sequential(*(process()[0] for _ in range(50)))
+    attributes, read = followed(dict(model.named_modules()), of_layers=True), []
+    model[7][0].p = 0.1
+    attributes.small()
+    monkeypatch.setattr(Attributes, "_read", lambda _, it: read.append(it) or it)
+    assert (attributes.small(), read) == ({("7.0", "p"): 0.1}, [0.1])
+
+
+class Stage(enum.IntEnum):
+    FIRST, SECOND = 1, 2
+
+
+@pytest.mark.parametrize("value", [np.float32(0.1), 1 + 2j, Fraction(1, 3), Stage.SECOND, (1, ("a", 2.0))])
+def test_a_constant_keeps_its_type(value):
+    found = plain.fill(Stage.FIRST, through_a_file(plain.read(value)))
+    assert (found, type(found)) == (value, type(value))
+
+
+@pytest.mark.parametrize(
+    ("make", "change", "look"),
+    [
+        (lambda: {"a": [1, (2, 3.0)]}, lambda it: it["a"].append({"b": None}), repr),
+        (lambda: {"train": defaultdict(list)}, lambda it: it["train"]["loss"].append(np.float32(2)), lambda it: it),
+        (lambda: Counter("ab"), lambda it: it.update("bc"), repr),
+        (lambda: deque([1], maxlen=2), lambda it: it.extend([2, 3]), repr),
+        (lambda: {1}, lambda it: it.add("b"), lambda it: it),
+        (lambda: np.zeros((2, 2)), lambda it: it.fill(0.1), repr),
+        (torch.Generator, lambda it: it.manual_seed(3), lambda it: torch.rand(2, generator=it).tolist()),
+        (random.Random, lambda it: it.gauss(0, 1), lambda it: it.gauss(0, 1)),
+        (np.random.default_rng, lambda it: it.random(), lambda it: it.random()),
+        (np.random.RandomState, lambda it: it.randn(), lambda it: it.randn()),
+    ],
+)
+def test_a_small_value_is_put_into_the_object_that_the_script_has(make, change, look):
+    old, new = make(), make()
+    change(old)
+    assert plain.fill(new, through_a_file(plain.read(old))) is new
+    assert look(new) == look(old)
+
+
+def _endless():
+    (found := []).append(found)
+    return found
+
+
+@pytest.mark.parametrize(
+    "value", [[0] * plain.ITEMS_MAX, np.zeros(5000), {(1, 2): 3}, [SimpleNamespace()], [torch.ones(1)], _endless()]
+)
+def test_other_values_are_not_read(value):
+    with pytest.raises(plain.Unfit):
+        plain.read(value)
+
+
+def test_a_value_whose_object_the_new_process_lacks_is_named():
+    old, new = Callback(), Callback()
+    before, after = (followed({"callback": it}, of_layers=False) for it in (old, new))
+    old.best = deque([1], maxlen=3)
+    assert after.put_small(before.small()) == {("callback", "best")}
+
+
+def test_tensors_without_memory_of_their_own_are_not_read():
+    from torch.testing._internal.two_tensor import TwoTensor
+
+    model, _ = process()
+    model[1].wrapped, model[1].absent = TwoTensor(torch.ones(2), torch.ones(2)), torch.ones(2, device="meta")
+    assert followed({"": model[1]}, of_layers=True).small() == {}
+    with pytest.raises(Refused, match="TwoTensor"):
+        Probe([], [model[1].wrapped]).holds()
