@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
+import re
 import subprocess
+import tarfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
-COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5"}
+COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5", "0.4": "e3e1c90"}
+TRAININGS = HERE / "trainings.py"
+# Stands for the folder of the recording in the JSON files of a training.
+FOLDER = b"@FOLDER@"
 
 
 def check_out(version, directory):
@@ -15,6 +21,10 @@ def check_out(version, directory):
     directory.mkdir(exist_ok=True)
     archive = subprocess.run(["git", "archive", COMMITS[version]], cwd=HERE.parents[1], capture_output=True, check=True)
     subprocess.run(["tar", "--extract", f"--directory={directory}"], input=archive.stdout, check=True)
+    # The programs read their version from the metadata, and would find that of the installed package.
+    number = re.findall('^version = "(.*)"', (directory / "pyproject.toml").read_text(), re.MULTILINE)[0]
+    (metadata := directory / f"rendezvousd-{number}.dist-info").mkdir(exist_ok=True)
+    (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: rendezvousd\nVersion: {number}\n")
     return {"PYTHONPATH": f"{directory}:{directory / 'client'}", "PYTHONSAFEPATH": "1"}
 
 
@@ -32,3 +42,19 @@ def etcd_keys(version):
     """Return the keys and values that the release wrote. The file has one character for each byte."""
     found = json.loads((HERE / version / "etcd.json").read_text())
     return {key.encode("latin-1"): value.encode("latin-1") for key, value in found.items()}
+
+
+def unpack_training(version, kind, directory):
+    """Write the output folder of one of the release's trainings. A rescue is chosen by the times of its files too."""
+    with tarfile.open(HERE / version / "trainings" / f"{kind}.tar.xz") as archive:
+        for member in archive:
+            path, data = directory / member.name, archive.extractfile(member).read()
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data.replace(FOLDER, bytes(directory)))
+            for it in (path, path.parent):
+                os.utime(it, ns=(int(member.pax_headers["RDZV.mtime_ns"]),) * 2)
+
+
+def results(kind, directory):
+    """Return the steps and the last values of each rank of a resumed training."""
+    return [json.loads((directory / f"{kind}-{rank}.json").read_text()) for rank in (0, 1)]

@@ -6,16 +6,21 @@ events.jsonl   its --event-log (since 0.2)
 tokens         the file of its `rdzvctl token create` (since 0.2); these secrets were never in use
 folder.json    the same for --backend=folder: its entries, and the replies (since 0.3)
 state.pt       a file of `State.save` (since 0.3)
+trainings/     the output folder of each kind in trainings.py, and what the release makes of it (since 0.4)
 surface.txt    see surface.py
 """
 
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
+import shutil
+import socket
 import subprocess
 import sys
+import tarfile
 import tempfile
 from pathlib import Path
 
@@ -27,13 +32,16 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
 from tests.etcd import connected, etcd, until
-from tests.releases import HERE, check_out
+from tests.releases import FOLDER, HERE, TRAININGS, check_out, results, unpack_training
+from tests.releases.trainings import KINDS
 from tests.wire.calls import call
 from tests.wire.ctl import started
 from tests.wire.node import cast
 
 FAILURE = pb.Failure(rank=1, local_rank=1, exit_code=3, text="ValueError: loss is nan ✗", likely_secondary=True)
 ALL_BYTES = bytes(range(256))
+# Pickles have the path of their output folder, so it is the same on each machine.
+RECORDING = Path("/tmp/rdzv-release")
 
 
 async def make_jobs(make, endpoint, version):
@@ -125,6 +133,43 @@ def record_folder(directory, version):
     return {"entries": entries, **jobs}
 
 
+def train(mode, directory, kind):
+    """Run a job of trainings.py, and return its exit code."""
+    options = ("--standalone", "--nproc-per-node=2", "--rescue", "--max-restarts=1", "--start-method=exec")
+    command = [sys.executable, "-m", "rdzv.run", *options, TRAININGS, mode, directory, kind]
+    return subprocess.run(command, cwd=directory, check=False).returncode
+
+
+def pack(output, target):
+    """Write an archive of the files in an output folder. It names neither this machine nor its user."""
+    private = [os.fsencode(it) for it in (HERE.parents[1], sys.prefix, f"{Path.home()}/", socket.gethostname())]
+    with tarfile.open(target, "w:xz") as archive:
+        for path in sorted(it for it in output.rglob("*") if it.is_file()):
+            data = path.read_bytes()
+            if path.suffix in (".json", ".wrote"):
+                data = data.replace(bytes(RECORDING), FOLDER)
+            assert not [it for it in private if len(it) > 4 and it in data], f"{path} names this machine"
+            member = tarfile.TarInfo(str(path.relative_to(RECORDING)))
+            member.size, member.pax_headers = len(data), {"RDZV.mtime_ns": str(path.stat().st_mtime_ns)}
+            archive.addfile(member, io.BytesIO(data))
+
+
+def record_training(version, kind):
+    """Keep the files of a training that was killed, and the result of a later job of the release that resumes it."""
+    folder = HERE / version / "trainings"
+    folder.mkdir(exist_ok=True)
+    RECORDING.mkdir()
+    try:
+        assert train("record", RECORDING, kind) != 0
+        pack(RECORDING / kind, folder / f"{kind}.tar.xz")
+    finally:
+        shutil.rmtree(RECORDING)
+    with tempfile.TemporaryDirectory() as name:
+        unpack_training(version, kind, Path(name))
+        assert train("resume", Path(name), kind) == 0
+        (folder / f"{kind}.json").write_text(json.dumps(results(kind, Path(name))) + "\n")
+
+
 def main(version):
     folder = HERE / version
     folder.mkdir()
@@ -143,6 +188,9 @@ def main(version):
         if version not in ("0.1", "0.2"):
             (folder / "folder.json").write_text(json.dumps(record_folder(Path(name), version), indent=1) + "\n")
             subprocess.run([sys.executable, "-c", SAVE_STATE, folder / "state.pt"], check=True)
+        if version not in ("0.1", "0.2", "0.3"):
+            for kind in KINDS:
+                record_training(version, kind)
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 

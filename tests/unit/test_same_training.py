@@ -159,10 +159,11 @@ def test_a_checkpoint_has_the_plain_attributes(monkeypatch, tmp_path):
     assert new.dropout.p == 0.1
 
 
-def test_a_checkpoint_of_release_0_3_is_restored():
+@pytest.mark.parametrize("version", ["0.3", "0.4"])
+def test_a_checkpoint_of_a_release_is_restored(version):
     model = nn.Linear(2, 1)
     state = State(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1), seen=rdzv.PerRank([]))
-    assert state.restore(HERE / "0.3" / "state.pt") == 7
+    assert state.restore(HERE / version / "state.pt") == 7
     assert (model.weight.tolist(), model.training, state.seen) == ([[1, 1]], False, [3])
     assert state.optimizer.param_groups[0]["lr"] == 0.5
 

@@ -95,9 +95,10 @@ def test_a_daemon_serves_what_a_release_stored(cluster, tmp_path, version):
         assert {key: type(written[key]) for key in logged[0]} == {key: type(it) for key, it in logged[0].items()}
 
 
-def test_a_daemon_serves_the_folder_of_a_release(tmp_path):
-    restore_folder("0.3", tmp_path / "folder")
-    before = json.loads((HERE / "0.3" / "folder.json").read_text())
+@pytest.mark.parametrize("version", list(COMMITS)[2:])
+def test_a_daemon_serves_the_folder_of_a_release(tmp_path, version):
+    restore_folder(version, tmp_path / "folder")
+    before = json.loads((HERE / version / "folder.json").read_text())
     with daemon(tmp_path, "--backend=folder", f"--folder={tmp_path / 'folder'}") as served:
         until(lambda: status(served.endpoint, "Operator/GetJob", run_id="running") == "OK", "it leads")
         for view in (ParseDict(job, pb.JobView()) for job in before["jobs"]):
