@@ -182,17 +182,12 @@ def _socketpair() -> tuple[WorkerSocket, WorkerSocket]:
     return socket, socket
 
 
-def socket_patches(module: Any) -> list[tuple[Any, str, Any]]:
-    """Return the replacements for a module of the launcher that has sockets to workers."""
-    return [
-        (module, "Link", SimLink),
-        (module, "socket", SimpleNamespace(socketpair=_socketpair)),
-        (module, "os", SimpleNamespace(fstat=lambda number: SimpleNamespace(st_ino=number))),
-    ]
-
-
 def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
-    from rdzv.node.launcher import survivors
+    from rdzv.node.launcher import worker_links
 
-    return socket_patches(survivors)
+    return [
+        (worker_links, "Link", SimLink),
+        (worker_links, "socket", SimpleNamespace(socketpair=_socketpair)),
+        (worker_links, "os", SimpleNamespace(fstat=lambda number: SimpleNamespace(st_ino=number))),
+    ]

@@ -124,7 +124,6 @@ def patches(wide: Wide) -> list[tuple[Any, str, Any]]:
     from rendezvousd.rpc import convert
 
     return [
-        *inprocess.socket_patches(rescues),
         (rescues, "run_blocking", run_blocking),
         (rescues, "Folder", lambda _: SimpleNamespace(drop=lambda: None)),
         *([(convert, "Rescue", lambda **_: Rescue())] if wide.old_daemon else []),

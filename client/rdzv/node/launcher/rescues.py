@@ -5,8 +5,6 @@ rdzv.node.agent.rescue has the decisions, and rdzv.rescue.link the other end.
 
 from __future__ import annotations
 
-import os
-import socket
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -16,8 +14,7 @@ from typing import TYPE_CHECKING
 from rdzv.bare.hooks import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
-from rdzv.node.launcher.survivors import PLACE
-from rdzv.node.processes.link import Link
+from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.folder import Folder
 
 if TYPE_CHECKING:
@@ -31,34 +28,26 @@ class Rescues:
 
     def __init__(self, on_fact: Callable[[facts.Fact], None], warn: Callable[[str], None]) -> None:
         self._on_fact, self._warn = on_fact, warn
-        self._links: dict[int, Link] = {}  # by local rank
-        self._theirs: list[socket.socket] = []
+        self._links = WorkerLinks(RESCUE_SOCKET)
         self._trainings: set[str] = set()  # of all rounds
 
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
-        """As `Survivors.connect`. `after`: how many descriptors come first; a worker of the self-test has both."""
-        ours, theirs = socket.socketpair()
-        self._theirs.append(theirs)
-        env[RESCUE_SOCKET] = f"{PLACE + after}:{os.fstat(theirs.fileno()).st_ino}"
+        """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
         self.ended(local_rank)
-        self._links[local_rank] = Link(ours, partial(self._received, round_uid, local_rank), lambda: None)
-        return (theirs.fileno(),)
+        return self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
 
     def connected(self) -> None:
-        """Close the workers' ends, after the start or its failure."""
-        while self._theirs:
-            self._theirs.pop().close()
+        self._links.connected()
 
     def ended(self, local_rank: int) -> None:
         """Apply the last messages of a worker. They must come before the fact of its end."""
-        if (link := self._links.pop(local_rank, None)) is not None:
-            link.finish()
+        self._links.finish(local_rank)
 
     def send(self, order: orders.AskHolders | orders.WriteRescue) -> None:
         asks = isinstance(order, orders.AskHolders)
         ranks = order.local_ranks if isinstance(order, orders.AskHolders) else {order.local_rank}
-        for local_rank in sorted(self._links.keys() & ranks):
-            self._links[local_rank].post({"do": "hold" if asks else "write"})
+        for local_rank in sorted(ranks):
+            self._links.post(local_rank, {"do": "hold" if asks else "write"})
 
     async def drop(self, order: orders.DropRescue) -> None:
         """Put back what the rescue has replaced. Each node tries this, and one succeeds."""
@@ -83,9 +72,7 @@ class Rescues:
                 self._warn(f"cannot remove the job's rescues: {messages.problem(error)}")
 
     def close(self) -> None:
-        self.connected()
-        while self._links:
-            self._links.popitem()[1].close()
+        self._links.close()
 
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
         if (word := body["is"]) == "uses":

@@ -5,28 +5,25 @@ rdzv.node.agent.survivors has the decisions, and rdzv.inprocess.launcher_link th
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from rdzv.bare.wire import to_text
 from rdzv.inprocess.launcher_link import VARIABLE
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.model import LoopPhase
-from rdzv.node.processes.link import Link
+from rdzv.node.launcher.worker_links import WorkerLinks
 from rendezvousd.common.backports import assert_never
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
 
-PLACE = 3  # the descriptor of the socket in a worker
-
 
 @dataclass(slots=True)
 class _Worker:
-    link: Link
     env: Mapping[str, str]
     round_uid: str
 
@@ -37,25 +34,22 @@ class Survivors:
     def __init__(self, on_fact: Callable[[facts.Fact], None]) -> None:
         self._on_fact = on_fact
         self._workers: dict[int, _Worker] = {}
-        self._theirs: list[socket.socket] = []
+        self._links = WorkerLinks(VARIABLE, self._gone)
 
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str]) -> tuple[int, ...]:
-        """Make a socket for a new worker. Add its variable to `env`, and return the descriptor to pass, which stays
-        open until `connected`. Raises OSError."""
-        ours, theirs = socket.socketpair()
-        self._theirs.append(theirs)
-        env[VARIABLE] = f"{PLACE}:{os.fstat(theirs.fileno()).st_ino}"
-        self._add(ours, round_uid, local_rank, env)
-        return (theirs.fileno(),)
+        """See `WorkerLinks.connect`."""
+        worker = _Worker(env, round_uid)
+        descriptors = self._links.connect(local_rank, env, partial(self._received, local_rank, worker))
+        self._workers[local_rank] = worker
+        return descriptors
 
     def adopt(self, sock: socket.socket, env: Mapping[str, str]) -> None:
         """Make the process at the other end the only worker."""
-        self._add(sock, "", 0, {**env, VARIABLE: ""})
+        worker = self._workers[0] = _Worker({**env, VARIABLE: ""}, "")
+        self._links.adopt(0, sock, partial(self._received, 0, worker))
 
     def connected(self) -> None:
-        """Close the workers' ends, after the start or its failure."""
-        while self._theirs:
-            self._theirs.pop().close()
+        self._links.connected()
 
     def execute(self, order: orders.SurvivorOrder) -> None:
         """Send the messages of an order."""
@@ -73,8 +67,8 @@ class Survivors:
 
     def dismiss(self, why: str = "") -> None:
         """Notify all workers that no round follows."""
-        for worker in self._workers.values():
-            worker.link.post({"do": "end", "text": why})
+        for local_rank in self._workers:
+            self._links.post(local_rank, {"do": "end", "text": why})
 
     def begin_round(self, round_uid: str, environments: Mapping[int, Mapping[str, str]]) -> None:
         """Let these workers go on in the next round, each with its new environment."""
@@ -85,7 +79,7 @@ class Survivors:
             new = {to_text(name): to_text(value) for name, value in env.items() if worker.env.get(name) != value}
             old = [to_text(name) for name in worker.env if name not in env]
             worker.env, worker.round_uid = env, round_uid
-            worker.link.post({"do": "form", "round": round_uid, "set": new, "unset": old})
+            self._links.post(local_rank, {"do": "form", "round": round_uid, "set": new, "unset": old})
         for local_rank in begun:
             self._on_fact(facts.LoopChanged(round_uid=round_uid, local_rank=local_rank, phase=LoopPhase.IN))
 
@@ -93,30 +87,26 @@ class Survivors:
         """Forget a worker of this round that has ended. Its socket can still be open in a process that it started."""
         worker = self._workers.get(local_rank)
         if worker is not None and worker.round_uid == round_uid:
-            worker.link.close()
-            self._gone(local_rank, worker)
+            self._links.drop((local_rank,))
+            self._gone(local_rank)
 
     def give_up(self, local_ranks: Collection[int]) -> None:
         """Close the sockets to these workers. No fact about them follows."""
-        for local_rank in sorted(self._workers.keys() & set(local_ranks)):
-            self._workers.pop(local_rank).link.close()
+        self._links.drop(local_ranks)
+        for local_rank in self._workers.keys() & set(local_ranks):
+            del self._workers[local_rank]
 
     def keep_only(self, local_ranks: Collection[int]) -> None:
         """Give up all other workers."""
         self.give_up(self._workers.keys() - set(local_ranks))
 
     def close(self) -> None:
-        self.connected()
-        self.keep_only(())
-
-    def _add(self, sock: socket.socket, round_uid: str, local_rank: int, env: Mapping[str, str]) -> None:
-        link = Link(sock, lambda body: self._received(local_rank, worker, body), lambda: self._gone(local_rank, worker))
-        worker = self._workers[local_rank] = _Worker(link, env, round_uid)
+        self._links.close()
+        self._workers.clear()
 
     def _post(self, word: str, local_ranks: frozenset[int]) -> None:
         for local_rank in sorted(local_ranks & self._workers.keys()):
-            worker = self._workers[local_rank]
-            worker.link.post({"do": word, "round": worker.round_uid})
+            self._links.post(local_rank, {"do": word, "round": self._workers[local_rank].round_uid})
 
     def _received(self, local_rank: int, worker: _Worker, body: Body) -> None:
         uid, phase = worker.round_uid, LoopPhase(body["is"])
@@ -128,7 +118,6 @@ class Survivors:
             facts.LoopChanged(round_uid=uid, local_rank=local_rank, phase=phase, text=text, holds_state=holds)
         )
 
-    def _gone(self, local_rank: int, worker: _Worker) -> None:
-        if self._workers.get(local_rank) is worker:
-            del self._workers[local_rank]
-            self._on_fact(facts.LinkClosed(local_rank=local_rank))
+    def _gone(self, local_rank: int) -> None:
+        del self._workers[local_rank]
+        self._on_fact(facts.LinkClosed(local_rank=local_rank))
