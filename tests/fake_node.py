@@ -85,6 +85,8 @@ class FakeNode:
     failed_at: dict[int, float] = field(default_factory=dict)  # by rank: failures that were not reported yet
     entry: str = ""
     command: Command | None = None
+    release: str = ""
+    rescue_wire: int = 0
     reached: Map[str, bool] | None = None
     work: Work | None = None
     health: Health | None = None
@@ -295,6 +297,8 @@ class FakeNode:
             exclusive=self.exclusive and bool(self.submission),
             entry=self.entry,
             command=self.command,
+            release=self.release,
+            rescue_wire=self.rescue_wire,
             reached=self.reached,
             health=self.health,
             work=self.work,

@@ -75,13 +75,17 @@ class InvariantChecker(ReportRecords):
         return after.round.broken_at is not None
 
     def _refused(self, before: Job, event: Event, after: Job) -> None:
-        """Check that a node is refused only for different options or a limit."""
+        """Check that a node is refused only for different options, another release or a limit."""
+        if isinstance(event, NodeReported) and event.report.worker_group is not None:  # it may displace new nodes
+            odd = (it for it in before.nodes.values() if it.rescue_wire != event.report.rescue_wire)
+            self.barred.update(it.uid for it in odd if it.uid in after.gone and it.worker_group is None)
         if not isinstance(event, NodeReported) or event.uid in before.nodes or event.uid in self.barred:
             return
         if event.uid in after.gone:
             assert (
                 event.report.job_spec != before.spec
                 or event.report.leaving
+                or any(it.rescue_wire != event.report.rescue_wire for it in before.nodes.values())
                 or "the limit" in after.gone[event.uid].reason
             )
             self.barred.add(event.uid)

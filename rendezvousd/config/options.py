@@ -31,6 +31,7 @@ WORKER_VARIABLES = frozenset(
         "ROUND",
         "ROUND_UID",
         "STORE_GENERATION",
+        "OLDEST_NODE",
         "PAGE",
         "CHANNEL",
         "INHERITED",

@@ -162,6 +162,8 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     exclusive: bool = False  # the user set the submission, or did not set the run id: see admit.kept_apart
     entry: str = ""  # digest of the script and its arguments; empty: unknown
     command: Command | None = None  # None: unknown
+    release: str = ""  # empty: unknown
+    rescue_wire: int = 0  # see Spec in rendezvous.proto
     host: str = ""  # the address that it connects from; empty: unknown
     resumed: bool = False  # a daemon served it before
     uptime_s: float = 0.0  # how long its launcher has been running
@@ -246,6 +248,8 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     entry: str = ""
     command: Command | None = None
     host: str = ""
+    release: str = ""  # as in NodeReport; not stored
+    rescue_wire: int = 0  # the same
     hosts_daemon: bool = False  # not stored either: such a daemon stores nothing
     inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
@@ -392,6 +396,7 @@ class Round(Struct, frozen=True, kw_only=True):
     # The group rank, plus 1, of the node that hosts this daemon; 0: none. Not stored, because such a daemon stores
     # nothing.
     host_seat: int = 0
+    oldest_node: str = ""  # see Assigned in rendezvous.proto. Not stored: workers read it only at their start
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
     outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
 

@@ -90,6 +90,8 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         exclusive=bool(submission) and state.submission_exclusive,
         entry=specs.entry,
         command=specs.command,
+        release=specs.release,
+        rescue_wire=specs.rescue_wire,
         host=host,
         resumed=state.resumed,
         uptime_s=state.uptime_ms / 1000,
@@ -203,6 +205,7 @@ def _check_assignment(assigned: pb.Assigned, limits: Limits) -> None:
     check_name("worker_group.assignment.master_offer_id", assigned.master_offer_id, UID_BYTES)
     check_name("worker_group.assignment.store_generation", assigned.store_generation, UID_BYTES)
     check_name("worker_group.assignment.notice", assigned.notice, NOTICE_BYTES)
+    check_name("worker_group.assignment.oldest_node", assigned.oldest_node, NOTICE_BYTES)
     check_number("worker_group.assignment.host_seat", assigned.host_seat, COUNT_MAX)
 
 

@@ -96,6 +96,7 @@ def _round_pb(round_: model.Round, max_restarts: int, generation: str) -> pb.Ass
         store_generation=generation,
         notice=round_.notice,
         host_seat=round_.host_seat,
+        oldest_node=round_.oldest_node,
     )
 
 

@@ -9,6 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from rendezvousd.common.model import OnDaemonLoss
+from rendezvousd.common.releases import release_of
+from rendezvousd.common.text import one_line
 from rendezvousd.common.values import HEARTBEAT_MIN_S, LEASE_INTERVALS_MIN
 from rendezvousd.core import model
 from rendezvousd.core.command import Command
@@ -16,7 +18,7 @@ from rendezvousd.core.errors import BadRequest
 from rendezvousd.core.lease_math import LEASE_MAX_S, timing_with_worker_lease, worker_lease_min_s
 from rendezvousd.core.settings import Limits, Timing
 from rendezvousd.rpc.bounds import COUNT_MAX, DURATION_MAX_S, SLOTS_MAX, check_name, check_number, choice
-from rendezvousd.rpc.version_skew import check_options
+from rendezvousd.rpc.version_skew import VERSION_MAX, check_options
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSSES, GROWS
 
@@ -24,7 +26,18 @@ DIGEST_BYTES = 64
 ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
 COMMAND_MAX = 512  # characters of each field of a command
 # Fields of a Spec that differ between the nodes of a job, or have no bounded size.
-_OF_NODE: Final = ("slots", "role", "node_rank", "topology", "entry_digest", "host", "version", "options", "command")
+_OF_NODE: Final = (
+    "slots",
+    "role",
+    "node_rank",
+    "topology",
+    "entry_digest",
+    "host",
+    "version",
+    "options",
+    "command",
+    "rescue_wire",
+)
 
 
 class Specs(Struct, frozen=True):
@@ -36,6 +49,8 @@ class Specs(Struct, frozen=True):
     host: str = ""  # the host's own name; empty: unknown
     unfit: str = ""  # why no job with these options may begin on this daemon
     command: Command | None = None
+    release: str = ""
+    rescue_wire: int = 0
 
 
 def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float = 0.0) -> Specs:
@@ -51,6 +66,7 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
     check_number("spec.max_restarts", spec.max_restarts, COUNT_MAX)
     check_number("spec.node_rank", spec.node_rank, COUNT_MAX)
+    check_number("spec.rescue_wire", spec.rescue_wire, COUNT_MAX)
     if len(spec.entry_digest) > DIGEST_BYTES:
         raise BadRequest(f"spec.entry_digest has {len(spec.entry_digest)} bytes, more than {DIGEST_BYTES}")
     if not 1 <= spec.slots <= SLOTS_MAX:
@@ -71,7 +87,8 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
         topology=spec.topology,
         stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
     )
-    return Specs(job, node, spec.entry_digest[:ENTRY_BYTES].hex(), spec.host, unfit, _command(spec))
+    entry, release = spec.entry_digest[:ENTRY_BYTES].hex(), one_line(release_of(spec.version[:VERSION_MAX]))
+    return Specs(job, node, entry, spec.host, unfit, _command(spec), release, spec.rescue_wire)
 
 
 def _command(spec: pb.Spec) -> Command | None:

@@ -1220,6 +1220,7 @@ class Spec(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     OPTIONS_FIELD_NUMBER: builtins.int
     COMMAND_FIELD_NUMBER: builtins.int
+    RESCUE_WIRE_FIELD_NUMBER: builtins.int
     MAY_HOST_FIELD_NUMBER: builtins.int
     NODE_MULTIPLE_FIELD_NUMBER: builtins.int
     SEGMENT_SIZE_FIELD_NUMBER: builtins.int
@@ -1249,6 +1250,10 @@ class Spec(google.protobuf.message.Message):
     """the host's own name, by which operators cordon it; may differ"""
     version: builtins.str
     """of rendezvousd on this node; may differ"""
+    rescue_wire: builtins.int
+    """The version of the messages between its workers under --rescue. 0: it has no --rescue, or a release before 0.5.
+    Nodes with different values above 0 cannot share a job, nor can one of them with a node whose `version` is before 0.5.
+    """
     may_host: builtins.bool
     """its launcher can start the next daemon, if the daemon moves; may differ"""
     node_multiple: builtins.int
@@ -1288,12 +1293,13 @@ class Spec(google.protobuf.message.Message):
         version: builtins.str = ...,
         options: collections.abc.Iterable[builtins.str] | None = ...,
         command: global___Command | None = ...,
+        rescue_wire: builtins.int = ...,
         may_host: builtins.bool = ...,
         node_multiple: builtins.int = ...,
         segment_size: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "node_rank", b"node_rank", "timeouts", b"timeouts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_node_rank", b"_node_rank", "command", b"command", "entry_digest", b"entry_digest", "grow", b"grow", "host", b"host", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "may_host", b"may_host", "min_nodes", b"min_nodes", "node_multiple", b"node_multiple", "node_rank", b"node_rank", "on_daemon_loss", b"on_daemon_loss", "options", b"options", "rescue_wire", b"rescue_wire", "role", b"role", "segment_size", b"segment_size", "slots", b"slots", "stop_grace_ms", b"stop_grace_ms", "timeouts", b"timeouts", "topology", b"topology", "version", b"version"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_node_rank", b"_node_rank"]) -> typing.Literal["node_rank"] | None: ...
 
 global___Spec = Spec
@@ -1921,6 +1927,7 @@ class Assigned(google.protobuf.message.Message):
     STORE_GENERATION_FIELD_NUMBER: builtins.int
     NOTICE_FIELD_NUMBER: builtins.int
     HOST_SEAT_FIELD_NUMBER: builtins.int
+    OLDEST_NODE_FIELD_NUMBER: builtins.int
     round: builtins.int
     round_uid: builtins.str
     group_rank: builtins.int
@@ -1952,6 +1959,10 @@ class Assigned(google.protobuf.message.Message):
     """The group rank of the node whose launcher hosts the daemon, plus 1. 0: that node is not in this round, or the daemon
     is a standing one. If the host is lost, the next daemon learns from the other nodes which seat was its own.
     """
+    oldest_node: builtins.str
+    """"RELEASE NAME" of a node with the oldest release in this round, for the workers of newer ones. Empty: unknown. A node
+    need not return it.
+    """
     def __init__(
         self,
         *,
@@ -1972,8 +1983,9 @@ class Assigned(google.protobuf.message.Message):
         store_generation: builtins.str = ...,
         notice: builtins.str = ...,
         host_seat: builtins.int = ...,
+        oldest_node: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["first_rank", b"first_rank", "group_rank", b"group_rank", "group_size", b"group_size", "host_seat", b"host_seat", "master_addr", b"master_addr", "master_offer_id", b"master_offer_id", "master_port", b"master_port", "max_restarts", b"max_restarts", "notice", b"notice", "oldest_node", b"oldest_node", "restart_count", b"restart_count", "role_first_rank", b"role_first_rank", "role_world_size", b"role_world_size", "round", b"round", "round_uid", b"round_uid", "slots", b"slots", "store_generation", b"store_generation", "world_size", b"world_size"]) -> None: ...
 
 global___Assigned = Assigned
 

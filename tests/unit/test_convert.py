@@ -82,6 +82,7 @@ def assigned_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
         admitted=False,
         notice=message.notice,
         host_seat=message.host_seat,
+        oldest_node=message.oldest_node,
     )
     desired = Assigned(round=round_, seat=seat)
     return replies.status_pb(desired, message.max_restarts, message.store_generation).assigned
@@ -95,14 +96,14 @@ def read_by_the_daemon(message: pb.Assigned) -> pb.Assigned:
 
 # what converts a message to our value and back, and the fields that are left out on purpose
 CONVERSIONS: dict[str, tuple[type[Message], Callable[[Any], Message], set[str]]] = {
-    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice"}),
+    "launcher: assignment": (pb.Assigned, through_the_launcher, {"notice", "oldest_node"}),
     "launcher: watermark": (pb.JobWatermark, watermark_through_the_launcher, set()),
     "launcher: failure": (pb.Failure, lambda f: node._failure_pb(node._failure(f, NOW), f.age_ms), set()),
     "daemon: assignment": (pb.Assigned, assigned_by_the_daemon, set()),
     "daemon: reported assignment": (
         pb.Assigned,
         read_by_the_daemon,  # the worker group has the round; the job has the others
-        {"round", "round_uid", "max_restarts", "store_generation", "notice"},
+        {"round", "round_uid", "max_restarts", "store_generation", "notice", "oldest_node"},
     ),
     "daemon: watermark": (
         pb.JobWatermark,

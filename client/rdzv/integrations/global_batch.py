@@ -18,7 +18,10 @@ class WorldSizeError(RuntimeError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Batch:
-    """How a trainer makes up the samples of one optimizer step. Checkpoints have these fields."""
+    """How a trainer makes up the samples of one optimizer step. Checkpoints have these fields.
+
+    Rank 0 pickles it to workers that may have release 0.4, so keep its module, its name and the order of its fields.
+    """
 
     workers: int  # that train different samples
     per_worker: int  # samples of a micro-batch, as the script has set them; 0: unknown

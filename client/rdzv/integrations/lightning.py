@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 from rdzv.integrations import lightning_loader
 from rdzv.integrations.lightning_batch import Keeper
 from rdzv.integrations.lightning_loop import Loop
+from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.reporting import progress
 from rdzv.stopping import leave, should_stop
@@ -35,6 +36,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
     def __init__(self, checkpoint: str | None = None) -> None:
         """`checkpoint`: where the state is saved when this node or another one is drained. All nodes must see this
         path. None: the workers do not save their state then, and are stopped at once."""
+        check_peers()
         self.checkpoint = checkpoint
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self._phase = CurrentPhase()

@@ -18,6 +18,7 @@ from typing import Any
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
+from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.integrations.transformers_batch import RECORD, RECORD_VERSION, Keeper, keeping
 from rdzv.page import mine, sigterm
@@ -34,6 +35,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     """Reports steps, evaluations and checkpoints, saves and stops in a drain, and keeps the global batch."""
 
     def __init__(self) -> None:
+        check_peers()
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
         self._phase = CurrentPhase()
         self._has_steps = False  # a training runs, and has made a step

@@ -21,6 +21,7 @@ import transformers
 from rdzv import worker
 from rdzv.checkpoints import files
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
+from rdzv.integrations.peers import received_batch
 from rdzv.integrations.world_size import keep
 from rdzv.reporting import note_world_sizes
 
@@ -154,7 +155,7 @@ def _from_rank_0(args: Any, batch: Batch | None) -> Batch | None:
     parcel = [batch]
     if args.world_size > 1 and dist.is_initialized():
         dist.broadcast_object_list(parcel, src=0)
-    return parcel[0]
+    return received_batch(parcel[0])
 
 
 def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:

@@ -21,7 +21,7 @@ from rendezvousd.core.model import (
     OfferState,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import hangs, health, work, worker_lease
+from rendezvousd.core.rules import hangs, health, releases, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
@@ -47,12 +47,9 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     if yields_to(job, report, now):
         job = yield_to(job, report, now)
     job = merge_watermark(job, report, now)
-    node: Node | None
-    if (node := job.nodes.get(report.uid)) is None:
-        job, node = admit(job, report, limits, now)
-        if node is None:
-            return job
-        node = inherit(job, node, now)
+    job, node = _admitted(job, report, limits, now)
+    if node is None:
+        return job
     if job.command is None and report.command is not None:
         job = replace(job, command=report.command)
     reported = replace(node, worker_group=report.worker_group, offer=report.offer, health=report.health)
@@ -67,6 +64,8 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         submission=report.submission,
         entry=report.entry,
         command=report.command,
+        release=report.release,
+        rescue_wire=report.rescue_wire,
         reached=report.reached,
         health=report.health,
         work=report.work,
@@ -86,6 +85,17 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     if report.leaving is not None or node.leaving is not None:
         return leave(job, report.uid, Departure(by=node.name, reason=report.leaving or ""), limits, now)
     return job
+
+
+def _admitted(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:
+    """Return the job and the reporting node, which may be new. None: it is refused."""
+    refusals = releases.refusals(job, report)
+    for uid, refusal in refusals.items():
+        job = leave(job, uid, refusal, limits, now) if uid in job.nodes else block(job, uid, refusal, limits)
+    if report.uid in job.nodes or report.uid in refusals:
+        return job, job.nodes.get(report.uid)
+    job, node = admit(job, report, limits, now)
+    return job, None if node is None else inherit(job, node, now)
 
 
 def _is_still_busy(job: Job, report: NodeReport) -> bool:

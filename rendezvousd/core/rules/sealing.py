@@ -14,7 +14,7 @@ from rendezvousd.core.counts import recompute
 from rendezvousd.core.differences import continuation, differences
 from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
-from rendezvousd.core.rules import health
+from rendezvousd.core.rules import health, releases
 
 
 def ready(job: Job) -> int:
@@ -107,6 +107,7 @@ def _seal(job: Job, now: float) -> Job:
         admitted=last is not None and any(n.uid not in last.index for n in newcomers),
         notice="\n".join(filter(None, notices)),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
+        oldest_node=releases.oldest(ordered),
     )
     watermark = replace(job.watermark, round=number, round_uid=round_.uid, group_size=len(seats))
     cause = last.cause if last is not None else None

@@ -57,6 +57,7 @@ class Assignment(Struct, frozen=True, kw_only=True):
     store_generation: str = ""
     notice: str = ""  # warnings about the nodes of this round, one per line
     host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
+    oldest_node: str = ""  # "RELEASE NAME"; empty: unknown
 
     @property
     def store_served(self) -> bool:

@@ -9,6 +9,7 @@ from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
     HangSuspected,
+    LeaveRequested,
     MasterReached,
     MasterUnreachable,
     RescueNews,
@@ -31,7 +32,8 @@ from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, PRELOAD, SPAWN, WorkerGroupPhase
-from rendezvousd.common.text import cut
+from rendezvousd.common.releases import MIXED_RELEASES
+from rendezvousd.common.text import cut, headline
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
 AT_ONCE_S = 1.0  # workers that fail sooner are still importing modules
@@ -73,16 +75,24 @@ def apply(agent: Agent, worker_group: WorkerGroup, fact: RoundFact, now: float) 
         case SpawnFailed():
             return replace(agent, worker_group=_spawn_failed(worker_group, fact, now)), []
         case WorkerEnded():
-            orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
-            agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
-            agent = rescue.forget(agent, fact.local_rank)
-            return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
+            return _after_worker(rescue.forget(agent, fact.local_rank), worker_group, fact)
         case RescueNews():
             return rescue.apply(agent, fact, now)
         case WorkersGone() | WorkersStopped():
             return _no_worker_left(agent, worker_group, fact, now)
         case _:
             return replace(agent, worker_group=_of_live_workers(agent, worker_group, fact, now)), []
+
+
+def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) -> Step:
+    if fact.exit_code and (reason := headline(fact.text).partition(f"{MIXED_RELEASES}: ")[2]):
+        # The node leaves and reports no failure, so the job can go on without it.
+        leaving = agent.leaving or LeaveRequested(signal=0, reason=reason, refused=True)
+        worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank})
+        return replace(agent, worker_group=worker_group, leaving=leaving), []
+    orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
+    agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
+    return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
 
 
 def _of_live_workers(

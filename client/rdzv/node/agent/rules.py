@@ -302,7 +302,7 @@ def _exit(agent: Agent, now: float) -> Exit | None:
         return Exit(code=USAGE, text=agent.refused)
     if agent.leaving is not None:
         code = 128 + agent.leaving.signal if agent.leaving.signal else DRAINED if agent.leaving.drained else RUN_AGAIN
-        code = 0 if agent.leaving.succeeded else code
+        code = 0 if agent.leaving.succeeded else USAGE if agent.leaving.refused else code
         return Exit(code=code, text=messages.left(agent.leaving), flush_s=LAST_REPORT_S)
     if trouble is not None and agent.offer is None and now >= trouble.since + STORE_GIVE_UP_S:
         return Exit(code=RUN_AGAIN, text=messages.store_given_up(trouble.text, STORE_GIVE_UP_S), flush_s=LAST_REPORT_S)

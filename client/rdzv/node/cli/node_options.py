@@ -56,6 +56,7 @@ class NodeOptions:
     drain_signals: tuple[str, ...] = ()
     hang_limits: Limits = field(default_factory=Limits)  # how long workers may make no progress
     health_command: str = ""  # the site's own check, for `sh -c`; empty: none
+    rescue: bool = False  # a survivor of a broken round saves the last finished step
 
     # `complete` sets these.
     run_id_given: bool = False  # otherwise the scheduler's job id, or a random id if standalone

@@ -65,7 +65,6 @@ class Options(NodeOptions):
     duplicate_stderr_filters: tuple[str, ...] = ()
     start_method: Literal["zygote", "exec"] = "zygote"
     reports_steps: bool = False  # of torch's optimizers, as progress
-    rescue: bool = False  # a survivor of a broken round saves the last finished step
     learns_imports: bool = True  # the zygote preloads the installed packages that the script imports
     learn_packages: tuple[str, ...] = ()  # besides the tested ones
     preload: tuple[str, ...] = ()  # imported by the zygote besides torch ...

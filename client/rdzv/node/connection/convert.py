@@ -32,21 +32,26 @@ from rdzv.node.agent.model import (
 )
 from rdzv.node.cli.node_options import NodeOptions
 from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, RescuePlan, WaitReason
+from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 
 STARTUP_BYTES = 4096
 
 
-def _shared(value: type[Struct], message: type[Message], *, without: str = "") -> Callable[[Any], dict[str, Any]]:
+def _shared(
+    value: type[Struct], message: type[Message], *, without: tuple[str, ...] = ()
+) -> Callable[[Any], dict[str, Any]]:
     """Return a function that reads the fields that both types have, from an object of either type."""
-    names = [name for name in value.__struct_fields__ if name in message.DESCRIPTOR.fields_by_name and name != without]
+    names = [
+        name for name in value.__struct_fields__ if name in message.DESCRIPTOR.fields_by_name and name not in without
+    ]
     read = attrgetter(*names)
     return lambda source: dict(zip(names, read(source), strict=True))
 
 
 _assignment_fields = _shared(Assignment, pb.Assigned)
-_returned_fields = _shared(Assignment, pb.Assigned, without="notice")  # the daemon does not need its own notice
+_returned_fields = _shared(Assignment, pb.Assigned, without=("notice", "oldest_node"))  # no daemon needs these
 _watermark_fields = _shared(JobWatermark, pb.JobWatermark)
 _failure_fields = _shared(Failure, pb.Failure)
 
@@ -83,6 +88,7 @@ def identity(options: NodeOptions, node_uid: str) -> Identity:
         entry_digest=options.entry_digest,
         host=os.uname().nodename,
         version=rdzv.__version__,
+        rescue_wire=RESCUE_WIRE if options.rescue else 0,
         options=_needs_daemon(options),
         command=None if options.command is None else pb.Command(**asdict(options.command)),
     )
@@ -111,6 +117,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--hang-timeout": options.hang_limits.exist,
         "--health-command": bool(options.health_command),
         "--node-multiple": options.node_multiple > 1,
+        "--rescue": options.rescue,
         "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",

@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import Any
 
 import grpc
+from msgspec import structs
 
 from rdzv.net import channels, credentials
 from rdzv.net.address import local_address
@@ -28,16 +29,17 @@ from rdzv.net.endpoints import Endpoint
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.agent.lease import SentHeartbeats
-from rdzv.node.agent.model import DesiredState, Failure, NodeReport, Startup
+from rdzv.node.agent.model import Assignment, DesiredState, Failure, NodeReport, Startup
 from rdzv.node.connection import convert
 from rdzv.node.connection.convert import Identity
 from rdzv.node.connection.leader_watch import LeaderWatch
-from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon
+from rdzv.node.connection.split_brain import LeaderIdentity, foreign_daemon, get_daemon
 from rdzv.node.connection.tls_check import find_tls_problem
 from rendezvousd.common import aio
 from rendezvousd.common.calls import JOIN, connection_error
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress, Tally
+from rendezvousd.common.releases import release_of
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb, tally_pb
 
@@ -390,6 +392,15 @@ class Session:
             raise _Left(message.removed.reason)
         if self._own_run_id:
             message.run_id = self._own_run_id
+
+    async def with_oldest_node(self, seat: Assignment) -> Assignment:
+        """Return the seat with an `oldest_node`, as far as it can be known. A daemon before 0.5 names none, but if a
+        node of the round hosts it, that node has its release."""
+        if seat.oldest_node or seat.host_seat in (0, seat.group_rank + 1) or self._leader.endpoint is None:
+            return seat
+        if (view := await get_daemon(self._leader.endpoint)) is None or not view.hosted_by:
+            return seat
+        return structs.replace(seat, oldest_node=f"{release_of(view.version)} {view.hosted_by}")
 
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):

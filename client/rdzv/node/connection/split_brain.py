@@ -32,16 +32,16 @@ class LeaderIdentity:
     def __init__(self) -> None:
         self.daemon_id = ""
         self._answered_at = 0.0
-        self._endpoint: Endpoint | None = None
+        self.endpoint: Endpoint | None = None
 
     def check(self, endpoint: Endpoint, daemon_id: str, up_s: float, now: float) -> str:
         """Return why this node must not use the daemon; empty: it may. `up_s`: how long the daemon has been leading."""
         if self.daemon_id and daemon_id != self.daemon_id and up_s > now - self._answered_at + SLACK_S:
             return (
-                f"it does not know the daemon at {self._endpoint}, which served this node while this one was up; "
+                f"it does not know the daemon at {self.endpoint}, which served this node while this one was up; "
                 + REMEDY
             )
-        self.daemon_id, self._answered_at, self._endpoint = daemon_id, now, endpoint
+        self.daemon_id, self._answered_at, self.endpoint = daemon_id, now, endpoint
         return ""
 
 
@@ -55,14 +55,15 @@ async def foreign_daemon(endpoints: Sequence[Endpoint], daemon_id: str) -> str:
         return ""
     if len(listed) == 1:
         return ""
-    views = await asyncio.gather(*map(_get_daemon, listed))
+    views = await asyncio.gather(*map(get_daemon, listed))
     for endpoint, view in zip(listed, views, strict=True):
         if view is not None and view.leads and view.daemon_id not in ("", daemon_id):
             return f"the daemon at {endpoint} does not know the one that serves this node; {REMEDY}"
     return ""
 
 
-async def _get_daemon(endpoint: Endpoint) -> pb.DaemonView | None:
+async def get_daemon(endpoint: Endpoint) -> pb.DaemonView | None:
+    """Return the daemon's description of itself. None: it has not replied."""
     try:
         async with credentials.aio_channel(grpc_target(endpoint), OPTIONS) as channel:
             call = channel.unary_unary(GET_DAEMON, serialize, pb.DaemonView.FromString)

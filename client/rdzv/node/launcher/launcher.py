@@ -509,7 +509,7 @@ class Launcher(NodeDriver):
             try:
                 desired_state = self._agent.desired_state
                 commands = await self._workers.commands(
-                    order,
+                    replace(order, assignment=await self._session.with_oldest_node(seat)),
                     run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
                     endpoint=format_place(self._options.arbiter or self._endpoints),
                     job_uid=self._agent.watermark.job_uid,

@@ -15,6 +15,7 @@ from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_recent, workers_python
 from rdzv.page.layout import PATH
+from rdzv.worker import OLDEST_NODE
 
 if TYPE_CHECKING:
     from rdzv.node.agent.model import Assignment
@@ -65,6 +66,7 @@ def worker_environment(
         "RENDEZVOUSD_ROUND": str(assignment.round),
         "RENDEZVOUSD_ROUND_UID": assignment.round_uid,
         "RENDEZVOUSD_STORE_GENERATION": assignment.store_generation,
+        OLDEST_NODE: assignment.oldest_node,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
     }
     return marked(found)
@@ -102,6 +104,7 @@ VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
     *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
+    OLDEST_NODE,
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0

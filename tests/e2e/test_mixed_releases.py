@@ -1,0 +1,136 @@
+"""Nodes of two releases share a job, or the odd one is refused with a line that names both (Admit)."""
+
+import re
+import subprocess
+import sys
+
+import pytest
+
+import rendezvousd
+from rendezvousd.common.exit_codes import USAGE
+from tests.e2e.harness import STAND_IN, WORKERS
+from tests.e2e.test_upgrade import DAEMON, LAUNCHER, serve
+from tests.ports import free_port
+from tests.releases import COMMITS, check_out
+from tests.slow import slow
+
+TODAY = rendezvousd.__version__
+NAMES = {"0.1": "0.1", "0.2": "0.2", "0.3": "0.3.0", "0.4": "0.4.0"}  # in a refusal
+CURE = "they cannot share a job: stop all its nodes, and start them with the same release"
+TRAINERS = ("trainer", "lightning")
+
+
+@pytest.fixture
+def old(version, tmp_path):
+    """The environment for the programs of the release."""
+    if sys.version_info < (3, 11):
+        pytest.skip("the releases need Python 3.11")
+    try:
+        return check_out(version, tmp_path / "release") | {"RELEASE": version}
+    except subprocess.CalledProcessError:
+        pytest.skip("this checkout does not have the release")
+
+
+def launch(jobs, name, endpoint, *words, env=None, nnodes="2"):
+    options = (f"--rdzv-endpoint={endpoint}", "--rdzv-id=job", f"--nnodes={nnodes}")
+    env = {**(env or {}), "OMP_NUM_THREADS": "1"}
+    named = f"--rdzv-conf=node_name={name}" if env.get("RELEASE") == "0.1" else f"--node-name={name}"
+    return jobs.start(name, *LAUNCHER, *options, named, *words, env=env)
+
+
+def script(jobs, kind):
+    return str(WORKERS / "of_any_release.py"), kind, str(jobs.directory / "out")
+
+
+def assert_same_training(nodes):
+    assert [it.ends() for it in nodes] == [0, 0]
+    first, second = (re.findall("trained 4 steps to .*", it.text()) for it in nodes)
+    assert first == second != []
+
+
+def assert_refused(node, release, other, other_release, why):
+    assert node.ends() == USAGE
+    line = f"this node has release {release}, and {other} has release {other_release}; with {why}, {CURE}"
+    assert node.printed(re.escape(line))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.4"])
+@pytest.mark.parametrize("kind", TRAINERS)
+@pytest.mark.parametrize("old_rank", [0, 1])
+def test_callbacks_train_with_those_of_a_compatible_release(jobs, old, kind, old_rank):
+    endpoint = serve(jobs, *DAEMON)
+    nodes = [
+        launch(jobs, name, endpoint, f"--node-rank={rank}", *script(jobs, kind), env=old if rank == old_rank else None)
+        for rank, name in enumerate("ab")
+    ]
+    assert_same_training(nodes)
+
+
+@pytest.mark.parametrize(
+    ("version", "kind"),
+    [
+        ("0.3", "trainer"),
+        slow("0.3", "lightning"),
+        *(slow(version, kind) for version in ("0.1", "0.2") for kind in TRAINERS),
+    ],
+)
+def test_a_node_whose_callback_meets_an_older_one_leaves_and_uses_no_restart(jobs, old, version, kind):
+    endpoint = serve(jobs, *DAEMON)
+    first = launch(jobs, "a", endpoint, *script(jobs, kind), env=old)
+    odd = launch(jobs, "b", endpoint, *script(jobs, kind))
+    assert_refused(odd, TODAY, "node a", NAMES[version], "RendezvousCallback")
+    assert_same_training([first, launch(jobs, "c", endpoint, *script(jobs, kind), env=old)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.2", "0.3"])
+@pytest.mark.parametrize("kind", TRAINERS)
+def test_the_callback_is_refused_also_if_the_older_node_hosts_the_daemon(jobs, old, version, kind):
+    endpoint = f"127.0.0.1:{free_port()}"
+    launch(jobs, "a", endpoint, "--host-daemon=always", *script(jobs, kind), env=old)
+    node = launch(jobs, "b", endpoint, "--host-daemon=never", *script(jobs, kind))
+    assert_refused(node, TODAY, "node a", NAMES[version], "RendezvousCallback")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.3"])
+def test_a_trainer_recognises_the_message_of_an_older_rank_0_without_the_daemon(jobs, old):
+    endpoint = serve(jobs, *DAEMON, env=old)
+    launch(jobs, "a", endpoint, "--node-rank=0", *script(jobs, "trainer"), env=old)
+    node = launch(jobs, "b", endpoint, "--node-rank=1", *script(jobs, "trainer"))
+    assert_refused(node, TODAY, "the node of rank 0", "0.3", "RendezvousCallback")
+
+
+@pytest.mark.parametrize(
+    ("version", "first"), [("0.4", "new"), slow("0.4", "old"), *(slow(it, "new") for it in ("0.1", "0.2", "0.3"))]
+)
+def test_with_rescue_the_node_of_another_release_is_refused_and_the_job_goes_on(jobs, old, version, first):
+    endpoint, rescue = serve(jobs, *DAEMON), ("--rescue", *STAND_IN)
+    sides = [(TODAY, None, rescue), (NAMES[version], old, rescue if version == "0.4" else STAND_IN)]
+    (release, env, words), (odd_release, odd_env, odd_words) = sides if first == "new" else sides[::-1]
+    launch(jobs, "a", endpoint, *words, env=env, nnodes="1")
+    world = jobs.world(1)
+    odd = launch(jobs, "b", endpoint, *odd_words, env=odd_env, nnodes="1")
+    assert_refused(odd, odd_release, "node a", release, "--rescue")
+    jobs.goes_on(world)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4"])
+def test_an_older_daemon_refuses_rescue(jobs, old):
+    node = launch(jobs, "a", serve(jobs, *DAEMON, env=old), "--rescue", *STAND_IN)
+    assert node.ends() == USAGE
+    node.prints(f"has version {TODAY} and uses --rescue, which rendezvousd 0.* does not know: upgrade the daemon first")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", list(COMMITS)[1:])
+@pytest.mark.parametrize("old_rank", [0, 1])
+def test_workers_of_two_releases_recover_in_process(jobs, old, old_rank):
+    endpoint, words = serve(jobs, *DAEMON), ("--recovery=inprocess", "--max-restarts=1", *script(jobs, "rounds"))
+    nodes = [
+        launch(jobs, name, endpoint, f"--node-rank={rank}", *words, env=old if rank == old_rank else None)
+        for rank, name in enumerate("ab")
+    ]
+    assert_same_training(nodes)
