@@ -8,6 +8,7 @@ In each folder, private.py lists the names of the framework that it replaces, ba
 rescue.py has all that `--rescue` must know of the framework.
 
 private_names.py  checks and replaces such names
+peers.py          refuses nodes of a release whose callbacks send other messages
 phases.py         a phase between two callbacks
 global_batch.py   the numbers that keep the global batch at another world size
 world_size.py     asks the daemon for sizes that have such numbers

@@ -24,6 +24,7 @@ import torch.distributed as dist
 from rdzv.publishing import wait_for_gpu
 from rdzv.state import nccl, tensors, values
 from rdzv.state.errors import Refused
+from rendezvousd.common.releases import RESCUE_WIRE
 
 LENGTH_BYTES = 8  # a row begins with the length of its message
 UNIT_BYTES = 256
@@ -32,7 +33,6 @@ WHOLE_BYTES = 256 << 10  # a smaller table is read with one copy
 ROW_BYTES_MAX = 4 << 20
 TABLE_BYTES = 32 << 20  # of all ranks together. Above this, the optional part of a value is left out
 TABLE_BYTES_MAX = 256 << 20
-VERSION = 2  # of the messages of `Exchange`
 _HEADER = struct.Struct("<HBQI")  # version, kind, number of the exchange, checksum
 _HEAD = struct.Struct("<Q" + _HEADER.format[1:])
 
@@ -164,13 +164,13 @@ class Exchange:
         gather = self._gather(is_step=is_step)
         while True:
             number = next(_numbers)
-            table = gather.attempt(_HEADER.pack(VERSION, kind, number, zlib.crc32(data)) + data)
+            table = gather.attempt(_HEADER.pack(RESCUE_WIRE, kind, number, zlib.crc32(data)) + data)
             lengths, versions, kinds, numbers, checksums = zip(
                 *_HEAD.iter_unpack(heads_of(table, _HEAD.size)), strict=True
             )
             if set(numbers) != {number}:
                 raise dist.DistBackendError(nccl.ABORTED)
-            if set(versions) != {VERSION}:
+            if set(versions) != {RESCUE_WIRE}:
                 raise Refused(f"its workers have versions {min(versions)} to {max(versions)} of the exchange")
             if max(lengths) * len(lengths) > limit:
                 return None
