@@ -25,7 +25,13 @@ async def starts(fd: int) -> bool:
 
 async def no_longer_needed(fd: int, leader_gate: LeaderGate, streams: RendezvousStreams) -> None:
     """Return after the pipe at `fd` was closed, and each node has left or trains in a round without the host. Return
-    after one lease at most."""
+    after one lease at most.
+
+    Rule "Host goes last": A hosted daemon ends when each node has left or trains in a round without the host, or after
+    one lease.
+    Why: The other nodes need the outcome, or the next round.
+    Checked in tests/e2e/test_hosting.py.
+    """
     while await _read(fd):
         pass
     loop = asyncio.get_running_loop()

@@ -71,7 +71,13 @@ class Baton:
         self.vacant_s = 0.0  # how long an ended tree was not used before this term, by the file server's clock
 
     async def take(self) -> bool:
-        """Look at the baton, and take it if its holder can no longer answer. Raises OSError."""
+        """Look at the baton, and take it if its holder can no longer answer. Raises OSError.
+
+        Rule "Baton": In a folder, the daemon leads that last renamed one file. The name points to the current state.
+        Another daemon renames it only after it has stayed the same for the leader's time to live.
+        Why: A rename fails if its source is gone, so a former leader cannot write, whatever its cache shows.
+        Checked in tests/sim/test_baton.py.
+        """
         name = newest(await self._files.batons())
         if name is None or name.mark == REMOVED:
             raise FolderError(f"{self._files.tree} has no baton; if no job uses it, remove it and start again")

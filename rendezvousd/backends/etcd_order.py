@@ -31,7 +31,12 @@ class OrderedWrites:
         self._revision = leader_key.revision  # the newest that is known
 
     async def run(self, owner: bytes, operations: list[Any]) -> None:
-        """Run the operations at once. No earlier write of this owner takes effect after them. Raises NotLeader."""
+        """Run the operations at once. No earlier write of this owner takes effect after them. Raises NotLeader.
+
+        Rule "Write order": A write of a store, a history or a cordon takes effect only if no later one has.
+        Why: A request that timed out can still commit.
+        Checked in tests/wire/test_etcd_trouble.py.
+        """
         lane = zlib.crc32(owner) % LANES
         key, writer = b"%s%d" % (self._prefix, lane), secrets.token_hex(8).encode()
         async with self._locks[lane]:

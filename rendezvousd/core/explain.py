@@ -44,7 +44,12 @@ def waits_for(job: Job) -> WaitsFor | None:
 
 
 def explain(job: Job, now: float) -> str:
-    """Return the line. Looks at every node only if the line names some."""
+    """Return the line. Looks at every node only if the line names some.
+
+    Rule "Explain": At every moment one line explains why the job is in its state and what it waits for.
+    Why: No node waits without a reason that people can read.
+    Checked in tests/sim/test_invariants.py.
+    """
     if job.ending is not None:
         return _ended(job)
     if job.recovering is not None:

@@ -113,7 +113,13 @@ def add_step(ledger: Ledger, step: int, now: float) -> Ledger:
 
 
 def time_spent(ledger: Ledger, by_state: Spent) -> Spent:
-    """Return what the time of a job was spent on. Without steps, all time in which workers ran counts as training."""
+    """Return what the time of a job was spent on. Without steps, all time in which workers ran counts as training.
+
+    Rule "Goodput": Only the time in steps that were kept counts as training. Each node reports a tally of its round,
+    also after the round's end. Without steps, the figure is marked as an upper bound.
+    Why: Workers also run while they load, save, hang, and make steps that are lost later.
+    Checked in tests/unit/test_goodput.py.
+    """
     if not ledger.has_steps:
         return by_state
     unsplit = (

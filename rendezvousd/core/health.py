@@ -12,7 +12,12 @@ CONSEQUENCES = frozenset(("memory", "exit"))
 
 
 def unfit(health: Health | None, distrusted: frozenset[str]) -> str:
-    """Return why a node gets no seat. Empty: it is fit."""
+    """Return why a node gets no seat. Empty: it is fit.
+
+    Rule "Health gate": A node with a proven fault of one of the job's GPUs gets no seat until it passes its checks.
+    Why: A broken GPU would fail one round after the other.
+    Checked in tests/unit/test_rules_health.py.
+    """
     if health is None or not health.findings:
         return ""
     return "; ".join(it.text for it in health.findings if it.check not in distrusted)

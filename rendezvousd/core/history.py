@@ -90,7 +90,13 @@ def activity(job: Job) -> Activity | None:
 
 
 def what_happened(before: Job | None, job: Job, events: Iterable[Event]) -> list[JobEvent]:
-    """Return what these events have changed, in the order of its effects."""
+    """Return what these events have changed, in the order of its effects.
+
+    Rule "History": Each node that comes or goes, each round and its end, and each request of an operator is an event.
+    The times of a job's activities add up to its age.
+    Why: People must see afterwards what happened, and what it has cost.
+    Checked in tests/unit/test_history.py.
+    """
     if before is not None and before.uid != job.uid:
         before = None
     found = [*_requests(events), *_nodes(before, job, events), *_steps(before, job), *_rounds(before, job)]

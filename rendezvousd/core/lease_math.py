@@ -53,7 +53,12 @@ def pause_s(timing: Timing, times: int) -> float:
 
 
 def grace_s(timing: Timing, round_trip_s: float, lease_s: float) -> float:
-    """Return how long a node whose stream broke may take to return, in seconds. At most its lease."""
+    """Return how long a node whose stream broke may take to return, in seconds. At most its lease.
+
+    Rule "Reconnect grace": A node whose stream broke has about a second to return.
+    Why: A killed launcher never returns, and its peers wait for it.
+    Checked in tests/sim/test_engine_streams.py.
+    """
     return min(timing.grace_s + 5 * round_trip_s, lease_s)
 
 

@@ -20,6 +20,12 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
     has is not lost, unless its own host returns, which also hosts the daemon. A newcomer with the name of a node that
     gave up its rank gets this rank, and otherwise one from its domain. The remaining ranks go to survivors that lost
     theirs, then to newcomers in the order of a first round.
+
+    Rule "Ranks are kept": Survivors keep their ranks as far as the numbering stays without gaps. A replacement takes
+    the ranks of the node that went. Rank 0 stays with a survivor, unless the host of rank 0 also hosts the daemon and
+    returns.
+    Why: Data loaders and checkpoints are often tied to a rank.
+    Checked in tests/unit/test_rules_ranks.py.
     """
     size = len(survivors) + len(newcomers)
     if last is None:
@@ -79,7 +85,12 @@ def assign_ranks(nodes: Sequence[Node]) -> tuple[Seat, ...]:
 
 def choose(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node], seats: int) -> list[Node]:
     """Return the newcomers that get one of `seats` free seats: replacements by name first, then one from the domain of
-    each node that is gone, then by arrival."""
+    each node that is gone, then by arrival.
+
+    Rule "Same domain": A free seat goes to a node with the name of its last holder, or else to one from its domain.
+    Why: Neighbouring ranks exchange the most data.
+    Checked in tests/unit/test_rules_shape.py.
+    """
     if len(newcomers) <= seats:
         return list(newcomers)
     staying = {node.uid for node in survivors}

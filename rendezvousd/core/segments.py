@@ -25,7 +25,13 @@ class _Segment(Struct):
 def arrange(
     last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Node], size: int, total: int
 ) -> list[Node]:
-    """Return `total` nodes by group rank, in segments of `size`. The domains must have enough nodes."""
+    """Return `total` nodes by group rank, in segments of `size`. The domains must have enough nodes.
+
+    Rule "Segments": With `--segment-size`, a round consists of whole groups of nodes from one domain, with consecutive
+    ranks. This takes precedence over Members first and Ranks are kept.
+    Why: NVLink within a rack is many times as fast as the network between racks.
+    Checked in tests/unit/test_rules_shape.py.
+    """
     old = _old_segments(last, survivors, size)
     spares: dict[str, list[Node]] = defaultdict(list)
     for node in sorted(newcomers, key=_wish):

@@ -16,7 +16,13 @@ _ABLE = (OfferState.READY, OfferState.RUNNING)
 
 def seatable(job: Job) -> int:
     """Return the size of the largest round that the ready nodes can form, with the members of a running round. With
-    segments it is an upper limit while a member is not ready; no round is sealed then."""
+    segments it is an upper limit while a member is not ready; no round is sealed then.
+
+    Rule "Node multiple": The number of nodes of a round is a multiple of `--node-multiple`. The last survivors and the
+    last newcomers are spares.
+    Why: Pipeline and expert parallelism divide the world into equal groups.
+    Checked in tests/unit/test_rules_shape.py.
+    """
     counts = job.counts
     able = counts.newcomers_ready + (counts.members_ready if job.running is None else counts.members)
     if job.spec.segment_size and job.domains.able < able:
@@ -34,7 +40,13 @@ def fit(job: Job, nodes: int) -> int:
 def node_counts(job: Job, round_: Round, multiple_of: int, divisor_of: int) -> tuple[int, ...]:
     """Return the numbers of nodes that give a world size at which the workers can train. Empty: the daemon cannot
     help, so the workers fail at a wrong size. Either nodes have different numbers of workers, or `--nnodes` has no
-    such number."""
+    such number.
+
+    Rule "Global batch": If workers report that they can continue their training only at some world sizes, each round
+    has such a size, and the other nodes are spares. Workers that refuse a size use no restart.
+    Why: A trainer that reads its step with another global batch skips or repeats samples.
+    Checked in tests/unit/test_rules_work.py.
+    """
     slots, options = round_.master.slots, job.agreed
     if round_.world_size != slots * len(round_.seats) or divisor_of % slots:
         return ()

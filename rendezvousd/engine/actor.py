@@ -103,6 +103,11 @@ class Engine:
         Its nodes count as alive until they could have found this daemon and reported. Their silence counts from `now`,
         when the timers of the job were started. Rules that need no report are applied, and their results stored, at
         once.
+
+        Rule "Takeover": A new leader treats every node of a stored job as alive until the node has had time to
+        reconnect.
+        Why: A failover must not break a round.
+        Checked in tests/sim/test_engine_takeover.py.
         """
         if age_s := sum(self.history.time_spent(job).values()):
             job = replace(job, age_s=age_s)
@@ -279,7 +284,13 @@ class Engine:
 
     def check(self, run_id: str, job_uid: str, round_uid: str, generation: str) -> None:
         """Return if the namespace of a store call exists. Raises NoSuchJob, NotServed, RoundOver, StoreLost or
-        StillLearning."""
+        StillLearning.
+
+        Rule "Store": A call to the daemon's store names the store's generation. After a loss of its content the call
+        fails.
+        Why: A counter must not silently start again at 0.
+        Checked in tests/wire/test_store.py.
+        """
         self._faults.check(run_id)
         outlives = self.shared is not None and not round_uid
         # checked first, because this daemon may not know the job yet
@@ -501,6 +512,12 @@ class Engine:
             stream.refuse(text, code)
 
     async def _commit(self, job: Job, envelopes: list[Envelope]) -> None:
+        """Store the changed job.
+
+        Rule "Durable before visible": A change is stored before any node receives it.
+        Why: After a failover no daemon takes back what a node was sent.
+        Checked in tests/sim/test_engine.py.
+        """
         job_entry = self.job_entries.get(job.run_id)
         now = self._clock.now()
         reporting = [envelope.event.uid for envelope in envelopes if isinstance(envelope.event, NodeReported)]

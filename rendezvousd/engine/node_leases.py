@@ -46,7 +46,14 @@ class Clock:
         return self._now + min(self._time() - self._ticked_at, CREDIT_MAX_S)
 
     def tick(self) -> float:
-        """Count the time since the last tick, as far as it counts, and return the current time."""
+        """Count the time since the last tick, as far as it counts, and return the current time.
+
+        Rule "Stall": Time in which the daemon itself was stopped does not count as silence of a node, nor a launcher's
+        own pauses as silence of the daemon.
+        Why: Otherwise, a paused daemon would declare every node lost when it resumes, and a paused launcher would break
+        its own connection.
+        Checked in tests/sim/test_engine.py.
+        """
         before, since = self._now, self._ticked_at
         self._now, self._ticked_at = self.now(), self._time()
         lost_s = (self._ticked_at - since) - (self._now - before)
@@ -159,7 +166,14 @@ class NodeLease:
 
     def record_stream_ended(self, heartbeat_s: float, now: float) -> None:
         """Record the end of the stream. It is no sign of a dead launcher if an answer was late, because a node then
-        tries other daemons."""
+        tries other daemons.
+
+        Rule "Late answer": A node that waits for an answer of the daemon is not silent. If its stream breaks after a
+        late answer, it has its whole lease to return.
+        Why: A node sends nothing before the first answer, and tries other daemons if an answer is late. Otherwise,
+        nodes would be lost because etcd stores nothing for a while.
+        Checked in tests/unit/test_node_leases.py.
+        """
         # a late answer may have crossed the end of the stream
         was_late = self._is_late(heartbeat_s, now) or now < self.late_at + ROUND_TRIP_MAX_S
         # from now on, because the open stream was a sign of life until now
@@ -214,7 +228,13 @@ class NodeLeases:
         return self._rows.get((run_id, uid))
 
     def renew(self, run_id: str, uid: NodeUid, stream: Stream, now: float, pace: Pace) -> NodeLease | None:
-        """Return the lease of a node that sent a message on this stream. None if the node has a newer stream."""
+        """Return the lease of a node that sent a message on this stream. None if the node has a newer stream.
+
+        Rule "Identity": A node is one launcher process, named by a random uid. A launcher that is started again is
+        another node.
+        Why: A late message of a dead launcher must not act for its successor.
+        Checked in tests/sim/test_engine_streams.py.
+        """
         row = self._rows.get((run_id, uid))
         if row is None:
             row = self._rows[run_id, uid] = NodeLease(run_id, uid, stream, now, pace.lease_s)

@@ -40,7 +40,14 @@ class Grant:
     proof: str = ""  # of a worker's token: it is valid for one run id
 
     def covers(self, run_id: str) -> bool:
-        """Return whether the token is for this job. An empty run id means all jobs."""
+        """Return whether the token is for this job. An empty run id means all jobs.
+
+        Rule "Token": If the daemon has tokens, each call needs one, or a certificate that the token file names, with a
+        role for this call and a pattern that covers its job. An open call ends when this is no longer so. A worker's
+        token opens the store of its job only.
+        Why: Many people share a daemon, and a training script should not be able to stop the jobs of others.
+        Checked in tests/wire/test_tokens.py.
+        """
         if not run_id:
             return self.token.jobs == "*" and not self.proof
         if not fnmatchcase(run_id, self.token.jobs):

@@ -4,7 +4,7 @@
     run_page.py    runs the commands of a page in its own namespaces, where `head`, `etcd-1` and so on are host names
     stories.py     runs the jobs whose consoles are quoted
     test_docs.py   the tests
-    test_design.py compares the rules in docs/design.md with the code
+    test_design.py compares the rules in docstrings with their list in docs/design.md
 
 Every code block is fenced. The language selects the test:
 

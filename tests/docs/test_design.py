@@ -1,10 +1,12 @@
-"""docs/design.md is complete: every rule that code and tests name stands in it, and what it points to exists."""
+"""Each rule is in the docstring of its function, docs/design.md lists it, and what both point to exists."""
 
 from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -12,12 +14,33 @@ from tests.paths import ROOT
 
 DESIGN = (ROOT / "docs/design.md").read_text()
 GLOSSARY = (ROOT / "docs/glossary.md").read_text()
-RULES = [
-    [cell.strip() for cell in row.split("|")[1:-1]]
-    for row in DESIGN.splitlines()
-    if row.count("|") == 6 and row[2].isupper()
-]
-CATALOGUE = {cells[0] for cells in RULES} | set(re.findall(r"^\| ([A-Z][\w -]+) \| [^|]+ \|$", DESIGN, re.MULTILINE))
+_RULE = re.compile(r'Rule "([^"]+)": .+ Why: .+ Checked in (\S+)\.')
+
+
+class Rule(NamedTuple):
+    name: str
+    path: str  # of the function that enforces it
+    test: str
+
+
+def _sources() -> dict[str, str]:
+    paths = [*(ROOT / "rendezvousd").rglob("*.py"), *(ROOT / "client").rglob("*.py")]
+    return {str(path.relative_to(ROOT)): text for path in sorted(paths) if 'Rule "' in (text := path.read_text())}
+
+
+def _rules() -> Iterator[Rule]:
+    """Yield the paragraphs of docstrings of functions that have a rule, its reason and its test."""
+    for path, source in _sources().items():
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
+                for paragraph in (ast.get_docstring(node) or "").split("\n\n"):
+                    if found := _RULE.fullmatch(" ".join(paragraph.split())):
+                        yield Rule(found[1], path, found[2])
+
+
+RULES = list(_rules())
+INVARIANTS = re.findall(r"^\| ([A-Z][\w -]+) \| [^|]+ \|$", DESIGN, re.MULTILINE)
+CATALOGUE = {*(rule.name for rule in RULES), *INVARIANTS}
 # A module's first sentence ends with the rules that it is about: "... (Offer, Members first)."
 NAMED = re.compile(r"\(([A-Z][\w -]*(?:, [A-Z][\w -]*)*)\)\.$")
 
@@ -41,18 +64,21 @@ def test_complaints_of_the_simulation_name_rules() -> None:
     assert named <= CATALOGUE
 
 
-@pytest.mark.parametrize("cells", RULES, ids=lambda cells: cells[0])
-def test_a_rule_is_where_the_catalogue_says(cells: list[str]) -> None:
-    path, _, function = cells[3].strip("`").partition(":")
-    tree = ast.parse((ROOT / path).read_text())
-    functions = {node.name for node in ast.walk(tree) if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))}
-    assert function in functions
-    assert (ROOT / cells[4].strip("`")).is_file()
+def test_each_rule_has_a_function_a_reason_and_a_test() -> None:
+    begun = [name for source in _sources().values() for name in re.findall(r'Rule "([^"]+)":', source)]
+    assert sorted(begun) == sorted({rule.name for rule in RULES})
+    assert [rule for rule in RULES if not (ROOT / rule.test).is_file()] == []
 
 
-@pytest.mark.parametrize("text", [DESIGN, GLOSSARY], ids=["design", "glossary"])
-def test_every_path_exists(text: str) -> None:
-    paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)", text)
+def test_the_design_links_each_rule_to_its_file() -> None:
+    section = DESIGN.partition("\n## The rules\n")[2].partition("\n## ")[0]
+    listed = re.findall(r"\[([^]]+)\]\(\.\./([^)]+)\)", section)
+    assert len(listed) > 50
+    assert sorted(listed) == sorted((rule.name, rule.path) for rule in RULES)
+
+
+def test_every_path_exists() -> None:
+    paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)", DESIGN + GLOSSARY)
     bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv", ROOT / "client/rdzv/node")
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10

@@ -47,6 +47,11 @@ def instance(job: Job | None, report: NodeReport, now: float) -> Instance:
     submission replaces a job without nodes. If those nodes were lost by silence, it waits for some time, because they
     may return with their workers; a node with the same options and command continues their job instead. A node of
     another submission joins a live job, unless it must be kept apart. Then it waits until the job is over.
+
+    Rule "Instance": A run id names one live job. After its end, a new submission starts a new job. So does another
+    command after the death of all nodes. No launcher receives the end of a job whose nodes died before it was started.
+    Why: A requeued job must not receive the outcome of the job before it.
+    Checked in tests/unit/test_rules_admit.py.
     """
     if job is None:
         return Instance.NEW
@@ -94,7 +99,13 @@ def runs_another(job: Job, report: NodeReport) -> bool:
 
 
 def other_command(job: Job, report: NodeReport) -> bool:
-    """Return whether the node has this run id only because it shares an allocation with another command."""
+    """Return whether the node has this run id only because it shares an allocation with another command.
+
+    Rule "One command": Nodes that share a run id only by default are one job only if they run the same command. No node
+    receives the success of a command that is not its own.
+    Why: An allocation may run several commands at once, and exit code 0 must mean that the script has run.
+    Checked in tests/unit/test_rules_command.py.
+    """
     command = report.command
     if command is None or not command.own_run_id or job.command is None or _other_submission(job, report):
         return False
@@ -215,7 +226,13 @@ def superseding(old: Job, report: NodeReport, *, uid: JobUid, seed: str, now: fl
 
 
 def admit(job: Job, report: NodeReport, limits: Limits, now: float) -> tuple[Job, Node | None]:
-    """Return the job and the new node, which is still to be added to it. None if the node is refused."""
+    """Return the job and the new node, which is still to be added to it. None if the node is refused.
+
+    Rule "Admit": A node whose options agree with the job's is admitted until the job ends. Otherwise it is refused, and
+    the text names each difference.
+    Why: Nodes with different options would form rounds that no user asked for.
+    Checked in tests/unit/test_rules_admit.py.
+    """
     difference = disagreement(job.agreed, report.job_spec)
     if difference and job.ending is None:  # a node that arrives after the end only receives the outcome
         reason = f"{difference}; give all nodes of the job the same options"

@@ -111,7 +111,14 @@ def grace_left_s(job: Job, now: float) -> float:
 
 
 def advance(job: Job, limits: Limits, now: float) -> Job:
-    """Return the job after the next step of its agreed stop, if it is time for one."""
+    """Return the job after the next step of its agreed stop, if it is time for one.
+
+    Rule "Agreed stop": Before a node is drained, all workers of the round stop at the same call of `should_stop()`: the
+    greatest call that any node has promised not to pass. The round breaks when all have ended, or after the grace, and
+    uses no restart.
+    Why: No step may be lost or done twice, and a message in each step would cost more than the training can afford.
+    Checked in tests/unit/test_rules_agreed_stop.py.
+    """
     round_, counts = job.round, job.counts
     if job.ending is not None or round_ is None or (round_.stop is None and not counts.promised):
         return job

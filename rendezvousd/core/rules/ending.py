@@ -64,7 +64,13 @@ def note_short(job: Job, now: float) -> Job:
 
 def fail_if_hopeless(job: Job, now: float) -> Job:
     """Return the job, ended as failed if too few nodes joined before the join timeout, if its nodes do not reach each
-    other, or after too many short rounds."""
+    other, or after too many short rounds.
+
+    Rule "End": A job succeeds when all members of a round succeeded. It fails when no restart is left, after the join
+    timeout with too few nodes, or after too many short rounds.
+    Why: No job may wait for ever.
+    Checked in tests/unit/test_rules_ending.py.
+    """
     if job.ending is not None or job.cause_open:
         return job
     spec = job.spec
@@ -96,7 +102,12 @@ def may_exit_at(job: Job) -> float | None:
 
 
 def let_go(job: Job, now: float) -> Job:
-    """Return the job in which nodes may exit, once all have read the outcome or a lease has passed."""
+    """Return the job in which nodes may exit, once all have read the outcome or a lease has passed.
+
+    Rule "End in two steps": Nodes exit when all have received the outcome, or after one lease.
+    Why: All consoles and exit codes must agree.
+    Checked in tests/unit/test_rules_ending.py.
+    """
     due_at = may_exit_at(job)
     if job.ending is None or due_at is None or (job.counts.seen < len(job.nodes) and now < due_at):
         return job

@@ -13,7 +13,12 @@ DELIBERATE = (CauseKind.GROWTH, CauseKind.OPERATOR, CauseKind.RESTART_REQUESTED)
 
 
 def growth_due_at(job: Job) -> float | None:
-    """Return when the running round is broken to let waiting nodes in, or None if it is not."""
+    """Return when the running round is broken to let waiting nodes in, or None if it is not.
+
+    Rule "Grow": Nodes that wait while a round runs are let in after a delay without another arrival.
+    Why: Ten nodes that arrive together then cost one restart.
+    Checked in tests/unit/test_rules_growth.py.
+    """
     round_, spec = job.running, job.spec
     if round_ is None or job.waiting_at is None or spec.grow is Grow.NEVER or not has_room(job):
         return None
@@ -89,7 +94,12 @@ def note_waiting(job: Job, now: float) -> Job:
 
 
 def backoff_after(job: Job, round_: Round) -> GrowthBackoff:
-    """Return the growth back-off after `round_` broke. Its root cause must be known."""
+    """Return the growth back-off after `round_` broke. Its root cause must be known.
+
+    Rule "Growth back-off": Nodes that arrive one by one wait twice as long each time.
+    Why: Growth must not prevent progress.
+    Checked in tests/unit/test_rules_growth.py.
+    """
     assert round_.broken_at is not None
     timing, backoff = job.spec.timing, job.backoff
     ran_s = round_.broken_at - round_.sealed_at

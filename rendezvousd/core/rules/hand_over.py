@@ -14,7 +14,13 @@ from rendezvousd.core.model import Job, Node, NodeUid
 def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], bool], handed_over: str) -> bool:
     """Return whether the leader must resign instead of storing these losses: it hears fewer than half of the members.
     `handed_over`: the last round in which a leader has done so. It happens once for each round, so that a true last
-    survivor goes on."""
+    survivor goes on.
+
+    Rule "Hand over": A daemon that moves resigns instead of storing a loss if it reaches fewer than half of the
+    members. This happens once in each round.
+    Why: A leader that is cut off from its peers would fail a healthy job. A true last survivor must still go on.
+    Checked in tests/sim/test_moving.py.
+    """
     round_ = job.round
     if round_ is None or job.ending is not None or round_.uid == handed_over:
         return False
@@ -26,7 +32,13 @@ def is_cut_off(job: Job, lost: Collection[NodeUid], hears: Callable[[NodeUid], b
 
 def is_unreachable(job: Job, reached: int, callers: int) -> bool:
     """Return whether the leader must resign, because the nodes that cannot reach it could form a larger round than
-    those that can. If neither side is larger, it resigns only if it has too few nodes for any round."""
+    those that can. If neither side is larger, it resigns only if it has too few nodes for any round.
+
+    Rule "Unreachable leader": Nodes that cannot reach a live leader leave calls in the arbiter. The leader resigns if
+    they could form a larger round than the nodes that it has. This happens once for each launcher.
+    Why: A first node with a wrong address would keep all others waiting.
+    Checked in tests/sim/test_moving.py.
+    """
     if job.ending is not None:
         return False
     return min(callers, job.spec.wanted_nodes) > reached or (callers == reached and 0 < reached < job.spec.min_nodes)
@@ -38,5 +50,10 @@ def may_succeed(node: Node | None) -> bool:
 
 
 def moves_first(job: Job, host: Node | None) -> bool:
-    """Return whether the lead must leave the hosting node now, because this node is drained."""
+    """Return whether the lead must leave the hosting node now, because this node is drained.
+
+    Rule "Lead moves first": A daemon that moves resigns as soon as its node is drained, if it has a successor.
+    Why: The node may disappear before its workers have saved their state.
+    Checked in tests/e2e/test_moving_daemon.py.
+    """
     return job.ending is None and host is not None and host.drain is not None and host.leaving is None

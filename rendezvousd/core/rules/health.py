@@ -20,7 +20,13 @@ from rendezvousd.core.model import Cause, CauseKind, Job, Node, Round
 
 
 def distrust(job: Job, now: float) -> Job:
-    """Return the job that ignores each built-in check that most of its nodes fail. A single node is never most."""
+    """Return the job that ignores each built-in check that most of its nodes fail. A single node is never most.
+
+    Rule "Distrust": A built-in check that more than half of the nodes fail, and at least two, is ignored with a
+    warning.
+    Why: A check that misreads a platform must not stop its jobs.
+    Checked in tests/unit/test_rules_health.py.
+    """
     if not job.counts.failing and not job.distrusted:
         return job
     checks = frozenset(check for check, count in job.counts.failing.items() if count > max(1, len(job.nodes) / 2))
@@ -35,7 +41,13 @@ def distrust(job: Job, now: float) -> Job:
 
 def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     """Return the nodes for a round of this size, without the degraded ones that it does not need. Newcomers go first,
-    then high ranks. A member whose workers hold the state of the training stays."""
+    then high ranks. A member whose workers hold the state of the training stays.
+
+    Rule "Degraded": A node with a weaker finding, such as a port that is down, gets a seat unless a sound spare can
+    take it.
+    Why: Only a proven fault may stop a job.
+    Checked in tests/unit/test_rules_health.py.
+    """
     if len(able) <= size:
         return able
     degraded = [it for it in able if it.health is not None and it.health.is_degraded]
@@ -63,7 +75,13 @@ def awaits_check(job: Job, node: Node) -> bool:
 
 
 def blame(job: Job) -> Job:
-    """Return the job with what the health checks add to the cause of its broken round, once all ends are known."""
+    """Return the job with what the health checks add to the cause of its broken round, once all ends are known.
+
+    Rule "Hardware": The root cause of a failure waits for the health checks of the members. If one proves a fault, no
+    restart is used.
+    Why: `--max-restarts` limits the faults of a script.
+    Checked in tests/unit/test_rules_health.py.
+    """
     round_ = job.round
     if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):
         return job

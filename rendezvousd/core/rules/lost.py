@@ -22,7 +22,12 @@ def note_lost(job: Job, now: float) -> Job:
 
 
 def may_return(job: Job, now: float) -> bool:
-    """Return whether the job is kept for its lost nodes and for others that continue it."""
+    """Return whether the job is kept for its lost nodes and for others that continue it.
+
+    Rule "Lost nodes": If all nodes of a job fall silent, the job stays theirs for a minute.
+    Why: They may be cut off from the daemon only, and their workers still train.
+    Checked in tests/unit/test_rules_lost.py.
+    """
     return job.lost_at is not None and now < job.lost_at + job.spec.timing.recovery_max_s
 
 

@@ -69,7 +69,12 @@ def remove_lost(job: Job, uid: NodeUid, end: MembershipEnd, cause: Cause, now: f
 
 
 def give_up_overdue(job: Job, now: float) -> Job:
-    """Return the job after giving up every wait that has expired. Looks at every node, but only when one is due."""
+    """Return the job after giving up every wait that has expired. Looks at every node, but only when one is due.
+
+    Rule "Bounded waits": Every wait for a node has a limit. At the limit the node gives up its seat.
+    Why: One hung node must not stop the others.
+    Checked in tests/unit/test_rules_sealing.py.
+    """
     if job.scan_at is None or now < job.scan_at:
         return job
     for node in list(job.nodes.values()):

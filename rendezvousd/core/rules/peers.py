@@ -25,7 +25,13 @@ MEMBERS_MAX = 64  # the number of connections grows with the square
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after the next step of its check, if it is time for one."""
+    """Return the job after the next step of its check, if it is time for one.
+
+    Rule "Broken links": If a round has only secondary failures, or hangs, its nodes connect to each other. Of two that
+    fail, one sits out until the other reaches it. This uses no restart.
+    Why: All ranks fail alike, and the first one is often on a healthy node.
+    Checked in tests/unit/test_rules_peers.py.
+    """
     round_, check = job.round, job.peer_check
     if job.ending is not None:
         return job

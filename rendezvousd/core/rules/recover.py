@@ -119,7 +119,13 @@ def complete(job: Job) -> bool:
 
 
 def adopt(job: Job, now: float) -> Job:
-    """Return the job with the recovered round as its own. Members that did not report are lost."""
+    """Return the job with the recovered round as its own. Members that did not report are lost.
+
+    Rule "Recover": A daemon without memory learns the running round from its nodes. It adopts the round if all members
+    return within the recovery window.
+    Why: The workers must not notice a restart of the daemon.
+    Checked in tests/unit/test_rules_recover.py.
+    """
     recovery = job.recovering
     assert recovery is not None
     host = _returned_host(job, recovery)

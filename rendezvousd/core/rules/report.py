@@ -119,7 +119,13 @@ def reapply(job: Job, node: Node, now: float) -> Job:
 
 
 def leave(job: Job, uid: NodeUid, departure: Departure, limits: Limits, now: float) -> Job:
-    """Return the job in which the node leaves: it gives up its seat at once, and the job waits for its processes."""
+    """Return the job in which the node leaves: it gives up its seat at once, and the job waits for its processes.
+
+    Rule "Leaving is a state": A node that leaves gives up its seat at once. The daemon waits until its workers are
+    gone, and does not admit this launcher again.
+    Why: A late heartbeat would bring the node back.
+    Checked in tests/unit/test_rules_root_cause.py.
+    """
     node = job.nodes.get(uid)
     if node is None:
         return job

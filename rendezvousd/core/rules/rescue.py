@@ -32,7 +32,15 @@ def goes_on(job: Job) -> bool:
 
 
 def settle(job: Job) -> Job:
-    """Return the job with the writer or the outcome of its rescue, as far as they can be known."""
+    """Return the job with the writer or the outcome of its rescue, as far as they can be known.
+
+    Rule "Rescue": With `--rescue`, each node of a broken round reports the step that its workers hold. When all have
+    answered, the daemon names the node with the greatest step, or one that writes already. The others keep their
+    workers until there is an outcome, and take over if the writer dies or stalls. Three nodes try at most. The next
+    round, a drained node until its deadline, and a worker lease wait while the file grows.
+    Why: Survivors may be a step apart, and two writers would double the load on the file system.
+    Checked in tests/unit/test_rules_rescue.py.
+    """
     round_, before = job.round, plan_of(job)
     if job.ending is not None or round_ is None or round_.broken_at is None:
         return job

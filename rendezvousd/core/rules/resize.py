@@ -21,7 +21,13 @@ ANSWER_S = 10.0  # a node answers within milliseconds, and a silent one is lost
 
 
 def settle(job: Job, now: float) -> Job:
-    """Return the job after the next step of a change of its size, if one is due."""
+    """Return the job after the next step of a change of its size, if one is due.
+
+    Rule "Busy workers": A change of size waits until no worker is in a phase or between two steps. A worker that is
+    late in leaving a broken round is killed only if it hangs, or if another one has the state.
+    Why: What the job chooses to do must cost no work.
+    Checked in tests/unit/test_rules_work.py.
+    """
     round_, change, cause = job.running, job.work.change, _wanted(job, now)
     if round_ is None or cause is None:
         if change is None:

@@ -19,7 +19,12 @@ def new_uid(random: str, revision: int, replaced: Job | None) -> JobUid:
 
 
 def is_outdated(job: Job, report: NodeReport) -> bool:
-    """Return whether the node belongs to a later job, and no node of this stored job has shown that it is alive."""
+    """Return whether the node belongs to a later job, and no node of this stored job has shown that it is alive.
+
+    Rule "Restore": A stored job without a live node yields to a node of a job that began at a later revision of etcd.
+    Why: A snapshot can bring back the dead predecessor of a live job.
+    Checked in tests/wire/test_etcd_trouble.py.
+    """
     if job.timed or _began(report.watermark.job_uid) <= _began(job.uid):
         return False
     return not any(node.offer or (node.worker_group and node.worker_group.assignment) for node in job.nodes.values())

@@ -64,7 +64,13 @@ def give_up_surplus(job: Job, now: float) -> Job:
 
 
 def has_succeeded(job: Job, uid: NodeUid) -> bool:
-    """Return whether the member succeeded in the last round before the round broke. This success is kept."""
+    """Return whether the member succeeded in the last round before the round broke. This success is kept.
+
+    Rule "Success is kept": If all workers of a node succeeded before the round broke, this success stands when the node
+    leaves or is lost.
+    Why: A finished node has nothing left to lose.
+    Checked in tests/unit/test_rules_root_cause.py.
+    """
     return job.round is not None and job.round.ends.get(uid) is MembershipEnd.SUCCEEDED
 
 
@@ -84,7 +90,14 @@ def is_missed(job: Job, uid: NodeUid) -> bool:
 
 
 def fix_root_cause(job: Job, now: float) -> Job:
-    """Return the job with the root cause of its broken round fixed, if the end of every member is known."""
+    """Return the job with the root cause of its broken round fixed, if the end of every member is known.
+
+    Rule "Root cause": A round breaks at the first failure. Its cause is fixed when the end of every member is known: a
+    lost node comes before the failures that follow from it, and secondary failures come last. A member that never
+    reports to a new leader counts as lost before all failures, unless it is known to have outlived the break.
+    Why: A collective fails faster than a lease expires, so the first report often blames the wrong node.
+    Checked in tests/unit/test_rules_root_cause.py.
+    """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.broken_at is None or round_.final:
         return job
@@ -127,7 +140,13 @@ def _order(cause: Cause) -> tuple[bool, bool, bool, float]:
 
 
 def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
-    """Use one restart, or end the job if none is left. A round uses at most one."""
+    """Use one restart, or end the job if none is left. A round uses at most one.
+
+    Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
+    growth and operators use none.
+    Why: All nodes must agree on the restart count, also after the daemon was restarted.
+    Checked in tests/unit/test_rules_root_cause.py.
+    """
     watermark = job.watermark
     if watermark.charged_round_uid == round_.uid:
         return job
@@ -155,7 +174,13 @@ def conclude(job: Job, ending: Ending, now: float) -> Job:
 
 def _cool_down(job: Job, round_: Round, now: float) -> Job:
     """Let the members sit out that could not reach the bootstrap store. If these are most nodes, its host sits out
-    instead. Nodes without a seat that failed in earlier rounds count too, because the first report stops all others."""
+    instead. Nodes without a seat that failed in earlier rounds count too, because the first report stops all others.
+
+    Rule "Unreachable peers": A node that cannot reach the round's bootstrap store sits out for a growing time. If most
+    nodes cannot, in one round or one after the other, the store's host sits out. This uses no restart.
+    Why: A broken link between two hosts must not use up the restarts of the job.
+    Checked in tests/unit/test_rules_unreachable.py.
+    """
     culprits, master = round_.unreachable, round_.master.uid
     earlier = {uid for uid, node in job.nodes.items() if node.unreachables and uid not in round_.index}
     failed = len(culprits) + len(earlier)

@@ -34,7 +34,17 @@ def settles(job: Job) -> bool:
 
 def blocked(job: Job) -> bool:
     """Return whether the next round waits for something else than the last call: enough nodes, the root cause, the end
-    of old workers (also on unreachable nodes), a member, or the return of lost nodes."""
+    of old workers (also on unreachable nodes), a member, or the return of lost nodes.
+
+    Rule "Members first": The seats of the next round belong to the surviving members. A newcomer gets a seat only if a
+    member gave it up, or is degraded.
+    Why: A fast newcomer must not push out a node that has been training.
+    Checked in tests/unit/test_rules_sealing.py.
+
+    Rule "No overlap": No round is sealed while an attached node reports workers that act in an earlier round.
+    Why: Two workers with one rank would write to the same files.
+    Checked in tests/unit/test_rules_sealing.py.
+    """
     counts = job.counts
     return (
         job.recovering is not None

@@ -13,7 +13,13 @@ SLOW_S = 1.0  # a usual write takes some milliseconds
 
 
 def extend_waits(job: Job, took_s: float) -> Job:
-    """Return the job after a write that took this long. If it was slow, all waits for its nodes end this much later."""
+    """Return the job after a write that took this long. If it was slow, all waits for its nodes end this much later.
+
+    Rule "Slow write": If a change of a job takes longer than a second to store, all waits for the job's nodes are
+    extended by this time.
+    Why: Until then no node receives the change, and no report is applied.
+    Checked in tests/unit/test_rules_slow_write.py.
+    """
     if took_s < SLOW_S:
         return job
     nodes = job.nodes.mutate()

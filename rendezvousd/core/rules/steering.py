@@ -15,7 +15,13 @@ from rendezvousd.core.rules.root_cause import give_up_surplus
 def change_options(job: Job, event: OptionsChanged, now: float) -> Job:
     """Return the job with the options that an operator has set. Nodes are still compared with the options that the job
     was submitted with. If the running round has more nodes than allowed now, its last nodes become spares: see
-    rules.resize."""
+    rules.resize.
+
+    Rule "Steer": An operator may change `--nnodes` and `--max-restarts` of a live job. New nodes are still compared
+    with the options that the job was submitted with. If a round has too many nodes, its last ones become spares.
+    Why: The launch scripts of a job cannot be changed while it runs.
+    Checked in tests/unit/test_rules_steering.py.
+    """
     submitted = job.submitted if job.submitted is not None else job.spec
     spec = replace(
         job.spec,

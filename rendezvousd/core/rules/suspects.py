@@ -37,6 +37,11 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     The first failure of a node has no consequence. A node sits out after the second failure in a row, after a failure
     that directly follows a pause, or if its workers could not be started. It does so only if enough other nodes are
     there for a round.
+
+    Rule "Suspects": A node that fails in two rounds in a row, also by its hardware, while the others do not fail by
+    themselves, sits out for a growing time.
+    Why: One bad host must not fail the job.
+    Checked in tests/unit/test_rules_suspects.py.
     """
     assert round_.broken_at is not None
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.growth_backoff_reset_s

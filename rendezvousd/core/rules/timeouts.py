@@ -18,7 +18,13 @@ UNASKED = 0
 
 
 def blame(job: Job) -> Job:
-    """Return the job with the cause of its broken round replaced, if the ends of all members show a better one."""
+    """Return the job with the cause of its broken round replaced, if the ends of all members show a better one.
+
+    Rule "Timeout": If a timeout of NCCL, gloo or the store breaks a round, each node reports which workers had entered
+    the collective. The root cause is a worker that had not.
+    Why: That worker is still alive, and only its victims fail.
+    Checked in tests/unit/test_rules_health.py.
+    """
     round_ = job.round
     if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):
         return job

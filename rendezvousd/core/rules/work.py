@@ -14,7 +14,13 @@ from rendezvousd.core.work import Change, Reached, Work
 
 
 def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
-    """Return the job after what this node has reported of its work. `before`: what it had reported."""
+    """Return the job after what this node has reported of its work. `before`: what it had reported.
+
+    Rule "Going back": If a round begins before the step that the job had reached, all nodes and the history report both
+    steps and the cause.
+    Why: A job that begins again at step 0 also succeeds.
+    Checked in tests/unit/test_rules_work.py.
+    """
     work, group = node.work, node.worker_group
     if work is None or work == before:
         return job

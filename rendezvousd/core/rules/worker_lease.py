@@ -76,7 +76,13 @@ def may_live(job: Job, node: Node) -> bool:
 
 
 def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, read_at: float) -> Job:
-    """Return the job with a wait for the workers on a node from which the daemon has read nothing since `read_at`."""
+    """Return the job with a wait for the workers on a node from which the daemon has read nothing since `read_at`.
+
+    Rule "Worker lease": With `--on-daemon-loss=stop`, no round is sealed until the workers of an unreachable node have
+    ended by their lease.
+    Why: The user has asked for a single writer at any time.
+    Checked in tests/sim/test_worker_lease.py.
+    """
     if not stops(job):
         return job
     lasts_s = worker_bound_s(job.lease_s, job.spec.timing.kill_s)

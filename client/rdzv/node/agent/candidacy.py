@@ -45,7 +45,13 @@ class Candidate(Struct, frozen=True, kw_only=True):
 
 
 def role(node: Candidate, sight: Sight, present: Role) -> Role:
-    """Return what the daemon of this node has to be now."""
+    """Return what the daemon of this node has to be now.
+
+    Rule "Few candidates": Three successors start a daemon when the leader is lost. Other nodes do so later, in growing
+    numbers.
+    Why: A daemon on each of 1,000 nodes would overload the arbiter.
+    Checked in tests/sim/test_successors.py.
+    """
     if sight.away_since is None:
         if sight.host == node.name:
             return Role.RUNNING

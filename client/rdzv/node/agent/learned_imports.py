@@ -65,7 +65,13 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         return replace(self, earlier=earlier, present=_further(new, present))
 
     def may_have_caused(self, fact: WorkerEnded) -> bool:
-        """Return whether the learned imports are suspected of this failure. Call it after `after_worker`."""
+        """Return whether the learned imports are suspected of this failure. Call it after `after_worker`.
+
+        Rule "Fall back": If the root cause is a worker with learned imports that failed before it got as far as earlier
+        ones, all nodes do without them, until the same failure comes again. This uses no restart.
+        Why: An optimisation must not fail a job.
+        Checked in tests/unit/test_learned_imports.py.
+        """
         if fact.life is None or not fact.life.generation or self.present is None or self.has_fallen_back:
             return False
         is_own = (fact.exit_code or fact.signal in _CRASHES) and not fact.victim and not fact.kind

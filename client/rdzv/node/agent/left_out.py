@@ -9,7 +9,12 @@ from rdzv.node.agent.state import Agent
 
 
 def note(agent: Agent, later_round: int) -> tuple[Agent, list[Order]]:
-    """Return the agent that knows that this round was sealed, and that its own one is over."""
+    """Return the agent that knows that this round was sealed, and that its own one is over.
+
+    Rule "Left out": A node without a daemon stops its workers if the arbiter shows a later round.
+    Why: Otherwise both sides of a partition would write checkpoints.
+    Checked in tests/sim/test_moving.py.
+    """
     desired_state, group = agent.desired_state, agent.worker_group
     if desired_state is None or group is None or not agent.is_current or later_round <= group.assignment.round:
         return agent, []

@@ -19,7 +19,13 @@ class Steps(Struct, frozen=True, kw_only=True):
 
     def after(self, round_: WorkerGroup, cause: Cause | None) -> Steps:
         """Return the steps after a round that broke for this cause. Lost nodes, growth, operators and the network
-        neither count nor reset the count."""
+        neither count nor reset the count.
+
+        Rule "No progress": If workers fail or hang in several rounds in a row, and none reaches a greater step, the job
+        ends.
+        Why: More restarts would only repeat the failure.
+        Checked in tests/unit/test_agent_hangs.py.
+        """
         if round_.step is None:
             return self
         if self.greatest is None or round_.step > self.greatest:

@@ -235,7 +235,13 @@ def _fall_back(agent: Agent, _: float) -> Step:
 
 def _warm_up(agent: Agent, now: float) -> Step:
     """Take back the offer of a new node that is about to be let in while its zygote learns. All other nodes would wait
-    for its imports, and they can train instead. The daemon's replies to heartbeats bring this rule up again."""
+    for its imports, and they can train instead. The daemon's replies to heartbeats bring this rule up again.
+
+    Rule "Warm up": A new node takes back its offer if a running round would be broken for it while its zygote learns,
+    for a minute at most.
+    Why: The other nodes can train instead of waiting for its imports.
+    Checked in tests/unit/test_learned_imports.py.
+    """
     desired, since = agent.desired_state, agent.learns_since
     status = desired.status if desired is not None and desired.active_round_uid else None
     if not isinstance(status, Waiting) or since is None or now >= since + WARM_UP_S:

@@ -321,6 +321,13 @@ class Session:
         self._wake.set()
 
     async def _read(self, call: Any, channel: Any, endpoint: Endpoint) -> None:
+        """Read the daemon's replies.
+
+        Rule "Answered heartbeats": The daemon answers every report. A node that receives no answer for two heartbeats
+        connects to the next endpoint.
+        Why: A half-open connection looks alive from one side.
+        Checked in tests/wire/test_session.py.
+        """
         try:
             raw = await self._first(call, channel)
             while raw is not grpc.aio.EOF:

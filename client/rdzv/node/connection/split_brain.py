@@ -35,7 +35,13 @@ class LeaderIdentity:
         self._endpoint: Endpoint | None = None
 
     def check(self, endpoint: Endpoint, daemon_id: str, up_s: float, now: float) -> str:
-        """Return why this node must not use the daemon; empty: it may. `up_s`: how long the daemon has been leading."""
+        """Return why this node must not use the daemon; empty: it may. `up_s`: how long the daemon has been leading.
+
+        Rule "One leader": A node never switches to a daemon with another backend if that daemon was already up while
+        the node's own daemon still answered.
+        Why: Two daemons without a common backend would form two rounds of one job.
+        Checked in tests/wire/test_split_brain.py.
+        """
         if self.daemon_id and daemon_id != self.daemon_id and up_s > now - self._answered_at + SLACK_S:
             return (
                 f"it does not know the daemon at {self._endpoint}, which served this node while this one was up; "

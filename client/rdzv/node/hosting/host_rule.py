@@ -55,7 +55,14 @@ class _Name:
 
 async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | None:
     """Return the addresses to listen on, once this node has to host the daemon, because connections were refused for
-    `refused_s`. Empty: a daemon answers. None: this node is not the host. Raises CannotHost."""
+    `refused_s`. Empty: a daemon answers. None: this node is not the host. Raises CannotHost.
+
+    Rule "Host": A launcher starts a daemon only if connections to the endpoint were refused for a second, and joins
+    through the endpoint like any other node. Silence never makes a host. If another daemon serves the node, its own one
+    ends.
+    Why: Two daemons would form two rounds of one job.
+    Checked in tests/unit/test_host_rule.py.
+    """
     loop = asyncio.get_running_loop()
     since: dict[Listener, float] = {}
     while True:
