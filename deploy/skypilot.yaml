@@ -30,6 +30,6 @@ secrets:
 setup: pip install '.[torch,demo]'
 
 run: |
-  rdzvrun --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
+  rdzvrun --rescue --nnodes=$SKYPILOT_NUM_NODES --nproc-per-node=$SKYPILOT_NUM_GPUS_PER_NODE --max-restarts=3 \
     --node-rank=$SKYPILOT_NODE_RANK --master-addr="$(echo "$SKYPILOT_NODE_IPS" | head -n 1)" \
     examples/digits_ddp.py --checkpoint="/checkpoints/$SKYPILOT_TASK_ID.pt"

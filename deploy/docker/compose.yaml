@@ -3,7 +3,8 @@
 #     export RENDEZVOUSD_TOKEN=$(openssl rand -hex 16)
 #     docker compose up --build
 #
-# `docker compose kill rendezvousd-1` or `docker compose kill etcd-2` does not stop the training.
+# `docker compose kill rendezvousd-1` or `docker compose kill etcd-2` does not stop the training. After
+# `docker compose kill node-2` and `docker compose start node-2`, it continues after its last finished step.
 
 x-etcd: &etcd
   image: quay.io/coreos/etcd:v3.5.21
@@ -30,19 +31,22 @@ x-node: &node
     context: ../..
     dockerfile: deploy/docker/Dockerfile.node
   command:
+    - --rescue
     - --nnodes=2
     - --nproc-per-node=2
     - --rdzv-endpoint=rendezvousd-1,rendezvousd-2
-    - --rdzv-id=line
-    - examples/stop_and_resume.py
-    - --checkpoint=/tmp/line.pt
+    - --rdzv-id=tutorial
+    - examples/tutorial/resumable.py
   environment:
     RENDEZVOUSD_TOKEN: ${RENDEZVOUSD_TOKEN:?make one with openssl rand -hex 16}
   working_dir: /work
-  volumes: [../../examples:/work/examples:ro]
+  volumes: [output:/work, ../../examples:/work/examples:ro]  # --rescue needs a folder that all nodes share
   depends_on:
     rendezvousd-1: {condition: service_healthy}
     rendezvousd-2: {condition: service_healthy}
+
+volumes:
+  output:
 
 services:
   etcd-1:

@@ -3,7 +3,8 @@
 #
 # Five minutes before the end of the time limit the workers save their state, and the job goes back into the queue. It
 # also goes back if it is preempted or the infrastructure has failed, and not if the training has failed. The script
-# must call rdzv.should_stop(): see docs/worker-api.md. Change the #SBATCH lines, and `train.py` below.
+# must be one that --rescue can save (docs/rescue.md), or call rdzv.should_stop() (docs/worker-api.md). It must resume
+# from its newest checkpoint. Change the #SBATCH lines, and `train.py` below.
 
 #SBATCH --job-name=train
 #SBATCH --nodes=2
@@ -46,7 +47,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" \
   --drain-signals=USR1,TERM --drain-grace=240 \
   train.py &

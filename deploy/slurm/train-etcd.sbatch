@@ -38,7 +38,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="$daemons" --outcome-file="$outcome" --drain-grace=240 \
   train.py
 code=$?

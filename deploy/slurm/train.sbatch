@@ -1,6 +1,7 @@
 #!/bin/bash
 # Train on several nodes, and go on when a worker or a node dies. Submit it with: sbatch train.sbatch
 #
+# With --rescue a failure costs at most one step, if all nodes share the script's output folder: see docs/rescue.md.
 # Change the #SBATCH lines, and `train.py` below. docs/slurm.md explains the rest.
 
 #SBATCH --job-name=train
@@ -37,7 +38,7 @@ srun --overlap --gres=none --no-kill --kill-on-bad-exit=0 --wait=0 bash -c '
 
 srun --no-kill --kill-on-bad-exit=0 --wait=0 --cpus-per-task="$SLURM_CPUS_PER_TASK" \
   --output=slurm-%j-%N.out --open-mode=append \
-  rdzvrun --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
+  rdzvrun --rescue --nnodes="$min_nodes:$SLURM_NNODES" --nproc-per-node=auto --max-restarts=3 \
   --rdzv-endpoint="file://$folder" --outcome-file="$outcome" --drain-grace=240 \
   train.py
 code=$?

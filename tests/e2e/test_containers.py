@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -71,8 +72,8 @@ class Cluster:
         (jobs.directory / "etcd").symlink_to(binary())
         self._path = {"PATH": f"{BIN}:{jobs.directory}:{os.environ['PATH']}"}
 
-    def start(self, name: str, *more: str) -> LauncherProcess:
-        """Start a service, with more arguments, when those that it depends on are healthy."""
+    def start(self, name: str) -> LauncherProcess:
+        """Start a service when those that it depends on are healthy."""
         service = self._services[name]
         if isinstance(service.get("depends_on"), dict):  # and not only a list
             until(lambda: all(map(self._is_healthy, service["depends_on"])), f"{name} can start")
@@ -82,8 +83,7 @@ class Cluster:
         }
         if "ETCD_DATA_DIR" in given:
             given["ETCD_DATA_DIR"] = str(self._jobs.directory / name)
-        words = [word.replace("/tmp/", f"{self._jobs.directory}/") for word in service["command"]]
-        command = [*(image.entrypoint if image is not None else ()), *words, *more]
+        command = [*(image.entrypoint if image is not None else ()), *service["command"]]
         env = {**self._path, "PET_START_METHOD": "zygote", **(image.environment if image is not None else {}), **given}
         return self._jobs.start(name, *self._hosts[name].inside, *command, env=env, directory=self._jobs.directory)
 
@@ -99,13 +99,17 @@ class Cluster:
 
 
 @pytest.mark.system(sandbox.missing())
-def test_the_services_train(jobs: JobHarness, tmp_path: Path) -> None:
+def test_the_services_train_and_rescue_a_step(jobs: JobHarness, tmp_path: Path) -> None:
     services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
     with named_hosts(tmp_path, list(services)) as hosts:
         cluster = Cluster(jobs, {host.name: host for host in hosts}, services)
-        started = {name: cluster.start(name, *(["--steps=50"] if "node" in name else [])) for name in services}
-        assert [started[name].ends() for name in ("node-1", "node-2")] == [0, 0]
-    assert "rank 3 begins with step 0" in started["node-1"].text() + started["node-2"].text()
+        started = {name: cluster.start(name) for name in services}
+        jobs.until((jobs.directory / "tutorial.pt").exists, "the first checkpoint")
+        time.sleep(2)  # for some steps after it; a machine that makes none has nothing newer to rescue
+        started["node-2"].kill()
+        step = started["node-1"].prints(r"(?:has rescued|has been saved since) step (\d+)")[1]
+        again = cluster.start("node-2")
+        jobs.until(lambda: f"of 4 begins after step {step}" in again.text(), "it continues after this step")
 
 
 def test_no_tag_is_built_twice():

@@ -32,7 +32,7 @@ spec:
       containers:
         - name: node
           image: training
-          command: [rdzvrun, train.py]
+          command: [rdzvrun, --rescue, train.py]
           env:
             - {name: PET_NNODES, value: "2"}
             - {name: PET_NPROC_PER_NODE, value: auto}  # one worker for each GPU
@@ -62,9 +62,13 @@ spec:
           #   limits: {nvidia.com/gpu: 8}
           volumeMounts:
             - {name: shared-memory, mountPath: /dev/shm}
+            # - {name: output, mountPath: /output}
             - {name: tokens, mountPath: /etc/rendezvousd, readOnly: true}
       volumes:
         - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
           emptyDir: {medium: Memory}
+        # --rescue needs an output folder that all pods share (ReadWriteMany): docs/kubernetes.md
+        # - name: output
+        #   persistentVolumeClaim: {claimName: output}
         - name: tokens
           secret: {secretName: rendezvousd-tokens}

@@ -43,7 +43,7 @@ spec:
                   containers:
                     - name: node
                       image: training
-                      command: [rdzvrun, train.py]
+                      command: [rdzvrun, --rescue, train.py]
                       env:
                         - {name: PET_MAX_RESTARTS, value: "3"}
                         - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
@@ -58,6 +58,10 @@ spec:
                         failureThreshold: 6
                       volumeMounts:
                         - {name: shared-memory, mountPath: /dev/shm}
+                        # - {name: output, mountPath: /output}
                   volumes:
                     - name: shared-memory  # for data loaders and NCCL; containers have 64 MiB without it
                       emptyDir: {medium: Memory}
+                    # --rescue needs an output folder that all pods share (ReadWriteMany): docs/kubernetes.md
+                    # - name: output
+                    #   persistentVolumeClaim: {claimName: output}

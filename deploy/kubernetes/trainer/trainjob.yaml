@@ -6,6 +6,6 @@ spec:
   runtimeRef: {name: rdzvrun}
   trainer:
     numNodes: 2
-    command: [rdzvrun, train.py]  # where you had torchrun
+    command: [rdzvrun, --rescue, train.py]  # where you had torchrun
     # resourcesPerNode:
     #   limits: {nvidia.com/gpu: 8}
