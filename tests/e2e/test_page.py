@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 from collections.abc import Iterator
@@ -96,15 +95,14 @@ def colours_differ(page):
 
 @pytest.mark.torch(False)
 def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser, tmp_path):
-    """With PICTURE=docs/page.png, this test makes the picture of the manual."""
-    port, tokens, picture = free_port(), tmp_path / "tokens", os.environ.get("PICTURE")
+    port, tokens = free_port(), tmp_path / "tokens"
     secrets = {role: role * 4 for role in ("node", "reader", "operator")}
     tokens.write_text("".join(f"{role}:{role}:*:{secret}\n" for role, secret in secrets.items()))
     jobs.daemon(f"--http=127.0.0.1:{port}", f"--token-file={tokens}")
-    names = ["gpu-01", "gpu-02" if picture else "<b>gpu-02</b>"]
+    names = ["gpu-01", "<b>gpu-02</b>"]
     for rank, name in enumerate(names):
         options = [f"--node-name={name}", f"--node-rank={rank}", "--hang-timeout=3"]
-        worker, env = [str(WORKERS / "troubled.py")], {"RENDEZVOUSD_TOKEN": secrets["node"], "PICTURE": picture or ""}
+        worker, env = [str(WORKERS / "troubled.py")], {"RENDEZVOUSD_TOKEN": secrets["node"]}
         jobs.launch(f"n{rank}", "2", nproc=2, restarts=3, options=options, worker=worker, env=env)
     pages, problems = {}, []
     for role in ("reader", "operator"):
@@ -127,13 +125,11 @@ def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser,
     page.locator("#round-table tr", has_text="it runs").get_by_role("img", name=re.compile("first step")).wait_for()
     page.screenshot(path=tmp_path / "hang.png", full_page=True)
     page.get_by_role("button", name="rank 1 on gpu-01 exited with code 1").click()
-    output = page.locator("#evidence pre", has_text=f"ValueError: bad sample {'' if picture else '<img src=x'}")
+    output = page.locator("#evidence pre", has_text="ValueError: bad sample <img src=x")
     assert "in load_batch" in output.inner_text()
     assert "reading shard-17.tar\nTraceback" in output.inner_text()
     assert page.locator("#plot title").count() == 2, "two rounds have lost steps"
-    output.evaluate("(it, folder) => it.textContent = it.textContent.replaceAll(folder, '')", f"{WORKERS}/")
-    above_nodes = {"x": 0, "y": 0, "width": 1000, "height": 1135}
-    page.screenshot(path=picture or tmp_path / "failure.png", full_page=True, clip=above_nodes)
+    page.screenshot(path=tmp_path / "failure.png", full_page=True)
     page.locator("#search").fill("rank 3")
     assert page.locator("#node-table tbody td").all_inner_texts()[:6:5] == [names[1], "1"]
     assert (page.locator("main img, main b").count(), problems) == (0, [])

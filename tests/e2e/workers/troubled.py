@@ -8,7 +8,7 @@ from pathlib import Path
 
 import rdzv
 
-SAMPLE = "00412.jpg" if os.environ.get("PICTURE") else "<img src=x onerror=alert(1)>"
+SAMPLE = "<img src=x onerror=alert(1)>"
 rank, restart = int(os.environ["RANK"]), rdzv.round().restart_count
 finish = Path(os.environ["HARNESS_DIR"], "orders", "finish")
 
