@@ -1,6 +1,8 @@
 # `make demo` and `make test` set up a fresh machine. They create a virtual environment in .venv and install
 # everything there. They change nothing else on the machine.
 
+.DEFAULT_GOAL := help
+
 PYTHON ?= python3
 # The version of torch, 2.4 or newer. Another version: make test TORCH=torch==2.9.1 CONSTRAINTS=
 # The CPU-only build: make demo PIP_FLAGS='--extra-index-url https://download.pytorch.org/whl/cpu'
@@ -11,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -33,8 +35,15 @@ $(VENV)/.installed: pyproject.toml constraints.txt | $(BIN)/pip
 	$(BIN)/python -m tests.warm_up
 	@touch $@ $(VENV)/.installed-demo
 
+##@ Start
+
+help:  ## list these targets
+	@awk -F ':.*## ' '/^##@/ { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } /^[a-z0-9-]+:.*## / { printf "  %-22s%s\n", $$1, $$2 }' Makefile
+
 demo: $(VENV)/.installed-demo  ## train on two nodes, kill a worker and a node, and recover
 	$(BIN)/python examples/demo.py
+
+##@ Test
 
 # Most tests wait for processes, so several fit on each core. The short ones come last and fill the gaps.
 JOBS ?= 6
@@ -56,6 +65,17 @@ test-all: $(VENV)/.installed-packages test-signals-ignored test-newest-torch tes
 	SEEDS=20000 HUNT=5000 SCHEDULES=200000 $(PYTEST) -n 3 --timeout=7200 -o faulthandler_timeout=0 $(FOLDERS)
 	$(PYTEST) -n 2 -o faulthandler_timeout=0 tests/chaos
 	$(MAKE) chaos MINUTES=10
+
+# nohup, background jobs of a shell and some CI runners start programs with these signals ignored.
+test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT and SIGHUP ignored
+	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/test_signal_state.py \
+	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
+	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
+
+test-tutorial: $(VENV)/.installed  ## follow docs/tutorial.md in a shell
+	$(BIN)/python -m pytest --no-skips tests/docs/test_tutorial.py
+
+##@ Test with other versions, packages and platforms
 
 # Beside the usual torch, with the other packages of the usual environment. Only imported modules are compiled.
 NEW_TORCH := build/torch-$(shell sed -n 's/^torch==//p' requirements-newest-torch.txt)
@@ -94,12 +114,6 @@ test-cuda: $(VENV)/.installed newest-torch $(OLD_NCCL_TORCH)/.installed  ## test
 CUDA_CASES = not slow
 test-all: CUDA_CASES =
 
-# nohup, background jobs of a shell and some CI runners start programs with these signals ignored.
-test-signals-ignored: $(VENV)/.installed  ## run some tests with SIGINT, SIGQUIT and SIGHUP ignored
-	trap '' INT QUIT HUP; $(PYTEST) -n 3 tests/unit/test_signal_state.py \
-	  tests/wire/test_daemon.py tests/e2e/test_signals.py tests/e2e/test_zygote_fidelity.py \
-	  -m 'not slow' -k 'not test_zygote_fidelity or interrupts_itself or hangs'
-
 test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run deploy/ on them; needs root
 	tests/platforms/install.sh build/kubernetes
 	PATH="$(abspath build/kubernetes/bin):$$PATH" $(PYTEST) --no-skips tests/platforms
@@ -120,9 +134,6 @@ test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Pytho
 	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
 	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
 	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
-
-test-tutorial: $(VENV)/.installed  ## follow docs/tutorial.md in a shell
-	$(BIN)/python -m pytest --no-skips tests/docs/test_tutorial.py
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
@@ -145,26 +156,13 @@ test-wheel: $(VENV)/.installed  ## build the packages, install them in a new env
 matrix: $(VENV)/.installed  ## test versions of Python, torch, grpcio and protobuf; writes docs/versions.md (an hour, 20 GB)
 	$(BIN)/python -m tests.matrix $(CELLS)
 
-lint: $(VENV)/.installed  ## check format, style, types and import contracts
-	$(BIN)/ruff format --check .
-	$(BIN)/ruff check .
-	$(BIN)/mypy
-	$(BIN)/lint-imports
-
-proto:  ## generate rendezvousd/v1 and rendezvousd/etcd_pb from proto/
-	proto/generate.sh
+##@ Search for faults
 
 MINUTES ?= 60
 SEED ?=
 
 chaos: $(VENV)/.installed  ## cause random faults in a real job for MINUTES (60), from SEED; needs root
 	$(BIN)/python -m tests.chaos soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
-
-bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
-	$(BIN)/python -m tests.bench all
-
-bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (25 minutes)
-	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2 --plot docs/failure.svg
 
 lease-schedules: $(VENV)/.installed  ## run 200,000 schedules of --on-daemon-loss=stop (15 minutes)
 	SCHEDULES=200000 $(BIN)/python -m pytest -s --timeout=0 -o faulthandler_timeout=0 tests/sim/test_worker_lease.py -k beside
@@ -176,6 +174,8 @@ stop-schedules: $(VENV)/.installed  ## run 100,000 schedules of an agreed stop (
 sim: $(VENV)/.installed  ## run whole clusters in simulated time
 	$(BIN)/python -m tests.sim.world $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),2000) $(if $(FIRST),--first $(FIRST)))
 
+##@ Write the documentation
+
 transcripts: $(VENV)/.installed  ## write docs/transcripts again, after a change of the daemon
 	$(BIN)/python -m tests.transcripts
 
@@ -185,10 +185,32 @@ docs: $(VENV)/.installed  ## write the reference pages again, after a change of 
 site: $(VENV)/.installed  ## build the documentation as a site, in build/site; a broken link fails the build
 	$(BIN)/python -m sphinx --quiet --fail-on-warning --builder=html --conf-dir=docs/site . build/site
 
+picture: $(VENV)/.installed  ## take docs/page.png again, from a real job with --rescue; needs chromium
+	PICTURE=docs/page.png $(BIN)/python -m pytest --no-skips tests/docs/test_picture.py
+
+##@ Measure
+
+bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
+	$(BIN)/python -m tests.bench all
+
+bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (25 minutes)
+	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2 --plot docs/failure.svg
+
+##@ Maintain
+
+lint: $(VENV)/.installed  ## check format, style, types and import contracts
+	$(BIN)/ruff format --check .
+	$(BIN)/ruff check .
+	$(BIN)/mypy
+	$(BIN)/lint-imports
+
+proto:  ## generate rendezvousd/v1 and rendezvousd/etcd_pb from proto/
+	proto/generate.sh
+
 # In its own environment, because its packages are not ours.
 audit:  ## look for known vulnerabilities in the installed packages; says so if they were not audited
 	test -x $(VENV)-audit/bin/pip-audit || { $(PYTHON) -m venv $(VENV)-audit && $(VENV)-audit/bin/pip install --quiet pip-audit; }
 	$(VENV)-audit/bin/python tests/audit.py
 
-clean:
+clean:  ## remove the environments, build/, dist/ and the caches
 	rm -rf $(VENV) $(VENV)-audit build dist .mypy_cache .ruff_cache .hypothesis
