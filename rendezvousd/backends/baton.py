@@ -77,6 +77,16 @@ class Baton:
         Another daemon renames it only after it has stayed the same for the leader's time to live.
         Why: A rename fails if its source is gone, so a former leader cannot write, whatever its cache shows.
         Checked in tests/sim/test_baton.py.
+
+        Numbered files would not do: a paused leader can create a removed number again, and NFS caches "no such file"
+        for half a minute.
+
+        The leader renames the file each second, and its address every five seconds. Each change of the job takes three
+        fsync calls, and the term does not depend on their speed.
+
+        BeeGFS renames a file under a lock on the metadata server of its directory. WEKA documents the semantics of a
+        local POSIX file system. Its clients may cache names, which can delay a takeover, but a stale name only makes a
+        rename fail. For PanFS no such statement was found.
         """
         name = newest(await self._files.batons())
         if name is None or name.mark == REMOVED:

@@ -119,6 +119,15 @@ def time_spent(ledger: Ledger, by_state: Spent) -> Spent:
     also after the round's end. Without steps, the figure is marked as an upper bound.
     Why: Workers also run while they load, save, hang, and make steps that are lost later.
     Checked in tests/unit/test_goodput.py.
+
+    Set-up counts as training until the job's first step, and lost steps count until a later round reports a step. The
+    first step of a round, and each lost step, count with the mean time of a step in their round. A short checkpoint
+    outside a phase counts as training, and so do long steps in close succession. If step numbers begin again within a
+    round, only the steps since then can count as lost. A daemon without a backend knows only the time since its own
+    start.
+
+    The test compares 500 simulated jobs with what their workers really did. Each activity is within two percentage
+    points.
     """
     if not ledger.has_steps:
         return by_state

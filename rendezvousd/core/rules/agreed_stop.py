@@ -118,6 +118,9 @@ def advance(job: Job, limits: Limits, now: float) -> Job:
     uses no restart.
     Why: No step may be lost or done twice, and a message in each step would cost more than the training can afford.
     Checked in tests/unit/test_rules_agreed_stop.py.
+
+    While the nodes agree, the workers wait for some milliseconds. If the daemon is lost at this moment, they go on
+    after 30 s, and the next daemon asks again.
     """
     round_, counts = job.round, job.counts
     if job.ending is not None or round_ is None or (round_.stop is None and not counts.promised):

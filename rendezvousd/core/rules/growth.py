@@ -18,6 +18,8 @@ def growth_due_at(job: Job) -> float | None:
     Rule "Grow": Nodes that wait while a round runs are let in after a delay without another arrival.
     Why: Ten nodes that arrive together then cost one restart.
     Checked in tests/unit/test_rules_growth.py.
+
+    A round that breaks lets in all nodes that wait. When one member has finished, no more are let in.
     """
     round_, spec = job.running, job.spec
     if round_ is None or job.waiting_at is None or spec.grow is Grow.NEVER or not has_room(job):

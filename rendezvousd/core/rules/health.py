@@ -81,6 +81,9 @@ def blame(job: Job) -> Job:
     restart is used.
     Why: `--max-restarts` limits the faults of a script.
     Checked in tests/unit/test_rules_health.py.
+
+    A link or port that went down in this round explains only hangs and broken collectives. A worker that fails with its
+    own exception is not excused by the hardware of another node, nor by an Xid that can be harmless.
     """
     round_ = job.round
     if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):

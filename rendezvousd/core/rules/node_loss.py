@@ -1,7 +1,14 @@
 """Nodes that stop taking part without leaving (Bounded waits).
 
 A *lost* node has no lease, and may return. An *overdue* node is attached, but has missed the limit of a wait. A node
-that is *gone* has left for good: report.py keeps its tombstone. docs/design.md has the transitions.
+that is *gone* has left for good: report.py keeps its tombstone.
+
+    from      when                                  to        its seat                can this launcher return?
+    attached  its stream breaks                     attached  kept, without an offer  within the reconnect grace
+    attached  its lease or reconnect grace expires  lost      given up; round breaks  as a newcomer
+    attached  it reports, but misses a limit        overdue   given up in a break     with its next offer
+    attached  it leaves, or is removed              leaving   given up                no
+    leaving   its workers or its lease have ended   gone      none                    no
 """
 
 from __future__ import annotations
@@ -74,6 +81,8 @@ def give_up_overdue(job: Job, now: float) -> Job:
     Rule "Bounded waits": Every wait for a node has a limit. At the limit the node gives up its seat.
     Why: One hung node must not stop the others.
     Checked in tests/unit/test_rules_sealing.py.
+
+    A node has its `--shutdown-timeout` and a lease to stop its workers, and then `--offer-timeout` to be ready.
     """
     if job.scan_at is None or now < job.scan_at:
         return job

@@ -97,6 +97,9 @@ def fix_root_cause(job: Job, now: float) -> Job:
     reports to a new leader counts as lost before all failures, unless it is known to have outlived the break.
     Why: A collective fails faster than a lease expires, so the first report often blames the wrong node.
     Checked in tests/unit/test_rules_root_cause.py.
+
+    While only peers of a failed worker have ended on a node, its other workers have 2 s to end by themselves, because
+    the first one to fail may exit last (rdzv.node.agent.first_failure).
     """
     round_ = job.round
     if job.ending is not None or round_ is None or round_.broken_at is None or round_.final:
@@ -146,6 +149,8 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     growth and operators use none.
     Why: All nodes must agree on the restart count, also after the daemon was restarted.
     Checked in tests/unit/test_rules_root_cause.py.
+
+    The budget belongs to the job. torchrun counts restarts on each node, so its nodes can disagree.
     """
     watermark = job.watermark
     if watermark.charged_round_uid == round_.uid:

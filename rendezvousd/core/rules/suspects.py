@@ -42,6 +42,9 @@ def weigh(job: Job, round_: Round, now: float) -> tuple[Job, frozenset[NodeUid]]
     themselves, sits out for a growing time.
     Why: One bad host must not fail the job.
     Checked in tests/unit/test_rules_suspects.py.
+
+    The time doubles with each further failure, from `--cooldown` to `--cooldown-max`. Ten minutes without a break clear
+    the record of the node's name.
     """
     assert round_.broken_at is not None
     lasted = round_.broken_at - round_.sealed_at >= job.spec.timing.growth_backoff_reset_s

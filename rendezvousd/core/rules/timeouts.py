@@ -24,6 +24,11 @@ def blame(job: Job) -> Job:
     the collective. The root cause is a worker that had not.
     Why: That worker is still alive, and only its victims fail.
     Checked in tests/unit/test_rules_health.py.
+
+    Since torch 2.15 the lines of NCCL's backend do not name the collective. If several workers have printed no line,
+    they are named only if they are at the same place. The same holds for workers outside of any collective after a
+    timeout of gloo or of `init_process_group`. If all ranks have entered the collective, stacks cannot show the cause,
+    because each rank waits wherever it next reads a result from its GPU.
     """
     round_ = job.round
     if round_ is None or job.ending is not None or not job.cause_open or len(round_.ends) < len(round_.seats):

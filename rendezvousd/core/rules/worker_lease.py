@@ -82,6 +82,14 @@ def wait_for_workers(job: Job, uid: NodeUid, name: str, round_uid: RoundUid, rea
     ended by their lease.
     Why: The user has asked for a single writer at any time.
     Checked in tests/sim/test_worker_lease.py.
+
+    After a failover the wait begins when the next daemon leads, and is `--leader-ttl` longer, because etcd may elect it
+    before the former leader notices. A daemon with its state in memory waits as long after its own start, because it
+    cannot know what ran before.
+
+    A failover must not stop the job. So three quarters of a lease must exceed a heartbeat, the failover, a pause of 1 s
+    before a node connects again, and a round trip (lease_math.ROUND_TRIP_S). With etcd the failover is twice
+    `--leader-ttl` plus 1 s, because a leader's lease may start again when a member of etcd fails with it.
     """
     if not stops(job):
         return job

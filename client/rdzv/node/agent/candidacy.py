@@ -51,6 +51,11 @@ def role(node: Candidate, sight: Sight, present: Role) -> Role:
     numbers.
     Why: A daemon on each of 1,000 nodes would overload the arbiter.
     Checked in tests/sim/test_successors.py.
+
+    About three nodes start a daemon when the job begins, and those that lose the election end theirs. The first
+    successor keeps a process ready. Its launcher and that of the leader check a job's folder every three seconds, and
+    warn if no takeover is possible. While no daemon answers, all nodes together read the leader's address at most
+    HINTS_PER_S times a second (rendezvousd.common.hints).
     """
     if sight.away_since is None:
         if sight.host == node.name:

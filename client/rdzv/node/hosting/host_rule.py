@@ -62,6 +62,11 @@ async def find_host(rule: HostRule, refused_s: float) -> tuple[Endpoint, ...] | 
     ends.
     Why: Two daemons would form two rounds of one job.
     Checked in tests/unit/test_host_rule.py.
+
+    A replaced pod has a new address, and the other nodes may still train with the old one. So a first round that lacks
+    nodes waits for STALE_NAME_S (hosting.py), and a node that arrives later warns that two rounds ran at the same time.
+    There is no wait under Slurm, or if the endpoint is an IP address, localhost or, outside Kubernetes, the host's own
+    name. Without an endpoint, an open daemon listens on port 29400 too if that is free.
     """
     loop = asyncio.get_running_loop()
     since: dict[Listener, float] = {}
