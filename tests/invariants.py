@@ -1,7 +1,33 @@
-"""The invariants of docs/design.md, checked after every step of the daemon's core.
+"""The invariants that hold in every history, checked after every step of the daemon's core.
 
 The checker compares the job with its own records of the events (report_records.py). It calls only `desired_state`,
 `explain` and `wakes_at`, because their results are checked too.
+
+A process *acts* in a round if it takes part in its training, writes to the job store, or takes the round for the
+current one. While a round runs, no process acts in an earlier one. Processes that survive a round do nothing until they
+join the next one.
+
+- One roster: A round uid has one list of nodes for ever, and two rounds of a job never run at the same time.
+- Numbers grow: A round number is greater than every number that any live node was sent before.
+- Ranks tile: The ranks of a round are 0 to world size - 1 without a gap, and all members agree on them.
+- Shape: The number of nodes of a round is a multiple of the job's. Each segment is whole, and has one domain.
+- Health: No round is sealed with a node that reports a failed check, unless most nodes fail it.
+- Namespaces: A worker never reads keys of another round, and each round has a fresh bootstrap store.
+- One outcome: All nodes of a job print the same outcome and the same root cause.
+- Outcome: A job does not succeed while a member failed, nor fail without a cause.
+- Options: A node is refused only if its options differ from the job's.
+- Liveness: A job whose nodes, daemon and store work again, and that has a restart left, runs again.
+- One round acts: Workers of two rounds never act at the same time on nodes that the daemon can reach.
+- Daemon loss: With `--on-daemon-loss=stop`, workers never act in two rounds at the same time, on any node.
+- Survivors: A worker that has left its round in time goes on in the next round, in the newest seat of its node.
+- State: A round never begins with less progress than the last round had saved, or than a worker has that goes on in it.
+- Agreed stop: Workers that stop by agreement stop at the same call of `should_stop()`. No other worker of their round
+  gets further. A drained node gets no seat again.
+- One writer: Among the nodes that the daemon can reach, at most one worker writes the rescue of a round at a time, and
+  no round is sealed while it does. A worker that holds a step is stopped only when this step or a later one is saved,
+  the write has failed, three nodes have tried, or its own node has stalled or leaves. A change of the daemon does not
+  alter this.
+- Stop: No process acts in a stopped round for longer than its rescue and its grace.
 """
 
 from __future__ import annotations

@@ -18,24 +18,31 @@ smartquotes = False  # it would join the two dashes of an option
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
     "Start": "tutorial choosing integrations/README",
-    "How-to": "rescue checkpoints elastic worker-api in-process failover gpu operations security daemon-loss slurm "
-    "kubernetes docker torchrun upgrading",
-    "Reference": "rdzvrun daemon rdzvctl cli api store metrics versions benchmarks glossary ../CHANGELOG ../SECURITY",
-    "Design": "design zygote transcripts/README ../CONTRIBUTING ../tests/README",
+    "Scripts": "rescue checkpoints elastic worker-api in-process",
+    "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
+    "Trouble": "operations rdzvctl",
+    "Reference": "rdzvrun daemon cli api metrics upgrading versions ../CHANGELOG ../SECURITY",
+    "Design": "design glossary zygote benchmarks transcripts/README ../CONTRIBUTING ../tests/README",
 }
-BELOW = {"docs/integrations/README": "*", "tests/README": "*/README"}
+BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
+MOVED = "This page is now part of"  # such a page serves old links, and is not in the navigation
 
 
 def _toctree(entries: list[str], option: str) -> str:
     return "\n".join(["", "```{toctree}", ":hidden:", option, "", *entries, "```", ""])
 
 
-def _add_navigation(_: Any, name: str, source: list[str]) -> None:
+def _add_navigation(app: Any, name: str, source: list[str]) -> None:
     if name == root_doc:
         for caption, pages in NAVIGATION.items():
             source[0] += _toctree([f"docs/{page}" for page in pages.split()], f":caption: {caption}")
     elif name in BELOW:
-        source[0] += _toctree([BELOW[name]], ":glob:")
+        root = Path(app.srcdir)
+        below = [page for page in sorted(root.glob(BELOW[name])) if MOVED not in page.read_text()]
+        names = [str(page.relative_to(root).with_suffix("")) for page in below]
+        source[0] += _toctree([f"/{other}" for other in names if other != name], "")
+    elif MOVED in source[0]:
+        source[0] = f"---\norphan: true\nnosearch: true\n---\n{source[0]}"
 
 
 def _add_index(app: Any, _: Exception | None) -> None:

@@ -4,6 +4,8 @@
     run_page.py    runs the commands of a page in its own namespaces, where `head`, `etcd-1` and so on are host names
     stories.py     runs the jobs whose consoles are quoted
     test_docs.py   the tests
+    test_old_links.py checks the links of earlier releases, and those that the programs print
+    test_picture.py takes docs/page.png
     test_design.py compares the rules in docstrings with their list in docs/design.md
 
 Every code block is fenced. The language selects the test:

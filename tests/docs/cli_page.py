@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Iterator
+import re
+from collections.abc import Iterator
 
 from rdzv.node.cli import arguments
 from rdzv.operator import command_line
@@ -35,12 +36,14 @@ The variable `RENDEZVOUSD_NAME` sets `--name`, for example `RENDEZVOUSD_LISTEN`.
 RDZVCTL = """
 ## rdzvctl
 
-Show and control jobs: `rdzvctl [options] COMMAND`. [rdzvctl.md](rdzvctl.md) has the details. All commands accept
-`--endpoint`.
+Show and control jobs: `rdzvctl [options] COMMAND`. [rdzvctl.md](rdzvctl.md) has the details.
+`rdzvctl COMMAND --help` explains each argument. Commands that show something take a format in `-o`.
+Commands that change a job take `--reason` and `--yes`.
 """
+COMMON = {"--help", "--endpoint", "-o", "--reason", "--yes"}
 # Where an option of rdzvrun is explained, if its line is not enough.
 MORE = {
-    "--host-daemon": "rdzvrun.md#who-hosts-the-daemon",
+    "--host-daemon": "hosting.md",
     "--rdzv-conf": "rdzvrun.md#--rdzv-conf-keyvalue",
     "--rdzv-id": "rdzvrun.md#one-run-id-used-again",
     "--log-dir": "rdzvrun.md#log-files",
@@ -56,7 +59,7 @@ MORE = {
     "--start-method": "zygote.md",
     "--secure": "security.md",
     "--token-file": "security.md",
-    "--backend": "daemon.md#several-daemons-with-etcd",
+    "--backend": "hosting.md#on-a-head-host",
     "--http": "daemon.md#page-metrics-and-health-checks",
     "--event-log": "daemon.md#events-of-jobs-in-a-file",
 }
@@ -66,12 +69,21 @@ def page() -> str:
     """Return the content of docs/cli.md."""
     parts = [HEAD, RDZVRUN, *_tables(arguments.parser()), RENDEZVOUSD, *_tables(config.parser())]
     top = command_line.parser()
-    parts += [RDZVCTL, *_tables(top)]
+    return "".join([*parts, RDZVCTL, *_tables(top), *_command_table(top)])
+
+
+def _command_table(top: argparse.ArgumentParser) -> Iterator[str]:
+    """Yield a row for each command. The help of the command explains its arguments."""
+    yield "\n| command | effect |\n| --- | --- |\n"
     for name, text, command in _commands(top):
         usage = [word for action in command._actions if not action.option_strings for word in _usage(action)]
-        parts.append(f"\n### `{' '.join(['rdzvctl', name, *usage])}`\n\n{text[0].upper()}{text[1:]}.\n")
-        parts += _tables(command, without=("--endpoint",))
-    return "".join(parts)
+        options = [
+            f"[{' '.join(filter(None, (action.option_strings[0], '' if action.nargs == 0 else _value(action))))}]"
+            for action in command._actions
+            if action.option_strings and action.help != argparse.SUPPRESS and not COMMON & set(action.option_strings)
+        ]
+        anchor = re.sub(r"[^\w -]", "", " ".join(["rdzvctl", name, *usage]).lower()).replace(" ", "-")
+        yield f'| <a id="{anchor}"></a>`{_cell(" ".join([name, *usage, *options]))}` | {_cell(text)} |\n'
 
 
 def _commands(parser: argparse.ArgumentParser, before: str = "") -> Iterator[tuple[str, str, argparse.ArgumentParser]]:
@@ -88,14 +100,14 @@ def _usage(action: argparse.Action) -> Iterator[str]:
     yield f"[{_value(action)}]" if action.nargs in ("?", "*") else _value(action)
 
 
-def _tables(parser: argparse.ArgumentParser, without: Iterable[str] = ()) -> Iterator[str]:
+def _tables(parser: argparse.ArgumentParser) -> Iterator[str]:
     """Yield the tables of a parser. The first one has the arguments and options that are in no named group."""
     rows: dict[str, list[str]] = {"": []}
     for group in parser._action_groups:
         title = str(group.title)
         found = rows.setdefault("" if title in ("options", "positional arguments") else title, [])
         for action in group._group_actions:
-            silent = action.help == argparse.SUPPRESS or set(action.option_strings) & {"--help", "--version", *without}
+            silent = action.help == argparse.SUPPRESS or set(action.option_strings) & {"--help", "--version"}
             if not silent and not isinstance(action, argparse._SubParsersAction):
                 found.append(f"| {_spelling(action)} | {_meaning(action)} |\n")
     for title, lines in rows.items():
@@ -112,12 +124,12 @@ def _value(action: argparse.Action) -> str:
 def _spelling(action: argparse.Action) -> str:
     spellings = action.option_strings or [""]
     value = "" if action.nargs == 0 else _value(action)
-    return ", ".join(f"`{_cell(f'{flag} {value}'.strip())}`" for flag in spellings)
+    text = ", ".join(f"`{_cell(f'{flag} {value}'.strip())}`" for flag in spellings)
+    return next((f"[{text}]({MORE[flag]})" for flag in spellings if flag in MORE), text)
 
 
 def _meaning(action: argparse.Action) -> str:
-    more = next((f" ([more]({MORE[flag]}))" for flag in action.option_strings if flag in MORE), "")
-    return _cell((action.help or "").replace(", see below", "")) + more
+    return _cell((action.help or "").replace(", see below", ""))
 
 
 def _cell(text: str) -> str:

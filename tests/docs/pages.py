@@ -62,3 +62,11 @@ def unfenced(page: str) -> list[str]:
     """Indented code blocks, which no test would look at."""
     text = _BLOCK.sub("", (ROOT / page).read_text())
     return re.findall(r"(?<=\n\n)    \S.*", text)
+
+
+def anchors(markdown: str) -> set[str]:
+    """Return the anchors that GitHub gives to the headings, and those that the page names itself."""
+    prose = re.sub(r"\]\([^)]*\)", "", _BLOCK.sub("", markdown))
+    headings = re.findall(r"^#+ (.+)$", prose, re.MULTILINE)
+    named = re.findall(r'<a id="([^"]+)"></a>', prose)
+    return {*named, *(re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings)}

@@ -57,14 +57,20 @@ def _entry(name: str, it) -> str:
     text += (_code(_signature(name, init)) if is_made else "") + _prose(it) + (_prose(init) if is_made else "")
     if fields := [member for member in members if "dataclass" in it.labels and member.is_attribute]:
         text += f"\nAttributes: {', '.join(f'`{field.name}: {field.annotation}`' for field in fields)}.\n"
+    if it.name == "Store":  # its methods are those of torch's stores
+        names = [member.name for member in members if member.is_function]
+        return text + f"\nMethods, as in torch: {', '.join(_anchored(it, name) for name in names)}.\n"
     for member in members:
         if "property" in member.labels:
-            text += f"\n#### {it.name}.{member.name}\n\nA property of type `{member.annotation}`.\n{_prose(member)}"
-        elif member.is_function and not (
-            it.name == "RendezvousCallback" or (it.name == "Store" and not member.docstring)
-        ):
+            meaning = " ".join(_prose(member).split())
+            text += f"\n{_anchored(it, member.name)}: `{member.annotation}`. {meaning}".rstrip() + "\n"
+        elif member.is_function and it.name != "RendezvousCallback":
             text += f"\n#### {it.name}.{member.name}\n{_code(_signature(member.name, member))}{_prose(member)}"
     return text
+
+
+def _anchored(owner, name: str) -> str:
+    return f'<a id="{owner.name.lower()}{name}"></a>`{name}`'
 
 
 def _signature(name: str, function) -> str:

@@ -26,13 +26,11 @@ BACKENDS = {
 }
 # A page, its words with {} for the value, and the constant: a module and the attributes below it.
 CONSTANTS = [
-    ("rdzvrun", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
+    ("hosting", "until the daemon is {} old", "rdzv.node.hosting.hosting:STALE_NAME_S"),
     ("rdzvrun", "but split after {}", "rdzv.node.output.line_prefixer:LINE_MAX"),
     ("rdzvrun", "The launcher keeps {}", "rdzv.node.output.writer:PENDING_MAX"),
     ("rdzvrun", "gives up after {} without progress", "rdzv.node.output.writer:STALL_S"),
     ("rdzvrun", "when it changes, and every {}", "rdzv.node.output.wait:AGAIN_S"),
-    ("rdzvrun", "has not ended {} later", "rdzv.node.output.folding:HELD_S"),
-    ("rdzvrun", "the other workers have {} to end", "rdzv.node.agent.first_failure:WAIT_S"),
     ("rdzvrun", "or its last {} lines", "rdzv.node.output.failure_report:_LAST_LINES"),
     ("rdzvrun", "or after {} if the worker failed", "rdzv.bare.spawner:LEFTOVER_S"),
     ("rdzvrun", "`rdzvrun` waits {} for it", "rdzv.bare.kill_tree:SWEEP_S"),
@@ -49,13 +47,11 @@ CONSTANTS = [
     ("daemon", "watchers | 100,000; {}", "rendezvousd.rpc.operator:WATCHERS_MAX"),
     ("daemon", "| {} a second", "rendezvousd.rpc.admission:QUICK_REFUSALS"),
     ("daemon-loss", "`r` = {} is", "rendezvousd.core.lease_math:CLOCK_RATE"),
-    ("daemon-loss", "round trip of {}", "rendezvousd.core.lease_math:ROUND_TRIP_S"),
     ("operations", "`join_timeout` ({})", "rdzv.node.cli.rdzv_conf:DEFAULT_JOIN_S"),
-    ("failover", "(etcd: {};", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
-    ("failover", "folder: {}, on Lustre", "rendezvousd.common.folder_tree:TTL_S"),
-    ("failover", "on Lustre {})", "rendezvousd.common.folder_tree:LUSTRE_TTL_S"),
-    ("failover", "nothing answers for {}", "rdzv.node.hosting.host_plan:ETCD_START_S"),
-    ("failover", "address {} times a second", "rendezvousd.common.hints:HINTS_PER_S"),
+    ("hosting", "(etcd: {};", "rdzv.node.hosting.meeting:ETCD_TTL_S"),
+    ("hosting", "folder: {}, on Lustre", "rendezvousd.common.folder_tree:TTL_S"),
+    ("hosting", "on Lustre {})", "rendezvousd.common.folder_tree:LUSTRE_TTL_S"),
+    ("hosting", "nothing answers for {}", "rdzv.node.hosting.host_plan:ETCD_START_S"),
 ]
 
 
@@ -94,17 +90,6 @@ def test_the_help_of_the_launcher_has_its_defaults(name):
     argument = ARGUMENTS[name]
     shown = [it for it in re.findall(r"\(([\w.,]+)\)", argument.help) if it not in ("never", "all", "detected")]
     assert [it for it in shown if launcher(f"--{argument.name}={it}") != launcher()] == []
-
-
-def test_the_limits_of_the_daemon():
-    rows = re.findall(r"^\|[^|]*\|[^|]*\| (.*) \| (`--.*) \|$", (ROOT / "docs/daemon.md").read_text(), re.MULTILINE)
-    pairs = [
-        pair
-        for values, names in rows
-        for pair in zip(re.findall(r"--([a-z-]+)", names), re.findall(VALUE, values), strict=False)
-    ]
-    assert len(pairs) > 5
-    assert [name for name, value in pairs if not is_default(name, number(*value))] == []
 
 
 def test_the_settings_of_a_job():

@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import pytest
 
+from tests import invariants
 from tests.paths import ROOT
 
 DESIGN = (ROOT / "docs/design.md").read_text()
-GLOSSARY = (ROOT / "docs/glossary.md").read_text()
 _RULE = re.compile(r'Rule "([^"]+)": .+ Why: .+ Checked in (\S+)\.')
 
 
@@ -39,7 +39,7 @@ def _rules() -> Iterator[Rule]:
 
 
 RULES = list(_rules())
-INVARIANTS = re.findall(r"^\| ([A-Z][\w -]+) \| [^|]+ \|$", DESIGN, re.MULTILINE)
+INVARIANTS = re.findall(r"^- ([A-Z][\w -]+): ", invariants.__doc__ or "", re.MULTILINE)
 CATALOGUE = {*(rule.name for rule in RULES), *INVARIANTS}
 # A module's first sentence ends with the rules that it is about: "... (Offer, Members first)."
 NAMED = re.compile(r"\(([A-Z][\w -]*(?:, [A-Z][\w -]*)*)\)\.$")
@@ -78,7 +78,8 @@ def test_the_design_links_each_rule_to_its_file() -> None:
 
 
 def test_every_path_exists() -> None:
-    paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)", DESIGN + GLOSSARY)
+    contributing = (ROOT / "CONTRIBUTING.md").read_text()
+    paths = re.findall(r"`(\w+/[\w/]+(?:\.\w+)?)`", DESIGN + contributing)
     bases = (ROOT, ROOT / "rendezvousd", ROOT / "client/rdzv", ROOT / "client/rdzv/node")
     missing = [path for path in paths if not any((base / path).exists() for base in bases)]
     assert len(paths) > 10

@@ -17,7 +17,7 @@ from rendezvousd import legacy
 from tests.chaos import sandbox
 from tests.docs import fragments, reference, stories
 from tests.docs.excerpts import first_missing
-from tests.docs.pages import PAGES, TUTORIAL, Block, blocks, unfenced
+from tests.docs.pages import PAGES, TUTORIAL, Block, anchors, blocks, unfenced
 from tests.e2e import slurm
 from tests.e2e.harness import JobHarness
 from tests.etcd import binary
@@ -27,7 +27,7 @@ from tests.slow import slow
 WITH_STORIES = [page for page in PAGES if page != TUTORIAL]
 WITH_COMMANDS = [page for page in WITH_STORIES if any(b.language in ("sh", "python") for b in blocks(page))]
 # Each block of these imports torch several times, and tests/e2e runs the same features.
-SLOW_PAGES = [f"docs/{it}.md" for it in ("torchrun", "in-process", "store", "worker-api", "gpu", "elastic")]
+SLOW_PAGES = [f"docs/{it}.md" for it in ("torchrun", "in-process", "worker-api", "gpu", "elastic")]
 EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
 # `python3` is for the signatures of the generated reference.
 LANGUAGES = {"sh", "python", "console", "mermaid", "python3", *fragments.CHECKS}
@@ -150,7 +150,7 @@ def test_every_link_leads_to_a_file_and_a_heading(text: str) -> None:
             continue
         target = (ROOT / text).parent / file if file else ROOT / text
         assert target.exists(), f"{text}: {file} does not exist"
-        assert not heading or heading in _anchors(target.read_text()), f"{text}: {file} has no heading #{heading}"
+        assert not heading or heading in anchors(target.read_text()), f"{text}: {file} has no heading #{heading}"
 
 
 @pytest.mark.parametrize("text", TEXTS)
@@ -161,12 +161,6 @@ def test_every_path_exists(text: str) -> None:
 
 def _prose(text: str) -> str:
     return re.sub(r"^```.*?^```$", "", (ROOT / text).read_text(), flags=re.MULTILINE | re.DOTALL)
-
-
-def _anchors(markdown: str) -> set[str]:
-    """Return the anchors that GitHub gives to the headings."""
-    headings = re.findall(r"^#+ (.+)$", markdown, re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def test_users_are_shown_public_modules_only() -> None:
