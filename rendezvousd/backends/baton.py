@@ -71,7 +71,23 @@ class Baton:
         self.vacant_s = 0.0  # how long an ended tree was not used before this term, by the file server's clock
 
     async def take(self) -> bool:
-        """Look at the baton, and take it if its holder can no longer answer. Raises OSError."""
+        """Look at the baton, and take it if its holder can no longer answer. Raises OSError.
+
+        Rule "Baton": In a folder, the daemon leads that last renamed one file. The name points to the current state.
+        Another daemon renames it only after it has stayed the same for the leader's time to live.
+        Why: A rename fails if its source is gone, so a former leader cannot write, whatever its cache shows.
+        Checked in tests/sim/test_baton.py.
+
+        Numbered files would not do: a paused leader can create a removed number again, and NFS caches "no such file"
+        for half a minute.
+
+        The leader renames the file each second, and its address every five seconds. Each change of the job takes three
+        fsync calls, and the term does not depend on their speed.
+
+        BeeGFS renames a file under a lock on the metadata server of its directory. WEKA documents the semantics of a
+        local POSIX file system. Its clients may cache names, which can delay a takeover, but a stale name only makes a
+        rename fail. For PanFS no such statement was found.
+        """
         name = newest(await self._files.batons())
         if name is None or name.mark == REMOVED:
             raise FolderError(f"{self._files.tree} has no baton; if no job uses it, remove it and start again")
