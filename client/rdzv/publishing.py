@@ -12,7 +12,6 @@ import secrets
 import shutil
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -96,11 +95,11 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
     target = Path(path)
     confirm()
     target.parent.mkdir(parents=True, exist_ok=True)
-    _remove_abandoned(target)
     # In a hidden folder, so the file can have its own name: some writers choose their format by it.
     folder = target.parent / f".{target.name}.{secrets.token_hex(4)}.tmp"
     folder.mkdir()
     try:
+        _remove_abandoned(target, folder.stat().st_mtime)
         yield (temporary := folder / target.name)
         if not temporary.exists():
             raise FileNotFoundError(f"rdzv.publish: the block has not written {temporary}")
@@ -113,11 +112,11 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _remove_abandoned(target: Path) -> None:
-    """Remove what killed processes have left of this result."""
+def _remove_abandoned(target: Path, now: float) -> None:
+    """Remove what killed processes have left of this result. `now`: by the clock of their file system."""
     for folder in target.parent.glob(f".{glob.escape(target.name)}.{'[0-9a-f]' * 8}.tmp"):
         with suppress(OSError):  # another process removes it too
-            if max(it.stat().st_mtime for it in (folder, *folder.rglob("*"))) < time.time() - ABANDONED_S:
+            if max(it.stat().st_mtime for it in (folder, *folder.rglob("*"))) < now - ABANDONED_S:
                 shutil.rmtree(folder)
 
 

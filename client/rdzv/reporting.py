@@ -225,7 +225,7 @@ def report_step(step: int | None) -> None:
             reporter.called = False
 
 
-def report_optimizer_step() -> None:
+def report_optimizer_step(_optimizer: object = None) -> None:
     """Report a step for a script that does not call `progress`. See `rdzvrun --progress=optimizer`.
 
     The step gets no number. It would begin at 0 in each round, as if the job made no progress.

@@ -137,8 +137,7 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
         found += [f"seed {seed}: {it}" for it in problems]
-    # The launchers that knew of the earlier ones may all have been replaced.
-    return found + [f"{it} is left" for it in (faulty / str(plans[-1]["seed"])).rglob(".rescue")]
+    return found + [f"{it} is left" for it in faulty.rglob("*.rescue")]
 
 
 def events(folder: Path) -> list[dict]:

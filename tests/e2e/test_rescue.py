@@ -63,7 +63,7 @@ def assert_whole(jobs, nodes, *, repeated=1):
     assert [it.ends() for it in nodes] == [0] * len(nodes)
     assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96, "each sample is trained once in each epoch"
     assert max(last[-1] - now[0] + 1 for last, now in pairwise(steps(jobs))) <= repeated
-    assert not list(jobs.directory.rglob(".rescue"))
+    assert not list(jobs.directory.rglob("*.rescue"))
 
 
 def printed(nodes, pattern):
@@ -120,7 +120,7 @@ def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, 
     assert steps(jobs)[0][0] == (last if first > 1 else 1)
     assert printed(later, "starts afresh, so the rescue of step") is (first == 1)
     assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96
-    assert not list(jobs.directory.rglob(".rescue"))
+    assert not list(jobs.directory.rglob("*.rescue"))
 
 
 @SLOW

@@ -20,7 +20,7 @@ ALLOWED = {
     ("client/rdzv/inprocess/tracker.py", "pickle"),
     *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
     # Only for its exception. A rescue is read with weights_only=True.
-    ("client/rdzv/rescue/resuming.py", "pickle"),
+    ("client/rdzv/rescue/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.
     ("client/rdzv/inprocess/saving.py", "pickle"),
     # Checkpoints are read with an unpickler that replaces every class and function with one that does nothing.

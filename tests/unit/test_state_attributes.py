@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from rdzv.rescue import resuming
+from rdzv.rescue import reading
 from rdzv.state import plain
 from rdzv.state.attributes import Attributes
 from rdzv.state.changes import Probe
@@ -64,7 +64,7 @@ def followed(owners, *, of_layers):
 def through_a_file(value):
     torch.save(value, file := io.BytesIO())
     file.seek(0)
-    return resuming._read(file)
+    return reading.read(file)
 
 
 def differing(before, after):

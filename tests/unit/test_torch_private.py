@@ -29,6 +29,8 @@ NAMES = {
     "torch.distributed.tensor:DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache": (2, 9),
     "torch:_C._clear_DTensor_sharding_propagator_cache": (2, 13),
     "torch:_utils._flatten_dense_tensors": (2, 4),
+    "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": (2, 4),
+    "batches._dataset": (2, 4),
     "tensor._version": (2, 4),
     "tensor._backward_hooks": (2, 4),
     "tensor._post_accumulate_grad_hooks": (2, 4),
@@ -73,6 +75,7 @@ def made():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     spec = WorkerSpec("role", 1, StaticTCPRendezvous("localhost", 1, 0, 1, "job", 1), entrypoint="true")
     found = {
+        "batches": iter(torch.utils.data.DataLoader([1])),
         "tensor": torch.ones(1),
         "module": torch.nn.Linear(1, 1),
         "scaler": torch.amp.GradScaler("cpu"),

@@ -2,7 +2,7 @@
 
 The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.worker_env has the lists. The places:
 
-    step              after each step of a torch optimizer
+    before, step      before and after each step of a torch optimizer, with the optimizer
     end               with the exception that ends the script or None, if the script has used the function's module
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
 
@@ -58,8 +58,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             os.environ[target] += f":{os.getpid()}"  # its children inherit the variable
         elif place == "end":
             command.before_end = functools.partial(_call_if_imported, target)
-        elif place == "step":
-            hooks.append((OPTIMIZER, functools.partial(_call_after_steps, target)))
+        elif place in ("before", "step"):
+            hooks.append((OPTIMIZER, functools.partial(_call_at_steps, target, "pre" if place == "before" else "post")))
         else:
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
@@ -81,20 +81,20 @@ def _call_if_imported(target: str, error: BaseException | None) -> None:
         _function(target)(error)
 
 
-def _call_after_steps(target: str, optimizer: ModuleType) -> None:
-    """Call a function after each step of any optimizer. `optimizer`: the module torch.optim.optimizer."""
-    found: list[Callable[[], None]] = []
+def _call_at_steps(target: str, when: str, module: ModuleType) -> None:
+    """Call a function at each step of any optimizer. `module`: torch.optim.optimizer."""
+    found: list[Callable[[object], object]] = []
 
-    def after_step(*_: object) -> None:
+    def at_step(optimizer: object, *_: object) -> None:
         if not found:
             try:
                 found.append(_function(target))
             except ImportError:  # the launcher has printed that the workers' Python does not have it
-                found.append(lambda: None)
-        found[0]()
+                found.append(id)
+        found[0](optimizer)
 
-    vars(after_step)["_torchdynamo_disable"] = True  # torch.compile would warn that it cannot compile this
-    optimizer.register_optimizer_step_post_hook(after_step)
+    vars(at_step)["_torchdynamo_disable"] = True  # torch.compile would warn that it cannot compile this
+    getattr(module, f"register_optimizer_step_{when}_hook")(at_step)
 
 
 def _wrap(path: str, target: str, module: ModuleType) -> None:

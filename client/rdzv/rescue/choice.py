@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,12 +28,15 @@ class Saved:
     is_rescue: bool
     is_of_this_job: bool
     is_final: bool = False  # the training has ended there
+    is_finite: bool = True
     place: str = ""  # the folder of this training's checkpoints
 
 
 def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     """Return what to resume from. None: what the script has asked for."""
-    usable = [it for it in saved if _is_wanted(asked, it) and _is_newer(it, asked)]
+    if any(it.path == asked.path and not it.is_finite for it in saved):
+        asked = replace(asked, step=-1, written_ns=0)  # any finite state is better
+    usable = [it for it in saved if it.is_finite and _is_wanted(asked, it) and _is_newer(it, asked)]
     best = max(usable, key=lambda it: (it.step, it.is_rescue), default=None)
     return None if best is not None and best.path == asked.path else best
 
@@ -41,6 +44,15 @@ def choose(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
 def unused(asked: Asked, saved: Sequence[Saved]) -> Saved | None:
     """Return a rescue that is left aside only because the script has not asked for it."""
     return next((it for it in saved if it.is_rescue and not _is_wanted(asked, it)), None)
+
+
+def not_finite(asked: Asked, saved: Sequence[Saved], chosen: Saved | None) -> Saved | None:
+    """Return the newest checkpoint that would be the choice if its weights were finite."""
+    step = asked.step if chosen is None else chosen.step + 1
+    bad = [
+        it for it in saved if not it.is_finite and it.step >= step and (_is_wanted(asked, it) or it.path == asked.path)
+    ]
+    return max(bad, key=lambda it: it.step, default=None)
 
 
 def _is_wanted(asked: Asked, it: Saved) -> bool:

@@ -1,13 +1,17 @@
-"""The files of one training in the hidden folder `.rescue`. It needs no torch.
+"""The files of one training, in a hidden folder that rdzv.rescue.places chooses. It needs no torch.
 
 NAME.pt       a trainer's rescue. That of a hand-written loop is the script's own file
 NAME.ckpt     Lightning's own checkpoint of a drain, if the training cannot be rescued
 NAME.end      the best model, which Transformers has loaded at the end of the training
-NAME.json     which round trains, what the training began with, and its last regular checkpoint
-NAME.wrote    which file the last rescue is
-NAME.before   the script's file that this rescue has replaced
-NAME.dropped  a rescue after which the job made no progress
+NAME.json     which round trains; for a trainer, also what rdzv.rescue.record lists
+NAME.wrote    which file the last rescue is, and its step
+NAME.before   the script's own last checkpoint, which a rescue has replaced
+NAME.dropped  a rescue that was taken back
+NAME.batch    the global batch of a trainer
+NAME.draws-*  see rdzv.rescue.draws
 NAME.*.tmp    a rescue that is being written
+
+A file server has its own clock, so the time of a file is only ever compared with that of a file.
 """
 
 from __future__ import annotations
@@ -20,16 +24,27 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 from rdzv import worker
 from rdzv.publishing import flush
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Hopeless
 
 HIDDEN = ".rescue"
-VERSION = 1  # of all files here
+VERSION = 2  # of the records
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
-_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped")
+_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped", ".batch")
+
+Stamp: TypeAlias = list[int]
+
+
+def stamp_of(path: Path) -> Stamp | None:
+    """Return a value that changes when the file is written again. None: there is no file."""
+    try:
+        found = path.lstat()
+    except OSError:
+        return None
+    return [found.st_mtime_ns, found.st_size]
 
 
 class Folder:
@@ -48,81 +63,117 @@ class Folder:
             record = json.loads(self.file(ending).read_bytes())
         except (OSError, ValueError):
             return {}
-        return record if isinstance(record, dict) and record.get("version") == VERSION else {}
+        return record if isinstance(record, dict) and record.get("version") in (1, VERSION) else {}
 
     def write(self, ending: str = ".json", **fields: Any) -> None:
         """Replace a record with one of this round. Raises OSError."""
         self.stem.parent.mkdir(parents=True, exist_ok=True)
-        names = {"version": VERSION, "job": os.environ[worker.JOB_UID], "round": os.environ[worker.ROUND_UID]}
+        names = (
+            {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
+        )
         new = self.file(f"{ending}.new")
-        new.write_text(json.dumps(fields | names))
+        new.write_text(json.dumps(names))
         new.replace(self.file(ending))
 
     def is_of_this_round(self) -> bool:
         """Return whether this node sees the record that rank 0 has written, and no later round has written one."""
         return self.read().get("round") == os.environ[worker.ROUND_UID]
 
+    def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
+        """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
+        self.write(".wrote", path=str(path), written_ns=(written or path).stat().st_mtime_ns, **facts)
+
+    def last_rescue(self) -> dict[str, Any]:
+        """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""
+        wrote = self.read(".wrote")
+        stamp = stamp_of(Path(wrote["path"])) if "path" in wrote else None
+        return wrote if stamp is not None and stamp[0] == wrote.get("written_ns") else {}
+
     @contextmanager
-    def publish(self, target: Path) -> Iterator[Path]:
+    def publish(self, target: Path, **facts: Any) -> Iterator[Path]:
         """Yield a temporary path, and rename it to `target` after the block, which must flush what it writes. After any
-        exception `target` is as before. Raises OSError and Refused."""
+        exception `target` is as before. `facts`: for the record. Raises OSError and Refused."""
         self._remove_temporary()  # of a writer that was killed; the disk may not have room for two
-        temporary, before = self.file(f".{secrets.token_hex(4)}.tmp"), self.file(".before")
+        temporary, replaced = (self.file(f".{secrets.token_hex(4)}.tmp") for _ in range(2))
         try:
             yield temporary
             if not self.is_of_this_round():  # this host may have been frozen for long
-                raise Refused("a later round trains already")
-            _remove(before)
-            self.write(".wrote", path=str(target), written_ns=temporary.stat().st_mtime_ns)
+                raise Hopeless("a later round trains already")
+            is_ours = target.parent == self.stem.parent or self.last_rescue().get("path") == str(target)
+            aside = replaced if is_ours else self.file(".before")
+            remove(aside)
+            self.note_rescue(target, temporary, **facts, aside=aside.name)
             target.parent.mkdir(parents=True, exist_ok=True)
-            if target.is_dir():
-                target.rename(before)  # no rename replaces a folder; see `repair`
-            elif target.parent != self.stem.parent:
-                with suppress(OSError):  # it does not exist, or the file system has no links
-                    os.link(target, before, follow_symlinks=False)
+            if target.is_dir() or not is_ours:
+                _set_aside(target, aside)
             temporary.replace(target)
             flush(target.parent)
+            self.note_rescue(target, **facts, aside="")
         finally:
-            _remove(temporary)
             self.repair()
+            self._remove_temporary()
 
     def repair(self) -> None:
-        """Put a folder back that a writer had moved away when it was killed."""
-        path, before = self.read(".wrote").get("path"), self.file(".before")
-        if path and (before.is_dir() or before.is_symlink()) and not os.path.lexists(path):
+        """Put a checkpoint back that a writer had moved away when it was killed."""
+        wrote = self.read(".wrote")
+        before = self.file(".before")
+        name = wrote.get("aside", before.name if before.is_dir() or before.is_symlink() else "")  # release 0.4 has none
+        if name and "path" in wrote and not os.path.lexists(wrote["path"]):
             with suppress(FileNotFoundError):  # another node was quicker
-                before.rename(path)
+                self.stem.with_name(name).rename(wrote["path"])
 
     def drop(self) -> Path | None:
         """Move the last rescue aside, and put back what it has replaced. Return where it is now; None: it was gone."""
-        wrote, dropped = self.read(".wrote"), self.file(".dropped")
+        if not (wrote := self.last_rescue()):
+            return None
         try:
-            if not wrote or (target := Path(wrote["path"])).stat().st_mtime_ns != wrote["written_ns"]:
-                return None  # the script has written its own checkpoint there
             self.file(".wrote").unlink()  # only one node can
         except FileNotFoundError:
             return None
-        _remove(dropped)
-        target.rename(dropped)
+        remove(dropped := self.file(".dropped"))
+        Path(wrote["path"]).rename(dropped)
         with suppress(FileNotFoundError):
-            self.file(".before").rename(target)
+            self.file(".before").rename(wrote["path"])
         return dropped
+
+    def after_failure(self, is_fault_of_script: bool) -> str:
+        """Return a line that says where the rescue of a failed job is. Empty: there is none.
+
+        A script that has failed by itself may have diverged. Its own checkpoint then goes back in place.
+        """
+        wrote, before, dropped = self.last_rescue(), self.file(".before"), self.file(".dropped")
+        which = f"the rescue of step {wrote['step']}" if wrote.get("step") is not None else "the last rescue"
+        has_replaced = os.path.lexists(before)
+        if wrote and has_replaced and is_fault_of_script and self.drop():
+            return f"{wrote['path']} is the script's own checkpoint again; {which} is {dropped}"
+        if wrote := self.last_rescue():
+            return f"{which} is {wrote['path']}" + f"; the checkpoint that it has replaced is {before}" * has_replaced
+        return f"{which} is not in use; it is {dropped}" if os.path.lexists(dropped) else ""
 
     def remove(self) -> None:
         """Remove all files of this training, and the folder if no other one has files there."""
         self._remove_temporary()
-        for ending in _ENDINGS:
-            _remove(self.file(ending))
+        for path in (*map(self.file, _ENDINGS), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.draws-*")):
+            remove(path)
         with suppress(OSError):
             self.stem.parent.rmdir()
 
     def _remove_temporary(self) -> None:
         for ending in (f".{'[0-9a-f]' * 8}.tmp", ".*.new"):
             for path in self.stem.parent.glob(glob.escape(self.stem.name) + ending):
-                _remove(path)
+                remove(path)
 
 
-def _remove(path: Path) -> None:
+def _set_aside(target: Path, aside: Path) -> None:
+    """No rename replaces a folder, and some file systems have no links. It is then gone for a moment: see `repair`."""
+    with suppress(FileNotFoundError):
+        try:
+            os.link(target, aside, follow_symlinks=False)
+        except OSError:
+            target.rename(aside)
+
+
+def remove(path: Path) -> None:
     if path.is_dir() and not path.is_symlink():
         shutil.rmtree(path, ignore_errors=True)
     else:

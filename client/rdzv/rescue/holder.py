@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-import zipfile
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -16,11 +14,11 @@ import torch
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import wait_for_gpu
 from rdzv.reporting import phase
-from rdzv.rescue import launcher, writer
+from rdzv.rescue import gpu, launcher, writer
 from rdzv.rescue.checks import EarlyChecks
 from rdzv.rescue.folder import Folder
 from rdzv.state import exchange
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import Hopeless, Refused, reason
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.guard import StepGuard
 from rdzv.state.modules import ModuleTensors
@@ -28,7 +26,6 @@ from rdzv.state.snapshot import Snapshot
 
 ALWAYS_S = 10.0  # a rescue that takes less is never skipped: it also keeps the random numbers
 BYTES_A_S = 500e6  # of a file system, until a save was timed
-CLOCK_OF_FILES = 5  # CLOCK_REALTIME_COARSE, which `time` has no name for
 COPIES = 3  # of the trained weights in a checkpoint, with Adam
 
 
@@ -37,7 +34,8 @@ class Rescue(Snapshot[writer.Contents]):
     """A snapshot, and where it would be written."""
 
     target: Path
-    made_at: float = field(default_factory=lambda: time.clock_gettime(CLOCK_OF_FILES))
+    made_at: float = field(default_factory=time.monotonic)
+    why_not: Callable[[], str] = str  # returns why it must not replace its target; empty: it may
 
 
 class Holder:
@@ -50,7 +48,7 @@ class Holder:
         self._writing = threading.Lock()
         self._rescue: Rescue | None = None  # None: the worker has nothing that its checkpoint lacks
         self._undo: Callable[[], None] | None = None
-        self._safe_at = time.time()  # of the state that the job would go back to
+        self._safe_at = time.monotonic()  # of the state that the job would go back to
         trained = sum(it.nbytes for it in model.parameters.values() if it.requires_grad)
         self._save_s: float = COPIES * trained / BYTES_A_S
         self.is_armed = True
@@ -111,8 +109,8 @@ class Holder:
     def arrive(self) -> None:
         self.guard.arrive()
 
-    def note_checkpoint(self, took_s: float) -> None:
-        self._safe_at, self._save_s = time.time(), took_s
+    def note_checkpoint(self, took_s: float | None = None) -> None:
+        self._safe_at, self._save_s = time.monotonic(), self._save_s if took_s is None else took_s
 
     def save_now(self, *, is_final: bool = False) -> bool:
         """Let rank 0 write a rescue while all ranks wait, and return whether the job now loses nothing of worth.
@@ -122,7 +120,8 @@ class Holder:
         if not self.is_armed:
             return False
         rescue = self._rescue
-        is_due = exchange.rank() == 0 and rescue is not None and (is_final or not self._is_quicker_to_repeat(rescue))
+        is_worth_it = rescue is not None and (is_final or not self._is_quicker_to_repeat(rescue))
+        is_due = exchange.rank() == 0 and is_worth_it and rescue is not None and not rescue.why_not()
         with phase(RESCUE):
             return all(self._ranks.values(not is_due or self.write(is_quiet=is_final)))
 
@@ -155,11 +154,11 @@ class Holder:
             if rescue is None or not self.is_armed:
                 return False  # the launcher is about to read that
             try:
-                with writer.beside_training(self._device, rescue.on_gpu):
+                with gpu.beside_training(self._device, rescue.on_gpu):
                     text = writer.write(self._folder, rescue.target, rescue)
             except Exception as error:  # noqa: BLE001  hooks of the script run too
                 text = f"{writer.who()} rescues nothing: {reason(error)}; the last checkpoint stands"
-                launcher.send("failed", text=text)
+                launcher.send("failed", int(isinstance(error, Hopeless)), text)
                 return False
             launcher.send("saved", text="" if is_quiet else text)
             return True
@@ -170,26 +169,16 @@ class Holder:
             raise Refused("the optimizer's step was not finished")
         if (rescue := self._rescue) is None:
             return None
-        with writer.beside_training(self._device, rescue.on_gpu):
+        with gpu.beside_training(self._device, rescue.on_gpu):
             if self._undo is not None:
                 self._undo()
                 rescue.probe.renew_stamps()
             rescue.verify()
-        if _is_saved(rescue):
-            raise Refused(f"{rescue.target} has been saved since step {rescue.step}")
+        if why := rescue.why_not():
+            raise Refused(why)
         if self._is_quicker_to_repeat(rescue):
             raise Refused(f"saving takes about {self._save_s:.0f} s, and repeating the steps is quicker")
         return rescue
 
     def _is_quicker_to_repeat(self, rescue: Rescue) -> bool:
-        safe_at = self._safe_at
-        with suppress(OSError):
-            safe_at = max(safe_at, rescue.target.stat().st_mtime)
-        return self._save_s > max(ALWAYS_S, rescue.made_at - safe_at)
-
-
-def _is_saved(rescue: Rescue) -> bool:
-    """Return whether the script has replaced its file since. It may have changed a schedule before that."""
-    with suppress(OSError):  # a file of torch.save that a kill has cut short is no archive
-        return rescue.target.stat().st_mtime >= rescue.made_at and zipfile.is_zipfile(rescue.target)
-    return False
+        return self._save_s > max(ALWAYS_S, rescue.made_at - self._safe_at)

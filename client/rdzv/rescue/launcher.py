@@ -11,6 +11,7 @@ import os
 import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
@@ -46,6 +47,7 @@ class _Worker:
         self.is_served = self.is_used = self.has_joined = False
         self.holder: Holding | None = None
         self.steps = 0
+        self.first_weights: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
 
 _worker = _Worker()
@@ -81,6 +83,12 @@ def log_on_rank_0(text: str) -> None:
     _worker.is_used = True
     if os.environ.get("RANK", "0") == "0":
         log.warning("rdzv: %s", text)
+
+
+def not_resumed(why: str) -> None:
+    """Say why this round does not continue from the last state. Rank 0 calls this."""
+    log_on_rank_0(why)
+    send("not resumed", text=why)
 
 
 def name_obstacle(why: str) -> None:
@@ -120,7 +128,22 @@ def disarm(holder: Holding) -> None:
         send("disarmed")
 
 
-def note_optimizer_step() -> None:
+def note_first_update(optimizer: Any) -> None:
+    """Record the weights with which an optimizer begins. rdzv.bare.hooks calls this before each of its steps."""
+    if optimizer not in _worker.first_weights:
+        from rdzv.rescue.fingerprints import of_optimizer
+
+        _worker.first_weights[optimizer] = ""
+        with suppress(Exception):  # a script may have any kind of tensor, and must train on
+            _worker.first_weights[optimizer] = of_optimizer(optimizer)
+
+
+def first_weights(optimizer: Any) -> str | None:
+    """Return the fingerprint of the weights before the first step of an optimizer. None: it has made none."""
+    return _worker.first_weights.get(getattr(optimizer, "optimizer", optimizer))
+
+
+def note_optimizer_step(_: object) -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
     _worker.steps += 1
     if _worker.steps == UNNOTICED_STEPS and not _worker.is_used and is_open():

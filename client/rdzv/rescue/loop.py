@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from dataclasses import replace
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
@@ -20,10 +20,12 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from rdzv import reporting, stopping
-from rdzv.rescue import launcher
+from rdzv.rescue import fingerprints, launcher, places
 from rdzv.rescue.checks import obstacle_of
-from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
+from rdzv.rescue.continuation import Position
+from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.holder import Holder, Rescue
+from rdzv.rescue.loop_file import LoopFile
 from rdzv.rescue.loop_formats import Format
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, modules, torch_private, updates
@@ -43,11 +45,13 @@ class Loop:
         self._table: RankStates | None = None  # of an update that no rescue point has followed yet
         self._steps = self._stop_calls = 0
         self._position: object = None  # at the last of the first two points
-        folder = Folder(target.parent / HIDDEN / target.name)
-        launcher.send("uses", text=str(folder.stem))
-        if obstacle := self._obstacle(target, folder):
+        obstacle, folder = self._agree(target)
+        if folder is None:
             launcher.name_obstacle(obstacle)
             return
+        launcher.send("uses", text=str(folder.stem))
+        shapes = fingerprints.digest([tuple(it.shape) for it in kind.model.parameters.values()])
+        self._file = LoopFile(folder, target, shapes, self._ranks)
         self._holder = Holder(folder, kind.model, self._ranks)
 
         weights = {*map(id, kind.model.parameters.values()), *map(id, modules.optimized(kind.optimizers))}
@@ -66,16 +70,16 @@ class Loop:
             with _on_gpu_of(self.kind):
                 self._table = self._holder.begin_update(self.kind.rank_state)
 
-    def reach(self, target: Path, state: Any, values: dict[str, Any]) -> None:
+    def reach(self, target: Path, values: dict[str, Any]) -> None:
         """Make the state of this moment the one that a rescue saves."""
-        step = self.kind.step(state, values)
+        position = self.kind.counters(values)
         table, self._table, holder = self._table, None, self._holder
         if holder is not None and holder.is_armed:
             try:
-                self._offer(holder, target, step, table)
+                self._offer(holder, target, position, table)
             except Refused as why:
                 holder.give_up(str(why))
-        reporting.report_step(step)
+        reporting.report_step(position.step)
         if holder is not None and holder.is_armed and table is not None:
             holder.guard.pause()
             self._stop_if_asked(holder)
@@ -85,17 +89,26 @@ class Loop:
             self._hook.remove()
             self._holder.close()
 
-    def _offer(self, holder: Holder, target: Path, step: int | None, table: RankStates | None) -> None:
+    def _offer(self, holder: Holder, target: Path, position: Position, table: RankStates | None) -> None:
         """Raises Refused."""
         if table is None:  # it only accumulates gradients
             if holder.checks.is_early and holder.has_changed:
                 raise Refused("its weights change without the step of a torch optimizer")
             return
         self._steps += 1
-        number = self._steps if step is None else step
+        weights = [it for it in map(launcher.first_weights, self.kind.optimizers) if it is not None]
+        facts = self._file.note_step(position, weights) if weights or self._steps > 1 else {}
+        if self._file.is_saved_again(target):
+            holder.note_checkpoint()
         for probe, contents in self.kind.offers(table, self._ranks, is_early=holder.checks.is_early):
-            rescue = Rescue(step=number, target=target, probe=probe, read=partial(self._checked, target, contents))
-            holder.end_update(rescue if self._knows_its_step(step) else None)
+            rescue = Rescue(
+                step=self._steps if position.step is None else position.step,
+                target=target,
+                probe=probe,
+                read=partial(self._checked, target, contents, facts),
+                why_not=partial(self._file.why_not_replace, target, position),
+            )
+            holder.end_update(rescue if self._knows_its_step(position.step) else None)
 
     def _knows_its_step(self, step: int | None) -> bool:
         """A script that knows only its epoch would leave out the rest of it. The second point shows that, and raises
@@ -107,10 +120,12 @@ class Loop:
             raise Refused("no value of rdzv.rescue_point() counts its steps, so it could not resume at one")
         return before is not None or step is not None
 
-    def _checked(self, target: Path, contents: Callable[[], Contents]) -> Contents:
+    def _checked(self, target: Path, contents: Callable[[], Contents], facts: dict[str, Any]) -> Contents:
         if why := self.kind.in_the_way(target):
             raise Refused(why)
-        return contents()
+        return replace(
+            contents(), facts=facts | {"weights": list(map(fingerprints.of_optimizer, self.kind.optimizers))}
+        )
 
     def _stop_if_asked(self, holder: Holder) -> None:
         if stopping.calls() == self._stop_calls:  # otherwise the script asks, and saves by itself
@@ -119,18 +134,23 @@ class Loop:
                 holder.save_now()
                 stopping.leave()
 
-    def _obstacle(self, target: Path, folder: Folder) -> str:
+    def _agree(self, target: Path) -> tuple[str, Folder | None]:
+        """Return the folder of its files, or else why it cannot be rescued."""
         if launcher.has_joined():
-            return launcher.UNEVEN
+            return launcher.UNEVEN, None
         if not _all_ranks_come():
-            return "not all ranks call rdzv.rescue_point()"
-        if exchange.rank() == 0:
-            with suppress(OSError):
-                folder.write()
-        if len(set(self._ranks.values(str(target)))) > 1:
-            return "its ranks give different paths to rdzv.rescue_point()"
+            return "not all ranks call rdzv.rescue_point()", None
         own = self.kind.obstacle or obstacle_of(self.kind.model, self.kind.optimizers) or self.kind.in_the_way(target)
-        return next(filter(None, self._ranks.values(own or ("" if folder.is_of_this_round() else NOT_SHARED))), "")
+        obstacles, paths = zip(*self._ranks.values((own, target)), strict=True)
+        if any(obstacles):
+            return next(filter(None, obstacles)), None
+        # The rescue is renamed to its path. If nodes have different paths, only a place beside them shows that
+        # these are one folder.
+        chosen, *others = places.places_of(target.parent)
+        is_usable = chosen is not None and len(set(paths)) == 1 and places.is_same_mount(chosen, target.parent)
+        stems = [it and it / target.name for it in (chosen if is_usable else None, *others)]
+        folder = places.agree(self._ranks, stems, takes_rank_0s=False) if len({it.name for it in paths}) == 1 else None
+        return NOT_SHARED if len(set(paths)) == 1 else "its ranks give different paths to rdzv.rescue_point()", folder
 
 
 _loops: list[Loop] = []
@@ -146,7 +166,7 @@ def reach(path: str, state: Any, values: dict[str, Any], format_of: Callable[[An
         with _on_gpu_of(kind := format_of(state, values)):
             _loops.append(Loop(target, kind))
     with _on_gpu_of(_loops[0].kind):
-        _loops[0].reach(target, state, values)
+        _loops[0].reach(target, values)
 
 
 def _on_gpu_of(kind: Format) -> torch.cuda.device:

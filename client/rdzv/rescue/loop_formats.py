@@ -13,6 +13,7 @@ import torch
 from torch.nn import Module, ModuleDict
 
 from rdzv.rescue import checks
+from rdzv.rescue.continuation import Position, position_in
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, modules, tensors
 from rdzv.state.changes import Probe
@@ -55,11 +56,8 @@ class Format:
         self._values = now
         return True
 
-    def step(self, state: Any, values: dict[str, Any]) -> int | None:
-        step: Any = values.get("step", self._values.get("step"))
-        with suppress(TypeError):
-            return max(0, operator.index(step))
-        return None
+    def counters(self, values: dict[str, Any]) -> Position:
+        return position_in(self._values | values)
 
     def position(self) -> object:
         """Return what the script could know its step by. None: its own code does not choose that."""

@@ -1,110 +1,195 @@
-"""Find what a trainer could resume from, and let all ranks agree on the result of rdzv.rescue.choice."""
+"""Find what a trainer could resume from, and let all ranks agree on it.
+
+rdzv.rescue.recognition decides which training this is, and rdzv.rescue.choice which of its states it gets. Rank 0
+collects the facts for both, because a file server may show others an older state.
+"""
 
 from __future__ import annotations
 
-import codecs
-import io
 import os
-import pickle
-import re
-from collections import OrderedDict
+import secrets
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-import torch
-
-from rdzv import worker
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.publishing import flush
-from rdzv.rescue import choice, launcher
+from rdzv.rescue import choice, job, launcher, places, reading, recognition
 from rdzv.rescue.choice import Asked, Saved
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
+from rdzv.rescue.recognition import Identity, Known, Match
+from rdzv.rescue.record import checkpoints_in
 from rdzv.state import exchange
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
 
-FORMAT = "rdzv.rescue"  # the key of the version
-VERSION = 2
+_used: list[Path] = []  # the stems of this process's trainings, on rank 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """What a script has asked for."""
+
+    path: str | None  # a checkpoint
+    asks_newest: bool
+    advice: str  # how it would ask for the newest one
+    output: Path  # its folder
+    home: Path  # the folder beside which our files are: `output`, or one that contains it
+    old_name: str  # of this training in release 0.4
+    place: str = ""  # the folder of its checkpoints, if trainings with one output folder can have different ones
 
 
 @dataclass(frozen=True, kw_only=True)
 class Chosen:
-    is_shared: bool  # all nodes see the folder
+    folder: Folder | None  # None: not all nodes see any place
+    owner: str = ""
     checkpoint: str | None = None  # a regular one
-    rescue: dict[str, Any] | None = None  # its tensors are mapped
+    has_rescue: bool = False
+    is_exact: bool = True  # False: the script is another one, and has asked for this state
 
 
-def header(step: int, *, is_final: bool, place: str = "") -> dict[str, Any]:
-    """Return the keys by which a rescue is chosen."""
-    return {FORMAT: VERSION, "job": os.environ[worker.JOB_UID], "step": step, "is_final": is_final, "place": place}
+@dataclass(frozen=True, kw_only=True)
+class _Found:
+    """What rank 0 has recognised."""
+
+    identity: Identity
+    asked: Asked
+    stem: Path | None = None  # None: it is a new training
+    fields: dict[str, Any]
+    match: Match
 
 
-def record(folder: Folder, **fields: Any) -> None:
-    """Change the record of a training, on rank 0."""
-    with suppress(OSError):  # the job then goes back further, and a full disk has its own error
-        if folder.is_of_this_round():
-            folder.write(**folder.read() | fields)
+def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -> Chosen:
+    """Return what this training resumes from. Only rank 0 calls `identify`."""
+    launchers = sorted(set(ranks.values(job.present().launcher)))
+    found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
+    known, name = ranks.values(None if found is None else (found.stem, secrets.token_hex(6)))[0]
+    stems = [None if it is None else it / name for it in places.places_of(request.home)]
+    folder = None
+    if known is not None:  # another node may have mounted its place elsewhere
+        mine = next((it for it in stems if it is not None and it.parent.name == known.parent.name), None)
+        folder = places.agree(ranks, [mine if found is None else known], takes_rank_0s=True)
+    if folder is None:
+        folder = places.agree(ranks, stems, takes_rank_0s=True)
+        found = found and replace(found, stem=None, fields={})
+    if folder is None:
+        return Chosen(folder=None, checkpoint=request.path)
+    launcher.send("uses", text=str(folder.stem))
+    chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers))[0]
+    if chosen.has_rescue:
+        launcher.send("resumes", text=str(folder.stem))
+    return replace(chosen, folder=folder)
 
 
-def agree(
-    folder: Folder, ranks: Exchange, asked: str | None, *, asks_newest: bool, advice: str, place: str = ""
-) -> Chosen:
-    """Return what this training resumes from. Rank 0 decides, because a file server may show others an older state.
+def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:
+    for stem in _used:  # the script has given up one that it has not finished
+        if (fields := Folder(stem).read()) and not fields.get("has_ended"):
+            with suppress(OSError):
+                Folder(stem).write(**fields | {"has_ended": True})
+    records = {stem: Folder(stem).read() for stem in _stems(request) if stem not in _used}
+    old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
+    is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
+    asked = _asked(request, is_needed=bool(records or is_old))
+    known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
+    match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
+    if match.is_same and match.known is not None:
+        stem = Path(match.known.name)
+        return _Found(identity=identity, asked=asked, stem=stem, fields=records[stem], match=match)
+    if is_old:
+        match = Match(known=None, is_same=True, is_own=job.present().has_written(old.read()))
+        return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
+    return _Found(identity=identity, asked=asked, fields={}, match=match)
 
-    `place`: the folder of its checkpoints, if trainings with different ones can have the same `folder`.
-    """
-    decision = _decide(folder, asked, asks_newest, place) if exchange.rank() == 0 else None
-    chosen, unused = ranks.values(decision)[0]
-    if not all(ranks.values(folder.is_of_this_round())):
-        return Chosen(is_shared=False, checkpoint=asked)
-    if unused is not None:
-        does = f"has chosen {asked}" if asked else "starts afresh"
-        launcher.log_on_rank_0(
-            f"the script {does}, so the rescue of step {unused.step} in {unused.path} is not used; {advice}"
+
+def _stems(request: Request) -> Iterable[Path]:
+    """Yield the trainings in the places of this folder, and those that earlier rounds of the job have used."""
+    folders = {*places.places_of(request.home), *places.places_of(request.output)}
+    found = set(job.present().trainings)
+    for folder in filter(None, folders):
+        with suppress(OSError):
+            found |= {it.with_suffix("") for it in folder.glob("*.json")}
+    return sorted(found)
+
+
+def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Known | None:
+    try:
+        return Known(
+            name=str(stem),
+            identity=Identity(**fields["identity"]),
+            is_of_this_job=job.present().has_written(fields),
+            is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
+            has_ended=fields.get("has_ended", False),
+            final_weights=fields.get("final_weights", ()),
+            has_state=Folder(stem).file(".pt").exists() or bool(checkpoints_in(fields)),
         )
-        if unused.is_of_this_job and exchange.rank() == 0:  # it has gone back on purpose, and those steps are void
-            Path(unused.path).unlink(missing_ok=True)
-    if chosen is None:
-        return Chosen(is_shared=True, checkpoint=asked)
-    if not chosen.is_rescue:
-        launcher.log_on_rank_0(f"resuming from {chosen.path}, the last checkpoint of this training")
-        return Chosen(is_shared=True, checkpoint=chosen.path)
-    launcher.log_on_rank_0(f"resuming from the rescue of step {chosen.step}")
-    launcher.send("resumes", text=str(folder.stem))
-    return Chosen(is_shared=True, rescue=_load(folder))
+    except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
+        return None
 
 
-def _decide(folder: Folder, path: str | None, asks_newest: bool, place: str) -> tuple[Saved | None, Saved | None]:
-    """Return the results of `choose` and `unused`, and begin this round's record."""
-    old, path = folder.read(), None if path is None else os.path.abspath(path)
-    is_same_job = old.get("job") == os.environ[worker.JOB_UID]
-    saved = [it for it in (_rescue(folder), _checkpoint(old, is_same_job=is_same_job)) if it is not None]
-    origin = old.get("origin") if is_same_job else path
-    asked = _asked(folder.stem.parent.parent, path, asks_newest, is_origin=path == origin) if saved else Asked()
-    if asks_newest:
-        asked = replace(asked, place=place)
+def _decide(folder: Folder, request: Request, found: _Found, launchers: Sequence[str]) -> Chosen:
+    """Choose a state, say so, and begin this round's record."""
+    _used.append(folder.stem)
+    old, is_own = found.fields, found.match.is_own and found.stem is not None
+    owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
+    origin = old.get("origin") if is_own else found.asked.path
+    asked = replace(found.asked, is_origin=found.asked.path == origin)
+    saved = [*_rescue(folder, owner), *_checkpoints(old, is_own=is_own)]
     chosen = choice.choose(asked, saved)
-    goes_on = chosen is not None or any(it.path == path for it in saved)
-    with suppress(OSError):  # then no rank sees the record
-        folder.write(**{**(old if goes_on else {}), "origin": origin})
-        if chosen is not None and chosen.is_rescue:  # so that it can be dropped, also if the folder is a copy
-            folder.write(".wrote", path=chosen.path, written_ns=chosen.written_ns)
-    return chosen, choice.unused(asked, saved)
-
-
-def _asked(output: Path, path: str | None, asks_newest: bool, *, is_origin: bool) -> Asked:
-    if path is None:
-        return Asked(is_newest=asks_newest or latest.was_searched(output), is_origin=is_origin)
-    step, written_ns = _step(path), 0
+    if chosen is not None and chosen.is_rescue and not _is_whole(folder):
+        chosen = choice.choose(asked, saved := saved[1:])
+    _explain(request, found, asked, saved, chosen)
+    goes_on = chosen is not None or any(it.path == asked.path for it in saved)
+    fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
+    fields |= {"job": job.present().uid, "lineage": job.present().lineage}
     with suppress(OSError):
-        written_ns = os.stat(path).st_mtime_ns
-    if not asks_newest and Path(path).resolve().is_relative_to(output.resolve()):
+        has_ended = chosen is not None and chosen.is_final
+        folder.write(**(old if goes_on else {}) | fields | {"has_ended": has_ended})
+        if chosen is not None and chosen.is_rescue:  # so that it can be dropped, also if the folder is a copy
+            folder.note_rescue(Path(chosen.path), step=chosen.step)
+    if chosen is not None and chosen.is_rescue:
+        return Chosen(folder=None, owner=owner, has_rescue=True, is_exact=is_own or not found.match.difference)
+    return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path)
+
+
+def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Saved], chosen: Saved | None) -> None:
+    match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
+    if not match.is_same and match.known is not None:
+        why = match.difference or "it has another place in its script"
+        launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
+    if (unused := choice.unused(asked, saved)) is not None:
+        edited = f"{match.difference}, and " if match.difference else ""
+        rescue = f"the rescue of step {unused.step} in {unused.path}"
+        launcher.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {request.advice}")
+        if unused.is_of_this_job:  # it has gone back on purpose, and those steps are void
+            Path(unused.path).unlink(missing_ok=True)
+    if (bad := choice.not_finite(asked, saved, chosen)) is not None:
+        launcher.not_resumed(
+            f"the weights in {bad.path} are not finite"
+            + ", and the script has chosen it" * (chosen is None and bad.path == asked.path)
+        )
+    if chosen is not None and not chosen.is_rescue:
+        launcher.log_on_rank_0(
+            f"resuming from {chosen.path}, the last {'finite ' * bool(bad)}checkpoint of this training"
+        )
+    elif chosen is not None:
+        end = ", at which this training had ended" * chosen.is_final
+        differs = f". The rescue's values count where the script's differ: {match.difference}" * bool(match.difference)
+        launcher.log_on_rank_0(f"resuming from the rescue of step {chosen.step}{end}{differs}")
+
+
+def _asked(request: Request, *, is_needed: bool) -> Asked:
+    """`is_needed`: there is something else to resume from. Otherwise no checkpoint is read."""
+    path, output = None if request.path is None else os.path.abspath(request.path), request.output
+    is_newest, place = request.asks_newest, request.place if request.asks_newest else ""
+    if path is None or not is_needed:
+        return Asked(path=path, is_newest=is_newest or latest.was_searched(output), place=place)
+    step = _step(path)
+    if not is_newest and Path(path).resolve().is_relative_to(output.resolve()):
         newest = latest.latest_checkpoint(output) if step >= 0 else None
-        asks_newest = newest is None or step >= _step(newest)
-    return Asked(path=path, step=step, written_ns=written_ns, is_newest=asks_newest, is_origin=is_origin)
+        is_newest = newest is None or step >= _step(newest)
+    return Asked(path=path, step=step, written_ns=_written_ns(path), is_newest=is_newest, place=place)
 
 
 def _step(path: str) -> int:
@@ -117,80 +202,50 @@ def _step(path: str) -> int:
     return found.position.get("step", max(found.counters.values(), default=0))
 
 
-def _checkpoint(old: dict[str, Any], *, is_same_job: bool) -> Saved | None:
-    path = old.get("checkpoint")
-    if not isinstance(path, str) or (step := _step(path)) < 0:
-        return None
-    written_ns, place = os.stat(path).st_mtime_ns, os.path.dirname(path)
-    return Saved(path=path, step=step, written_ns=written_ns, is_rescue=False, is_of_this_job=is_same_job, place=place)
+def _written_ns(path: str) -> int:
+    """The time of a folder changes when it is copied, and that of its files need not."""
+    try:
+        return layouts.identify(Path(path)).written_ns
+    except (Incomplete, OSError):
+        return 0
 
 
-def _rescue(folder: Folder) -> Saved | None:
+def _checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
+    """Return the last regular checkpoints, back to the first one that is complete and finite."""
+    found = []
+    for it in reversed(checkpoints_in(fields)):
+        path = it["path"]
+        # A file that was written again, and not recorded, may not be finite.
+        if (it["stamp"] is None or it["stamp"] == stamp_of(Path(path))) and (step := _step(path)) >= 0:
+            place = os.path.dirname(path)
+            known = {"is_of_this_job": is_own, "is_finite": it["is_finite"]}
+            found.append(
+                Saved(path=path, step=step, written_ns=_written_ns(path), is_rescue=False, place=place, **known)
+            )
+            if it["is_finite"]:
+                break
+    return found
+
+
+def _rescue(folder: Folder, owner: str) -> list[Saved]:
     path = folder.file(".pt")
     try:
-        written_ns, saved = path.stat().st_mtime_ns, _load(folder)
-        is_own, step, is_final = saved["job"] == os.environ[worker.JOB_UID], int(saved["step"]), saved["is_final"]
+        written_ns, saved = path.stat().st_mtime_ns, reading.load(path)
+        is_own, step, is_final = saved["job"] == owner, int(saved["step"]), saved["is_final"]
     except (FileNotFoundError, NotADirectoryError):
-        return None
+        return []
     except Exception as error:  # noqa: BLE001  a damaged archive raises many kinds
-        launcher.log_on_rank_0(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
-        return None
-    return Saved(
-        path=str(path),
-        step=step,
-        written_ns=written_ns,
-        is_rescue=True,
-        is_of_this_job=is_own,
-        is_final=is_final,
-        place=saved.get("place", ""),
-    )
+        launcher.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
+        return []
+    known = {"is_of_this_job": is_own, "is_final": is_final, "place": saved.get("place", "")}
+    return [Saved(path=str(path), step=step, written_ns=written_ns, is_rescue=True, **known)]
 
 
-def _load(folder: Folder) -> dict[str, Any]:
-    saved: dict[str, Any] = _read(folder.file(".pt"), mmap=True)
-    if saved[FORMAT] > VERSION:
-        raise ValueError(f"it has version {saved[FORMAT]} of the format, and this rendezvousd reads {VERSION}")
-    return saved
-
-
-def keep_end(folder: Folder, end: dict[str, Any]) -> None:
-    """Write what a trainer has made of its last step, on rank 0. Raises OSError."""
-    if folder.is_of_this_round():
-        torch.save(end, new := folder.file(".end.new"))
-        flush(new)
-        new.replace(folder.file(".end"))
-
-
-def read_end(folder: Folder, ranks: Exchange) -> dict[str, Any] | None:
-    """Return the value of `keep_end`, on all ranks. None: the round broke before it was written."""
-    return _read(folder.file(".end"), mmap=True) if ranks.values(folder.file(".end").exists())[0] else None
-
-
-def _read(file: Path | BinaryIO, *, mmap: bool = False) -> Any:
-    """Load tensors and plain values only. No script has named this file, so it must not be able to run code."""
-    torch.serialization.add_safe_globals([codecs.encode])  # for bytes; torch 2.4 does not have it
-    try:
-        return torch.load(file, map_location="cpu", mmap=mmap, weights_only=True)
-    except pickle.UnpicklingError as error:
-        kind = found[1] if (found := re.search(r"GLOBAL ([\w.]+)", str(error))) else "an object"
-        raise Refused(f"its state has {kind}, which torch.load(weights_only=True) refuses") from error
-
-
-def check_file(path: Path) -> None:
-    """Raise Refused if the next round could not read this rescue."""
-    _read(path, mmap=True)
-
-
-def check_readable(value: Any) -> None:
-    """Raise Refused if a rescue with this value could not be read."""
-    torch.save(_without_tensors(value), file := io.BytesIO())
-    file.seek(0)
-    _read(file)
-
-
-def _without_tensors(value: Any) -> Any:
-    if type(value) in (dict, OrderedDict):
-        return {key: _without_tensors(it) for key, it in value.items()}
-    if type(value) in (list, tuple):
-        return list(map(_without_tensors, value))
-    return None if isinstance(value, torch.Tensor) else value
+def _is_whole(folder: Folder) -> bool:
+    for path in filter(Path.exists, map(folder.file, (".pt", ".end"))):
+        try:
+            reading.verify(path)
+        except Exception as error:  # noqa: BLE001  as above
+            launcher.not_resumed(f"cannot read the rescue {path}, so it is not used: {reason(error)}")
+            return False
+    return True

@@ -14,13 +14,12 @@ repeated evaluation would see other values.
 
 from __future__ import annotations
 
-import hashlib
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -28,10 +27,14 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import launcher, resuming
+from rdzv.publishing import flush
+from rdzv.rescue import batch_marks, fingerprints, launcher, reading, resuming, room
+from rdzv.rescue.batch_marks import BatchMarks
 from rdzv.rescue.checks import EARLY_STEPS, obstacle_of
 from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
 from rdzv.rescue.holder import Holder, Rescue
+from rdzv.rescue.recognition import Identity
+from rdzv.rescue.record import Record
 from rdzv.rescue.training_state import Framework, SmallState, TrainingState
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange
@@ -39,8 +42,9 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
+from rendezvousd.common.text import listed
 
-_calls: Counter[Path] = Counter()  # of this process, by training
+_calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
 _running: list[None] = []
 
 
@@ -60,9 +64,20 @@ class _Update:
     step: int
     loop_position: Any
     small: SmallState | None  # None: no rescue follows from it
-    made_at: float
     is_replayed: bool  # it is saved already
     refreshes: int = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class Description:
+    """What a framework knows of a training before it begins. rdzv.rescue.recognition explains the fingerprints."""
+
+    output: str  # the folder of its checkpoints
+    home: str = ""  # the script's whole output folder, if that contains `output`
+    settings: Mapping[str, str] = field(default_factory=dict)
+    details: Mapping[str, str] = field(default_factory=dict)
+    data: object = None  # a data set, a loader, or an object that has them
+    samples: int | None = None  # a part of its name in release 0.4
 
 
 @contextmanager
@@ -78,26 +93,26 @@ def outermost() -> Iterator[bool]:
 class Training:
     """All ranks make the same calls on this object, from the training thread."""
 
-    def __init__(self, output: str, model: Module, identity: object = None) -> None:
-        """A script may train several times in one folder. These trainings are told apart by the shapes of their model,
-        by `identity`, and then by their order."""
-        shapes = [
-            (tuple(it.shape), it.requires_grad) for it in model.parameters() if not torch.nn.parameter.is_lazy(it)
-        ]
-        stem = Path(os.path.abspath(output), HIDDEN, hashlib.sha256(repr((shapes, identity)).encode()).hexdigest()[:12])
-        _calls[stem] += 1
-        self.folder = Folder(stem.with_name(f"{stem.name}-{_calls[stem]}"))
+    def __init__(self) -> None:
+        self.folder = Folder(Path(HIDDEN, "none"))  # until `choose`
+        self.record = Record(None)
+        self.batches = BatchMarks()  # the framework notes each batch of the training there
         self.phase = Phase.STEPPING
         self.is_shared = False  # all nodes see the folder
         self.saved: dict[str, Any] | None = None  # the rescue that it resumes from, until it is restored
-        self.place = ""  # see `resuming.agree`
+        self.place = ""  # see `resuming.Request`
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self._ranks = Exchange()
         self._holder: Holder | None = None
+        self._model: ModuleTensors | None = None
         self._loop_position: Any = None
         self._exchanged: RankStates | None = None
         self._update: _Update | None = None
         self._problem = ""  # an obstacle of this rank, which the next exchange reports to all
+        self._chosen = resuming.Chosen(folder=None)
+        self._batch: batch_marks.Mark | None = None  # of the present step
+        self._saves: list[str] = []  # regular checkpoints since the last update
+        self._earlier_batch: list[Any] = []  # of each rank, if an earlier round has made the next step too
 
     @property
     def is_armed(self) -> bool:
@@ -112,15 +127,48 @@ class Training:
         """Whether an earlier round has finished this training. Its step would look as if the job went back."""
         return self.saved is not None and self.saved["is_final"]
 
-    def choose(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
+    def choose(
+        self, model: Module, description: Description, asked: str | None, *, asks_newest: bool, advice: str
+    ) -> str | None:
         """Return the regular checkpoint to resume from, or set `saved`. `advice`: how a script asks for the newest."""
-        launcher.send("uses", text=str(self.folder.stem))
-        chosen = resuming.agree(
-            self.folder, self._ranks, asked, asks_newest=asks_newest, advice=advice, place=self.place
+        output, shapes = Path(os.path.abspath(description.output)), fingerprints.shapes_of(model)
+        kind, old_name = fingerprints.digest(shapes), fingerprints.digest((shapes, description.samples))
+        _calls.update((kind, (output, old_name)))
+        request = resuming.Request(
+            path=asked,
+            asks_newest=asks_newest,
+            advice=advice,
+            output=output,
+            home=Path(os.path.abspath(description.home or output)),
+            old_name=f"{old_name}-{_calls[output, old_name]}",
+            place=self.place,
         )
-        self.is_shared, self.saved = chosen.is_shared, chosen.rescue
-        self.phase = Phase.STEPPING if self.saved is None else Phase.REPLAYING
-        self.end = resuming.read_end(self.folder, self._ranks) if self.has_ended_before else None
+
+        def identify() -> Identity:
+            return Identity(
+                output=os.path.realpath(output),
+                shapes=kind,
+                order=_calls[kind],
+                world_size=exchange.size(),
+                settings=dict(description.settings),
+                details={**description.details, **fingerprints.of_seed(), **fingerprints.of_data(description.data)},
+                weights=fingerprints.of_weights(model.parameters()),
+                script=fingerprints.of_script(),
+            )
+
+        chosen = self._chosen = resuming.agree(self._ranks, request, identify)
+        self.is_shared, self.folder, self.record = (
+            bool(chosen.folder),
+            chosen.folder or self.folder,
+            Record(chosen.folder),
+        )
+        if chosen.has_rescue:
+            self.saved, self.phase = reading.load(self.folder.file(".pt")), Phase.REPLAYING
+            self._earlier_batch = [it.get("batch") for it in self.saved["ranks"]] if self.record.is_kept else []
+        elif chosen.checkpoint is not None:
+            self._earlier_batch = self.record.batch_after(os.path.abspath(chosen.checkpoint))
+        if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
+            self.end = reading.read(self.folder.file(".end"), mmap=True)
         return chosen.checkpoint
 
     def saved_rank_state(self) -> dict[str, Any]:
@@ -142,7 +190,11 @@ class Training:
             return
         self.state = TrainingState(framework, self._model, optimizer, holders)
         if self.saved is not None:
-            self._model.put(self.saved["modules"][""])  # for the loss that the replayed step logs
+            self.state.put_weights({"": self.saved["modules"][""]})  # for the loss that the replayed step logs
+        if self.record.is_kept:
+            self._compare_beginnings(optimizer)
+            if self.saved is None:
+                room.keep_free(self.folder, self.state.state_bytes())
         self._holder = Holder(self.folder, self._model, self._ranks)
 
     def gather(self, mine: Any) -> list[Any]:
@@ -162,7 +214,7 @@ class Training:
         if self.saved is not None and self.is_replaying:
             has_rank = exchange.rank() < len(self.saved["ranks"])  # a new one must not draw the numbers of another
             self.state.put_rank_state(self.saved_rank_state(), with_random=has_rank)
-        self._exchanged = None
+        self._exchanged, self._batch = None, self.batches.take()
         if (holder := self._holder) is None or not holder.is_armed:
             return
         if self.state.trains_other_parameters():
@@ -174,6 +226,8 @@ class Training:
     def end_update(self, step: int) -> None:
         """`step`: the number of finished steps."""
         saved, ranks, self._exchanged = self.saved if self.is_replaying else None, self._exchanged, None
+        if ranks is not None and (self._earlier_batch or self._saves):
+            self._compare_batches(step, [it["batch"] for it in ranks])
         if saved is not None:
             self.state.put_optimizer(saved)
         else:
@@ -182,7 +236,6 @@ class Training:
             step=step,
             loop_position=self._loop_position,
             small=None if ranks is None or self.has_ended_before else self.state.small(ranks),
-            made_at=time.time() if saved is None else saved["made_at"],
             is_replayed=saved is not None,
         )
         self.phase = Phase.REFRESHING if saved is None else Phase.RESTORING
@@ -210,12 +263,19 @@ class Training:
         else:
             swap()
 
-    def note_checkpoint(self, path: str, took_s: float) -> None:
-        """Record a regular checkpoint, so that a script without code to resume can go back to it."""
-        if self._holder is not None:
-            self._holder.note_checkpoint(took_s)
-        if self.is_shared and exchange.rank() == 0:
-            resuming.record(self.folder, checkpoint=os.path.abspath(path))
+    @contextmanager
+    def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
+        """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
+        path, began_at = os.path.abspath(path), time.monotonic()
+        if self.record.is_kept:
+            room.give_way()
+            self.record.begin_checkpoint(path, step)
+        yield
+        if can_resume and self._holder is not None:
+            self._holder.note_checkpoint(time.monotonic() - began_at)
+        if can_resume and self.record.is_kept:
+            self.record.add_checkpoint(path, is_finite=self._model is None or _are_finite(self._model))
+            self._saves = [*self._saves, path] if self.is_armed else []
 
     def save_now(self) -> bool:
         """Write a rescue for an agreed stop. Return False if the framework must save a checkpoint instead."""
@@ -226,8 +286,8 @@ class Training:
         line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
         self._require_replay()
         self.phase = Phase.ENDED
-        if self.is_shared and exchange.rank() == 0:
-            resuming.record(self.folder, checkpoint=None)  # a trainer that resumes from its last one makes more steps
+        if self.record.is_kept:
+            self._record_end()
             if self.end is None:
                 with suppress(OSError):
                     self.folder.file(".end").unlink()
@@ -236,21 +296,29 @@ class Training:
         if self._holder is not None:
             self.phase = Phase.ENDED_AND_SAVED if self._holder.save_now(is_final=True) else Phase.ENDED
             launcher.send("advanced")
+            if self.record.is_kept:
+                room.keep_free(self.folder, self.state.state_bytes())
         self.close()
 
     def keep_end(self, values: dict[str, Any], *, has_new_weights: bool) -> None:
         """Save what the trainer has done after `finish`. A later training may replace the files that it has used."""
-        if self.phase is Phase.ENDED_AND_SAVED and self.end is None and exchange.rank() == 0:
-            weights = self.state.weights() if has_new_weights else {}
+        if self.record.is_kept and has_new_weights:
+            self._record_end()
+        if self.phase is Phase.ENDED_AND_SAVED and self.end is None and self.record.is_kept:
             try:
-                resuming.keep_end(self.folder, {"values": values, "weights": weights})
+                end = {"values": values, "weights": self.state.weights() if has_new_weights else {}}
+                if self.folder.is_of_this_round() and self.folder.file(".pt").exists():
+                    torch.save(end, new := self.folder.file(".end.new"))
+                    flush(new)
+                    new.replace(self.folder.file(".end"))
             except (OSError, RuntimeError) as error:
                 launcher.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
+            room.keep_free(self.folder, self.state.state_bytes())
 
     def put_end(self) -> dict[str, Any]:
         """Give the model its weights of `keep_end`, and return the values."""
         assert self.end is not None
-        self._model.put(self.end["weights"])
+        self.state.put_weights({"": self.end["weights"]})
         return dict(self.end["values"])
 
     def fail(self, error: BaseException) -> None:
@@ -279,6 +347,41 @@ class Training:
         self.state.put_large(self.saved, is_last=is_last)
         if is_last:
             self.saved, self.phase = None, Phase.REFRESHING
+            if exchange.size() > 1:
+                self._ranks.values(None)  # all ranks have read the file
+            if self.record.is_kept:
+                room.keep_free(self.folder, self.state.state_bytes())
+
+    def _record_end(self) -> None:
+        self.record.end("" if self._model is None else fingerprints.of_weights(self._model.parameters.values()))
+
+    def _compare_beginnings(self, optimizer: Any) -> None:
+        """Name what the script has made differently from the last round, and no saved state replaces."""
+        frozen, old = self.state.at_begin(), self.record.fields.get("at_begin", {})
+        settings = fingerprints.settings_of(getattr(optimizer, "defaults", {}))
+        saved = {
+            f"{name}.{key}".lstrip(".") for name, it in (self.saved or {}).get("modules", {}).items() for key in it
+        }
+        if names := [
+            name for name, it in frozen.items() if old.get("frozen", {}).get(name, it) != it and name not in saved
+        ]:
+            launcher.log_on_rank_0(
+                f"the frozen weights {listed(names)} differ from those of the last round. No rescue or checkpoint has "
+                "them: set a seed before the script makes them"
+            )
+        names = [name for name, it in settings.items() if old.get("optimizer", {}).get(name, it) != it]
+        if names and self._chosen.is_exact:
+            launcher.log_on_rank_0(
+                f"the script has given its optimizer another {listed(names)}, and the saved value counts"
+            )
+        self.record.update(at_begin={"frozen": frozen, "optimizer": settings})
+
+    def _compare_batches(self, step: int, marks: list[batch_marks.Mark]) -> None:
+        if line := batch_marks.difference(step, self._earlier_batch, marks):
+            launcher.log_on_rank_0(line)
+        if self._saves:
+            self.record.add_batch(self._saves, marks)
+        self._earlier_batch, self._saves = [], []
 
     def _rank_state(self, with_buffers: bool) -> dict[str, Any]:
         if self._problem:
@@ -286,20 +389,21 @@ class Training:
         assert self._holder is not None
         updates = self._holder.checks.updates
         state = self.state.rank_state(with_buffers=with_buffers, with_marks=updates <= EARLY_STEPS)
+        state["batch"] = self._batch
         if updates == EARLY_STEPS:
             self._try_to_read(state)
         return state
 
     def _try_to_read(self, state: dict[str, Any]) -> None:
         """Name an obstacle now, and not at the failure. Raises Refused."""
-        resuming.check_readable([state, [it.state_dict() for it in self._framework.stateful()]])
+        reading.check_readable([state, [it.state_dict() for it in self._framework.stateful()]])
         try:
             extra = self._framework.extra_state(self._loop_position)
         except Refused:
             raise
         except Exception:  # noqa: BLE001  a hook of the script may need the first evaluation
             return
-        resuming.check_readable(extra)
+        reading.check_readable(extra)
 
     def _offer(self, update: _Update | None) -> None:
         if self._holder is None or not self._holder.is_armed:
@@ -316,13 +420,22 @@ class Training:
         probe, read = self.state.large(small, is_early=is_early)
 
         def contents() -> Contents:
-            saved = read() | resuming.header(update.step, is_final=self.phase is Phase.ENDED, place=self.place)
-            saved |= {"made_at": update.made_at, "settled": update.refreshes}
+            is_final = self.phase is Phase.ENDED
+            saved = {reading.FORMAT: reading.VERSION, "job": self._chosen.owner, "step": update.step, **read()}
+            saved |= {"is_final": is_final, "place": self.place, "settled": update.refreshes}
             saved["more"] = self._framework.extra_state(update.loop_position)
             finite = [self.state.optimized(), saved["optimizer"]["state"]]
-            return Contents({"": saved}, finite=finite, check=resuming.check_file)
+            # No failure has asked for the last rescue, so it must leave room for the script's results.
+            spare = self.state.state_bytes() + room.SPARE_BYTES if is_final else 0
+            return Contents({"": saved}, finite=finite, check=reading.check_file, spare=spare)
 
         return Rescue(step=update.step, target=self.folder.file(".pt"), probe=probe, read=contents)
+
+
+def _are_finite(model: ModuleTensors) -> bool:
+    with torch.no_grad():
+        trained = [it for it in model.plain_parameters if it.requires_grad and it.numel()]
+        return all(bool(it.sum().isfinite() or it.isfinite().all()) for it in trained)
 
 
 def start_workers(loaders: Iterable[Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
@@ -10,8 +11,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.rescue import checks, launcher
-from rdzv.state import generators, modules, tensors, values
+from rdzv.rescue import checks, fingerprints, launcher, reading
+from rdzv.state import changes, generators, modules, tensors, values
 from rdzv.state.attributes import Attributes
 from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused
@@ -20,6 +21,7 @@ from rdzv.state.modules import ModuleTensors
 from rendezvousd.common.text import listed
 
 TRAINER = "trainer"  # the name of this holder of attributes
+_CPU = torch.device("cpu")
 
 
 class Framework(Protocol):
@@ -36,6 +38,9 @@ class Framework(Protocol):
 
     def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:
         """Called in the replayed step, when all large state is as it was saved. Return the names of what is lost."""
+
+    def kept_frozen(self) -> Iterable[Tensor]:
+        """Return the frozen weights below adapters that a regular checkpoint has too."""
 
     def stateful(self) -> Sequence[Any]:
         """Return the schedulers and the gradient scaler."""
@@ -78,8 +83,22 @@ class TrainingState:
         self._uneven: set[str] = set()  # large state that differs between the ranks
         others = {name: it for name, it in self._large()[0].items() if name.startswith(f"{TRAINER}.")}
         self._unchanged = {name: checks.probe_of([it], (), ()) for name, it in others.items()}  # like a reference model
+        self._left_out = self._below_adapters()
+        self._frozen = {name: changes.Samples([it]) for name, it in self._left_out.items() if tensors.is_plain(it)}
 
     # -------------------------------------------------------------------------------------------------- reading
+
+    def at_begin(self) -> dict[str, str]:
+        """Return fingerprints of what a rescue leaves to the script: frozen weights below adapters, and the modules of
+        the trainer, like a reference model."""
+        others = self._large()[0]
+        found = {f"{name}.{key}": it for name in self._unchanged for key, it in others[name].parameters.items()}
+        return {name: str(fingerprints.of_all_elements(it)) for name, it in (self._left_out | found).items()}
+
+    def state_bytes(self) -> int:
+        """Return the size of a checkpoint and of the whole model, which a script may save after it."""
+        state = tensors.leaves([list(self._model.parameters.values()) * 2, list(self._optimizer.state.values())])
+        return sum(it.numel() * it.element_size() for it in state)
 
     def has_large_state(self, holder: object) -> bool:
         """Return whether a holder of attributes has modules or large tensors, which the rescue carries."""
@@ -151,12 +170,26 @@ class TrainingState:
         return self._weights(self._model) | self._model.buffers(small=True)
 
     def _weights(self, module: ModuleTensors) -> dict[str, Tensor]:
-        """As peft itself, leave out the frozen model below its adapters: the script loads that."""
         found = module.parameters
-        if module is self._model and any(hasattr(it, "peft_config") for it in module.layers.values()):
-            trained = set(map(id, self.optimized()))
-            found = {key: it for key, it in found.items() if id(it) in trained or it.requires_grad}
-        return {key: it.detach() for key, it in (found | module.buffers(small=False)).items()}
+        if module is self._model:
+            found = {name: it for name, it in found.items() if name not in self._left_out or self._has_changed(name)}
+        return {name: it.detach() for name, it in (found | module.buffers(small=False)).items()}
+
+    def _below_adapters(self) -> dict[str, Tensor]:
+        """As peft itself, a rescue leaves out the frozen model below its adapters: the script loads that. A layer that
+        peft has copied for the training may have had random weights."""
+        if not any(hasattr(it, "peft_config") for it in self._model.layers.values()):
+            return {}
+        kept = {*map(id, self.optimized()), *map(id, self._framework.kept_frozen())}
+        frozen = {
+            name: it for name, it in self._model.parameters.items() if not it.requires_grad and id(it) not in kept
+        }
+        return {name: it for name, it in frozen.items() if ".original_module." not in name}
+
+    def _has_changed(self, name: str) -> bool:
+        """Return whether a weight that was frozen is trained by now, or has got its adapter merged into it."""
+        weight = self._left_out[name]
+        return weight.requires_grad or (name in self._frozen and not self._frozen[name].are_those_of([weight]))
 
     def _is_unchanged(self, name: str) -> bool:
         return name in self._unchanged and self._unchanged[name].holds()
@@ -195,7 +228,7 @@ class TrainingState:
         found, modes = self._large()[0], self._model.modes()
         for name, packed in state["buffers"].items():
             if name in found:
-                found[name].put(tensors.unpack(packed))
+                found[name].put(tensors.unpack(packed).items())
             elif packed:
                 self._lost.add(f"the buffers of {name}")
         if len(state["modes"]) == len(modes.training):
@@ -213,19 +246,47 @@ class TrainingState:
         if groups != self._groups and all(name in parameters for group in groups for name in group):
             modules.regroup(self._optimizer, [[parameters[name] for name in group] for group in groups])
         self._optimizer.state.clear()  # or it would exist twice
-        self._optimizer.load_state_dict(_copied(saved["optimizer"]))
+        self._optimizer.load_state_dict(self._on_devices(saved["optimizer"]))
         for part, state in zip(self._framework.stateful(), saved["states"], strict=True):
             part.load_state_dict(_copied(state))
 
+    def _on_devices(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return an optimizer's state where its own `load_state_dict` would put it, without a copy in host memory."""
+        inner = getattr(self._optimizer, "optimizer", self._optimizer)
+        is_stock = type(inner).load_state_dict is torch.optim.Optimizer.load_state_dict  # others may keep it on the CPU
+        numbers = [it for group in state["param_groups"] for it in group["params"]]
+        devices = {number: it.device for number, it in zip(numbers, self.optimized(), strict=False) if is_stock}
+
+        def placed(number: int, of_parameter: Any) -> Any:
+            device = devices.get(number, _CPU)
+            return values.mapped(
+                of_parameter, lambda it: it.clone() if tensors.is_small(it) else reading.fetch(it, device, copy=True)
+            )
+
+        rest = _copied({name: it for name, it in state.items() if name != "state"})
+        return {"state": {number: placed(number, it) for number, it in state["state"].items()}, **rest}
+
+    def put_weights(self, saved: Mapping[str, Mapping[str, Tensor]]) -> None:
+        """`saved`: by the name of a module."""
+        found = self._large()[0]
+        for name, weights in saved.items():
+            fetched = ((key, reading.fetch(it, self._model.device)) for key, it in weights.items())
+            if name in found:
+                found[name].put(fetched)
+            else:
+                deque(fetched, maxlen=0)  # other ranks may have this module
+
     def put_large(self, saved: Mapping[str, Any], *, is_last: bool) -> None:
         """`is_last`: all hooks have run that had run before the rescue, so all that is still missing is named."""
-        missing = set(map(".".join, self._attributes.put(self._split(saved["tensors"]), self._model.device)))
-        found = self._large()[0]
-        for name in saved["modules"].keys() & found.keys():
-            found[name].put(saved["modules"][name])
+        others = values.mapped(saved["tensors"], lambda it: reading.fetch(it, _CPU).cpu())
+        missing = set(map(".".join, self._attributes.put(self._split(others), self._model.device)))
+        self.put_weights(saved["modules"])
         if not is_last:
             return
-        missing |= {*self._framework.put_extra_state(saved["more"]), *(saved["modules"].keys() - found.keys())}
+        missing |= {
+            *self._framework.put_extra_state(saved["more"]),
+            *(saved["modules"].keys() - self._large()[0].keys()),
+        }
         trained = set(saved["trained"])
         for name, parameter in self._model.parameters.items():
             parameter.requires_grad_(name in trained)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +19,12 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from rdzv.publishing import flush
 from rdzv.rescue import launcher
 from rdzv.rescue.folder import Folder
-from rdzv.state.errors import Refused
+from rdzv.state.errors import Hopeless, Refused
 from rdzv.state.snapshot import Snapshot
 from rdzv.state.tensors import is_finite, leaves
 
 REPORT_S = 0.2  # between two reports of the progress
-GPU_S = 3.0  # for the kernels of the last update
+START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
 
 
 @dataclass(frozen=True)
@@ -33,29 +34,13 @@ class Contents:
     files: Mapping[str, Any]
     finite: Any  # the part whose tensors must be finite. A mask or a best loss need not be
     check: Callable[[Path], object] = id  # raises Refused for what was written
+    facts: Mapping[str, Any] = field(default_factory=dict)  # for its record
+    spare: int = 0  # bytes that the disk must still have afterwards
 
 
 def who() -> str:
     """Return this worker's name. The script may have destroyed its process group."""
     return f"rank {os.environ.get('RANK', 0)}"
-
-
-@contextmanager
-def beside_training(device: int | None, update: torch.cuda.Event | None) -> Iterator[None]:
-    """Use a new stream once the update is complete, because that of the training may wait in a collective for ever.
-
-    Only copies may run on it: CUDA loads a kernel at its first use, and may wait for all streams then. Raises Refused.
-    """
-    if device is None:
-        yield
-        return
-    with torch.cuda.device(device), torch.cuda.stream(torch.cuda.Stream(device)):
-        until = time.monotonic() + GPU_S
-        while update is not None and not update.query():
-            if time.monotonic() > until:
-                raise Refused("the GPU has not finished the optimizer's step")
-            time.sleep(0.005)
-        yield
 
 
 class WithoutCollectives(TorchDispatchMode):  # type: ignore[misc]  # it has no types here
@@ -73,16 +58,17 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
     began_at, step, contents = time.monotonic(), snapshot.step, snapshot.read()
     dense = (it for it in leaves(dict(contents.files)) if it.layout == torch.strided)
     total = sum({it.untyped_storage().data_ptr(): it.nbytes for it in dense}.values())
-    with folder.publish(target) as temporary:
-        if total > (free := shutil.disk_usage(temporary.parent).free):
-            raise Refused(f"it needs {_size(total)}, and the disk of {target} has {_size(free)} left")
+    with folder.publish(target, **{"step": step, **contents.facts}) as temporary, _with_checksums():
+        if total + contents.spare > (free := shutil.disk_usage(temporary.parent).free):
+            own = f" beside {_size(contents.spare)} for the script's own files" if contents.spare else ""
+            raise Hopeless(f"it needs {_size(total)}{own}, and the disk of {target} has {_size(free)} left")
         paths = {temporary / name: value for name, value in contents.files.items()}
         with _flushing(list(paths), f"{who()} rescues step {step}", total):
             for path, value in paths.items():
                 path.parent.mkdir(exist_ok=True)
                 torch.save(value, path)
             if not all(map(is_finite, leaves(contents.finite))):  # only now, while the disk works
-                raise Refused(f"the state of step {step} is not finite")
+                raise Hopeless(f"the state of step {step} is not finite")
             snapshot.verify()
             contents.check(temporary)
         for path in {*paths, temporary}:
@@ -91,22 +77,47 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
 
 
 @contextmanager
+def _with_checksums() -> Iterator[None]:
+    """A script can turn them off since torch 2.6."""
+    is_off = not getattr(torch.serialization, "get_crc32_options", lambda: True)()
+    if is_off:
+        torch.serialization.set_crc32_options(True)
+    try:
+        yield
+    finally:
+        if is_off:
+            torch.serialization.set_crc32_options(False)
+
+
+@contextmanager
 def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
-    """Report the progress, and flush while the files grow. Otherwise the disk would begin only after the last byte."""
-    is_done = threading.Event()
+    """Report the progress, and let the disk begin while the files grow.
+
+    Each file is opened once, and not synced: an object store behind FUSE would upload all of it at each sync or close.
+    """
+    is_done, start_writing = threading.Event(), ctypes.CDLL(None).sync_file_range
+    start_writing.argtypes = ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint
 
     def follow() -> None:
-        reported = -1
-        while True:
-            with suppress(OSError):
-                begun = [path for path in paths if path.exists()]
-                if (written := sum(path.stat().st_size for path in begun)) > reported:
-                    reported = written
-                    launcher.send("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
-                    for path in begun[-1:]:
-                        flush(path)
-            if is_done.wait(REPORT_S):
-                return
+        reported, growing, finished = -1, None, 0
+        left = list(paths)
+        with ExitStack() as stack:
+            while True:
+                with suppress(OSError):
+                    while left and left[0].exists():  # torch.save writes one after the other
+                        finished += 0 if growing is None else os.fstat(growing.fileno()).st_size
+                        growing = None
+                        stack.close()
+                        growing = stack.enter_context(left.pop(0).open("rb", buffering=0))
+                    if (
+                        written := finished + (0 if growing is None else os.fstat(growing.fileno()).st_size)
+                    ) > reported:
+                        reported = written
+                        launcher.send("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
+                        if growing is not None:
+                            start_writing(growing.fileno(), 0, 0, START_WRITING)
+                if is_done.wait(REPORT_S):
+                    return
 
     thread = threading.Thread(target=follow, name="rdzv-rescue-flush", daemon=True)
     thread.start()

@@ -7,6 +7,10 @@ class Refused(Exception):
     """A state is not saved. The text says why, for people."""
 
 
+class Hopeless(Refused):
+    """The same holds on all nodes, so no other one needs to try."""
+
+
 def reason(error: Exception) -> str:
     """Return one line about an exception."""
     return str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}".partition("\n")[0]

@@ -47,6 +47,12 @@ def rank() -> int:
     return dist.get_rank() if size() > 1 else 0
 
 
+def group_device() -> torch.device:
+    """Return the device whose communicator the gradients use."""
+    on_gpu = torch.cuda.is_initialized() and dist.get_backend() != "gloo"
+    return torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
+
+
 class Gather:
     """All-gathers bytes of any length in the default group. This takes one collective, unless they have grown.
 
@@ -182,10 +188,9 @@ class Exchange:
         return states
 
     def _gather(self, *, is_step: bool) -> Gather:
-        on_gpu = torch.cuda.is_initialized() and dist.get_backend() != "gloo"
-        device = torch.device("cuda", torch.cuda.current_device()) if on_gpu else torch.device("cpu")
+        device = group_device()
         if is_step not in self._gathers or self._gathers[is_step].device != device:
-            is_direct = not on_gpu and size() <= DIRECT_RANKS and "gloo" in dist.get_backend_config()
+            is_direct = device.type == "cpu" and size() <= DIRECT_RANKS and "gloo" in dist.get_backend_config()
             self._gathers[is_step] = Gather(device, self.collectives.confirm, is_direct=is_direct)
         return self._gathers[is_step]
 

@@ -125,11 +125,11 @@ class ModuleTensors:
     def modes(self) -> Modes:
         return Modes.of(*self._lists)
 
-    def put(self, saved: Mapping[str, Tensor]) -> None:
+    def put(self, saved: Iterable[tuple[str, Tensor]]) -> None:
         """Overwrite parameters and buffers. Raises KeyError or RuntimeError if the module is another one."""
         places = {name: (place, key) for name, place, key, _ in self._buffers}
         with torch.no_grad():
-            for name, value in saved.items():
+            for name, value in saved:
                 if name in self.parameters:
                     self.parameters[name].copy_(value)
                     continue

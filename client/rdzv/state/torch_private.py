@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from operator import attrgetter
 from typing import Any
 
@@ -73,6 +74,29 @@ def registries(modules: Sequence[torch.nn.Module]) -> list[Any]:
 def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, str, Any]]:
     """Return the modules' own buffers, also those that are None."""
     return [(module, name, it) for module in modules if module._buffers for name, it in module._buffers.items()]
+
+
+def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
+    """Call a function with the data set and the indexes of each batch that any DataLoader asks for, in its main
+    process. Return a function that ends this."""
+    calls = _fetch_calls()
+    calls.append(call)
+    return lambda: calls.remove(call)
+
+
+@cache
+def _fetch_calls() -> list[Callable[[Any, Any], object]]:
+    kind, calls = torch.utils.data.dataloader._BaseDataLoaderIter, list[Callable[[Any, Any], object]]()
+    stock = kind._next_index
+
+    def next_index(batches: Any) -> Any:
+        indexes = stock(batches)
+        for call in calls:
+            call(batches._dataset, indexes)
+        return indexes
+
+    kind._next_index = next_index
+    return calls
 
 
 def collectives() -> int:

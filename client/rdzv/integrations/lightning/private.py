@@ -34,7 +34,9 @@ NAMES = PrivateNames(
     read=(
         "trainer._data_connector._prepare_dataloader",
         "trainer._logger_connector._callback_metrics",
+        "trainer.fit_loop._combined_loader",
         "trainer.fit_loop._data_fetcher",
+        "trainer.fit_loop._data_source.instance",
         "trainer.fit_loop._load_combined_loader_states",
         "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
         "trainer.fit_loop.restarted_mid_epoch",

@@ -5,12 +5,12 @@ from __future__ import annotations
 import functools
 import importlib
 import os
-import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,15 +19,15 @@ from torch import Tensor
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
-from rdzv.rescue import launcher
-from rdzv.rescue.training import Training, outermost, start_workers
+from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue.training import Description, Training, outermost, start_workers
 from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
 
 ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
-MTIME_S = 0.02  # the clock of a file system is this coarse
+_SHAPING = ("max_epochs", "max_steps", "accumulate_grad_batches", "gradient_clip_val")
 _UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
 _folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # by trainer
 
@@ -54,9 +54,7 @@ def _fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **name
             launcher.name_obstacle(why)
         else:
             asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
-            added.append(
-                _subclass(RescueCallback, base)(trainer, model, callback, stack, package, asks_newest=asks_newest)
-            )
+            added.append(_subclass(RescueCallback, base)(trainer, callback, stack, package, asks_newest=asks_newest))
         savers = trainer.checkpoint_callbacks  # Lightning has put them last
         trainer.callbacks = [*(it for it in trainer.callbacks if it not in savers), *added, *savers]
         try:
@@ -86,6 +84,25 @@ def _folder_of(trainer: Any) -> str:
     )
 
 
+def _describe(trainer: Any) -> Description:
+    """The optimizer does not exist yet. The module's own numbers may be its settings, or change in the training."""
+    module, output, root = trainer.lightning_module, _folder_of(trainer), os.path.abspath(trainer.default_root_dir)
+    options = {name: getattr(trainer, name, None) for name in _SHAPING}
+    settings = {"the module": type(module).__name__, "precision": str(trainer.precision)}
+    settings |= fingerprints.settings_of(options) | fingerprints.settings_of(module.hparams, "hparams.")
+    numbers = fingerprints.settings_of(
+        {name: it for name, it in vars(module).items() if name[0] != "_" and name != "training"}
+    )
+    data = trainer.fit_loop._data_source.instance
+    return Description(
+        output=output,
+        home=root if root != os.getcwd() and Path(os.path.abspath(output)).is_relative_to(root) else "",
+        settings=settings | fingerprints.settings_of(getattr(trainer.datamodule, "hparams", {}), "datamodule."),
+        details={f"values of {name}": it for name, it in numbers.items()},
+        data=None if data is module else data,
+    )
+
+
 def _obstacle(trainer: Any) -> str:
     strategies = {it.__name__ for it in type(trainer.strategy).__mro__}
     if "DeepSpeedStrategy" in strategies:
@@ -111,7 +128,6 @@ class RescueCallback:
     def __init__(
         self,
         trainer: Any,
-        model: Any,
         callback: RendezvousCallback,
         stack: ExitStack,
         package: str,
@@ -119,18 +135,17 @@ class RescueCallback:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.training = Training(_folder_of(trainer), model)
+        self.training = Training()
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
         self._without_folder = [it for it in self._savers() if it.dirpath is None]
         self._position: dict[str, Any] = {}  # of the loop, before the present step
-        self._void = (0.0, 0.0)  # files between these times were written after the rescued step, by earlier rounds
+        self._void: set[str] = set()  # checkpoints that earlier rounds have written after the rescued step
         self._sums: dict[str, Any] = {}  # over this epoch, of values that this process has not logged yet
         self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._has_validated = False
-        self._began_at = time.time()
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
         self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
 
@@ -155,6 +170,10 @@ class RescueCallback:
         )
         for target, name, method in stand_ins:
             self._replace(target, name, method)
+
+    def on_train_batch_start(self, trainer: Any, _: Any, batch: Any, *__: Any) -> None:
+        if self.training.is_armed:
+            self.training.batches.note(batch, trainer.fit_loop._combined_loader.flattened)
 
     def on_before_optimizer_step(self, *_: Any) -> None:
         self.training.begin_update()
@@ -203,7 +222,7 @@ class RescueCallback:
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
             if saver in self._without_folder:
                 saver.dirpath = state["dirpath"]
-            saver.load_state_dict(state)
+            saver.load_state_dict(state | {"dirpath": saver.dirpath})  # in a new folder it would forget its best models
             vars(saver).update(private)
         self._note_place()
         for name, it in self._outputs().items():  # hooks may keep an average of the loss
@@ -238,6 +257,10 @@ class RescueCallback:
         for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
             hook(self._skeleton() | extra["added"])
         return []
+
+    def kept_frozen(self) -> list[Tensor]:
+        """A checkpoint of Lightning has all weights."""
+        return list(self._trainer.lightning_module.parameters())
 
     def stateful(self) -> Sequence[Any]:
         return [*(it.scheduler for it in self._trainer.lr_scheduler_configs), self._trainer.precision_plugin]
@@ -298,7 +321,9 @@ class RescueCallback:
         """Lightning reads its checkpoint here. The process group exists by now."""
         trainer, training, asked = self._trainer, self.training, None if path is None else os.fspath(path)
         self._note_place()
-        chosen = training.choose(asked, asks_newest=self._asks_newest, advice=ADVICE)
+        chosen = training.choose(
+            trainer.lightning_module, _describe(trainer), asked, asks_newest=self._asks_newest, advice=ADVICE
+        )
         if chosen != asked and chosen is not None and not chosen.startswith(str(training.folder.stem)):
             for saver in self._without_folder:  # or it would forget its best models
                 saver.dirpath = os.path.dirname(chosen)
@@ -324,7 +349,7 @@ class RescueCallback:
         self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
         if saved is None:
             return
-        self._void = (saved["made_at"] - MTIME_S, self._began_at)
+        self._void = self.training.record.begun_since(saved["step"])
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         validation = self._epoch.val_loop._combined_loader
@@ -368,22 +393,19 @@ class RescueCallback:
         if self.training.is_replaying:
             return
         self.training.finalize_snapshot()
-        began_at = time.monotonic()
-        stock(filepath, *more, **named)
         is_whole = not named.get("weights_only", more[0] if more else False)
-        if is_whole and not loaders.problem(self._trainer.train_dataloader):
-            self.training.note_checkpoint(os.fspath(filepath), time.monotonic() - began_at)
+        can_resume = is_whole and not loaders.problem(self._trainer.train_dataloader)
+        with self.training.saving(os.fspath(filepath), self._trainer.global_step, can_resume=can_resume):
+            stock(filepath, *more, **named)
+        self._void.discard(os.path.abspath(filepath))
 
     def _exists(self, saver: Any, stock: Callable[..., bool], filepath: Any, trainer: Any) -> bool:
         """A checkpoint that is written again must replace the first one, and not get the name `-v1`."""
         if not stock(filepath, trainer):
             return False
-        if not self._void[1] or filepath in saver.best_k_models:
-            return True
-        is_void = False
-        with suppress(OSError):
-            is_void = self._void[0] <= os.stat(filepath).st_mtime < self._void[1]
-        return not trainer.strategy.broadcast(is_void)
+        return filepath in saver.best_k_models or not trainer.strategy.broadcast(
+            os.path.abspath(filepath) in self._void
+        )
 
     def _log(self, stock: Callable[..., None], key: str, *more: Any) -> None:
         if key in self._sums:

@@ -33,6 +33,23 @@ RECORD_VERSION = 1
 KEY = "rdzv"  # in `stateful_callbacks` of a checkpoint's trainer_state.json
 
 
+_records: list[Path | None] = []
+
+
+@contextmanager
+def recording_in(path: Path | None) -> Iterator[None]:
+    """Keep the record at this path, or nowhere, and not in the script's output folder. `--rescue` does this."""
+    _records.append(path)
+    try:
+        yield
+    finally:
+        _records.pop()
+
+
+def _record_of(args: Any) -> Path | None:
+    return _records[-1] if _records else Path(args.output_dir, RECORD)
+
+
 class GlobalBatch:
     """The batch of one call of `train()`."""
 
@@ -161,7 +178,7 @@ def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:
     """Return the batch of the training that this one continues, or begins again. None: there is none."""
     try:
         if checkpoint is None:
-            record = _read_json(Path(args.output_dir, RECORD))
+            record = _read_json(path) if (path := _record_of(args)) is not None else {}
             is_same_job = record and record["job_uid"] == os.environ.get(worker.JOB_UID)
             return Batch.from_json(record["batch"]) if is_same_job else None
         folder = Path(checkpoint)
@@ -190,10 +207,9 @@ def _of_arguments(path: Path) -> Batch:
 
 
 def _write_record(args: Any, batch: Batch) -> None:
-    if worker.RUN_ID not in os.environ:
+    if worker.RUN_ID not in os.environ or (path := _record_of(args)) is None:
         return
     names = {"run_id": os.environ[worker.RUN_ID], "job_uid": os.environ.get(worker.JOB_UID, "")}
-    path = Path(args.output_dir, RECORD)
     with suppress(OSError):  # the trainer reports a directory that it cannot write to
         path.parent.mkdir(parents=True, exist_ok=True)
         path.with_suffix(".tmp").write_text(json.dumps({"version": RECORD_VERSION, **names, "batch": batch.to_json()}))

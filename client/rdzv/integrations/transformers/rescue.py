@@ -7,9 +7,8 @@ import dataclasses
 import json
 import os
 import tempfile
-import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +19,16 @@ from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
+from rdzv.integrations.transformers.batch import recording_in
+from rdzv.integrations.transformers.description import describe, saved_embeddings
 from rdzv.integrations.transformers.fetches import Fetches
 from rdzv.integrations.transformers.private import NAMES, SUMS
 from rdzv.rescue import launcher
+from rdzv.rescue.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.training import Training, outermost, start_workers
 from rdzv.rescue.training_state import TRAINER
-from rdzv.state import generators
+from rdzv.state import generators, torch_private
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
 
@@ -52,11 +54,17 @@ def _train(
             stack.callback(handler.remove_callback, callback)
         if why := _untested(trainer, named.get("trial", more[0] if more else None)):
             launcher.name_obstacle(why)
+            if is_implicit:
+                stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         _keep_from_hub()
         ours = RescueCallback(trainer, callback, stack, leaves=is_implicit)
         try:
             checkpoint = ours.choose(checkpoint)
+            if ours.training.is_shared:
+                stack.enter_context(recording_in(ours.training.folder.file(".batch")))
+            elif is_implicit:
+                stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         except BaseException as error:
             ours.training.fail(error)
@@ -93,13 +101,11 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
 
     def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
         """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
-        samples = None
-        with suppress(TypeError):
-            samples = len(trainer.train_dataset)
-        self.training = Training(trainer.args.output_dir, trainer.model, samples)
+        self.training = Training()
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches = Fetches()
+        self._draws: Draws | None = None  # of a stream that this process reads
         self._arguments: dict[str, Any] = {}  # at the beginning
         self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
@@ -121,7 +127,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         if asked is True:
             path = get_last_checkpoint(args.output_dir) if os.path.isdir(args.output_dir) else None
         path = None if path is None else os.fspath(path)
-        chosen = self.training.choose(path, asks_newest=asked is True, advice=ADVICE)
+        chosen = self.training.choose(trainer.model, describe(trainer), path, asks_newest=asked is True, advice=ADVICE)
         saved = self.training.saved
         self._resumes = saved is not None or chosen != path
         if not self._resumes:
@@ -153,13 +159,45 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
             start_workers(trainer.get_eval_dataloader(name) for name in names)
-        loader = getattr(train_dataloader, "base_dataloader", None)
-        if loader is not None and not loader.num_workers:
+        if training.is_armed:
+            self._follow_loader(getattr(train_dataloader, "base_dataloader", train_dataloader), own)
+
+    def _follow_loader(self, loader: Any, own: dict[str, Any]) -> None:
+        trainer, training = self._trainer, self.training
+        is_read_here = isinstance(loader, torch.utils.data.DataLoader) and not loader.num_workers
+        if is_read_here and isinstance(loader.dataset, torch.utils.data.IterableDataset):
+            draws = self._draws = Draws(training.folder)
+
+            def before(data_set: object, _: object) -> None:
+                if data_set is loader.dataset:
+                    draws.before_batch(is_replayed=training.is_replaying)
+
+            def collate(stock: Callable[[Any], Any], samples: Any) -> Any:
+                batch = stock(samples)
+                draws.after_batch(is_replayed=training.is_replaying)
+                return batch
+
+            self._stack.callback(torch_private.before_each_fetch(before))
+            NAMES.wrap(self._stack, loader, "collate_fn", collate)
+        elif is_read_here:
             self._fetches.resumed = own.get("before_prefetch")
             NAMES.wrap(self._stack, loader, "collate_fn", self._fetches.collate)
             NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
+        def fetch(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+            found = stock(*more, **named)
+            for batch in found[0]:
+                training.batches.note(batch, [loader])
+            return found
+
+        NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
+
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
+        self._keep_epoch_random(args, train_dataloader)
+        if self._draws is not None:
+            self._draws.begin_epoch(self._epoch, is_replayed=self.training.is_replaying)
+
+    def _keep_epoch_random(self, args: Any, train_dataloader: Any) -> None:
         """A sampler may draw its order from the default generator, as that of `group_by_length` does."""
         loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.training.saved
         is_persistent = getattr(loader, "persistent_workers", False)
@@ -224,6 +262,9 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         now = _settings(self._trainer.args)
         return [f"args.{name}" for name, it in extra["arguments"].items() if now.get(name) != it]
 
+    def kept_frozen(self) -> list[torch.Tensor]:
+        return saved_embeddings(self._trainer.model)
+
     def stateful(self) -> Sequence[Any]:
         return [it for it in (self._trainer.lr_scheduler, self._trainer.accelerator.scaler) if it is not None]
 
@@ -263,11 +304,10 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
         if self.training.end is not None:
             return  # it has been written, and the folder may belong to a later training by now
-        args, step, began_at = self._trainer.args, self._trainer.state.global_step, time.monotonic()
-        stock(*more, **named)
-        if not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None:
-            path = os.path.join(args.output_dir, f"checkpoint-{step}")
-            self.training.note_checkpoint(path, time.monotonic() - began_at)
+        args, step = self._trainer.args, self._trainer.state.global_step
+        can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
+        with self.training.saving(os.path.join(args.output_dir, f"checkpoint-{step}"), step, can_resume=can_resume):
+            stock(*more, **named)
 
     def _finish(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         """The trainer loads its best model here, and removes other checkpoints."""

@@ -86,6 +86,7 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 RESCUE_HOOKS = (
     f"socket={RESCUE_SOCKET}",
+    "before=rdzv.rescue.launcher:note_first_update",
     "step=rdzv.rescue.launcher:note_optimizer_step",
     "end=rdzv.rescue.launcher:script_ends",
     "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher:enter_join",

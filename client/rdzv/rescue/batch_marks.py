@@ -1,0 +1,103 @@
+"""The fingerprint of a step's batch, which shows whether the next round trains the same samples."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import islice
+from typing import Any, TypeAlias
+
+from torch import Tensor
+
+from rdzv.state import tensors, torch_private
+from rendezvousd.common.text import listed
+
+# A checksum of the values, one of the indexes that its loaders have asked for last, and whether they have processes.
+Mark: TypeAlias = tuple[int, int | None, bool]
+
+ELEMENTS = 256  # of a tensor
+LEAVES = 32  # of a micro-batch
+DATA_SETS = 64
+
+
+@cache
+def _last_indexes() -> dict[int, Any]:
+    """Return what a loader has asked its sampler for last, by the id of its data set."""
+    found: dict[int, Any] = {}
+
+    def note(data_set: object, indexes: Any) -> None:
+        found.pop(id(data_set), None)
+        found[id(data_set)] = indexes
+        if len(found) > DATA_SETS:
+            found.pop(next(iter(found)), None)
+
+    torch_private.before_each_fetch(note)
+    return found
+
+
+class BatchMarks:
+    """Collects the micro-batches of a step. Make it before the loaders' first batch."""
+
+    def __init__(self) -> None:
+        self._indexes = _last_indexes()
+        self._leaves: list[Any] = []
+        self._asked: list[Any] = []
+        self._has_processes = False
+
+    def note(self, batch: Any, loaders: Iterable[Any]) -> None:
+        """The script may change the batch later, so this copies some elements. It does not wait for a GPU."""
+        self._leaves += islice(_leaves(batch), LEAVES)
+        loaders = list(loaders)
+        self._asked = [self._indexes.get(id(getattr(it, "dataset", None))) for it in loaders]
+        self._has_processes = any(getattr(it, "num_workers", 0) for it in loaders)
+
+    def take(self) -> Mark:
+        """Return the mark of the batches since the last call."""
+        leaves, self._leaves = self._leaves, []
+        content = b"".join(tensors.bytes_of(it) if isinstance(it, Tensor) else repr(it).encode() for it in leaves)
+        is_known = bool(self._asked) and all(_are_indexes(it) for it in self._asked)
+        return zlib.crc32(content), zlib.crc32(repr(self._asked).encode()) if is_known else None, self._has_processes
+
+
+def _are_indexes(asked: Any) -> bool:
+    """A loader asks for None if its data set is a stream."""
+    return (asked[0] if type(asked) is list and asked else asked) is not None
+
+
+def _leaves(batch: Any) -> Iterator[Any]:
+    if tensors.is_plain(batch):
+        yield tensors.sample(batch, ELEMENTS).clone()
+    elif type(batch) in tensors.CONSTANT:
+        yield batch
+    elif isinstance(batch, Mapping | list | tuple):
+        with suppress(Exception):  # a mapping of the script may compute its values
+            for it in batch.values() if isinstance(batch, Mapping) else batch:
+                yield from _leaves(it)
+
+
+def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[Mark]) -> str:
+    """Return a line about a step that an earlier round has made too, by the marks of each rank. Empty: it is the same,
+    or cannot be compared."""
+    if len(before) != len(now):
+        return ""
+    pairs = {
+        rank: (old, new) for rank, (old, new) in enumerate(zip(before, now, strict=True)) if old and old[0] != new[0]
+    }
+    if not pairs:
+        return ""
+    where = f"step {step} on rank{'s' * (len(pairs) > 1)} {listed([str(it) for it in pairs])}"
+    if any(None in (old[1], new[1]) for old, new in pairs.values()):
+        return f"{where} has another batch than before. Its stream does not repeat, so it may lose or repeat samples"
+    if any(old[1] != new[1] for old, new in pairs.values()):
+        return f"{where} has other samples than before. Their order has changed, so this epoch loses or repeats some"
+    if all(new[2] for _, new in pairs.values()):
+        return (
+            f"{where} has the same samples with other values, as when loader processes draw random numbers. That is "
+            "harmless, but the result is not bit-equal to that of a run without a failure"
+        )
+    return (
+        f"{where} has the same indexes with other values. The data has changed, or its data set or collator has its own "
+        "generator of random numbers"
+    )

@@ -1,0 +1,147 @@
+"""Short texts that are equal for the same training in another process. None of them runs code of the script."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sys
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from enum import Enum
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import DataLoader, Dataset
+
+from rdzv.state import modules, tensors, values
+from rdzv.state.attributes import outline
+
+SETTINGS_MAX = 200
+TIME_STAMP = 1e8  # a greater number is a time, an id or a random seed
+ROWS = 64  # of a data set
+DEPTH = 4  # of data sets in data sets
+CHUNK = 1 << 24  # elements that a GPU sums at once
+# What belongs to a process, to a node or to the size of its job.
+_OF_PROCESS = re.compile(
+    r"(^|_)((local|global|node)_rank|world|nodes?|gpus?|devices?|workers|proc|port|pid|time|timestamp|timeout|resume"
+    r"|id|version|restart|round|attempt)($|_)|^rank$"
+)
+
+
+def digest(value: Any) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:12]
+
+
+def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
+    """Return the numbers, flags and members of enumerations. A text may be a path or the name of a run."""
+    settings: dict[str, str] = {}
+    for name, value in found.items():
+        if not isinstance(name, str) or _OF_PROCESS.search(name.lower()) or len(settings) > SETTINGS_MAX:
+            continue
+        if isinstance(value, Mapping) and prefix.count(".") < DEPTH:
+            with suppress(Exception):  # a configuration resolves its values when they are read
+                settings |= settings_of(value, f"{prefix}{name}.")
+        elif isinstance(value, Enum):
+            settings[prefix + name] = str(value.value)
+        elif _is_number(value) or (
+            type(value) in (list, tuple) and 0 < len(value) <= DEPTH and all(map(_is_number, value))
+        ):
+            settings[prefix + name] = repr(value)
+    return settings
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in (bool, int, float) and abs(value) < TIME_STAMP
+
+
+def of_seed() -> dict[str, str]:
+    return {"seeds": str(seed)} if (seed := torch.initial_seed()) < TIME_STAMP else {}
+
+
+@cache
+def of_script() -> str:
+    try:
+        return hashlib.sha256(Path(sys.modules["__main__"].__file__ or "").read_bytes()).hexdigest()[:12]
+    except (OSError, AttributeError):
+        return ""
+
+
+def shapes_of(model: Module) -> list[tuple[tuple[int, ...], bool]]:
+    return [(tuple(it.shape), it.requires_grad) for it in model.parameters() if not torch.nn.parameter.is_lazy(it)]
+
+
+def of_weights(parameters: Iterable[Tensor]) -> str:
+    """Return a digest of some elements of each tensor."""
+    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_plain(it)])
+
+
+def of_optimizer(optimizer: Any) -> str:
+    """Return a digest of a few of its parameters."""
+    return of_weights(tensors.spread(modules.optimized([optimizer])))
+
+
+def of_all_elements(tensor: Tensor) -> int:
+    """Return a checksum that shows a change of any element, such as a new row of an embedding. It runs kernels."""
+    with suppress(RuntimeError, TypeError):  # it is quantized, and its elements are elsewhere
+        block = tensor.detach().contiguous().reshape(-1)
+        if block.data_ptr() and block.is_cpu:
+            return zlib.crc32(tensors.memory_of(block))
+        if block.data_ptr():
+            words = block.view(torch.uint8 if block.element_size() == 1 else torch.int16)
+            return zlib.crc32(tensors.bytes_of(torch.stack([it.sum() for it in words.split(CHUNK)])))
+    return 0
+
+
+def of_data(data: object) -> dict[str, str]:
+    """Return a digest of a data set, of a loader's, or of all that an object has. Empty: nothing is known.
+
+    Reading a sample could change the data set. So this looks at the members that have one item for each sample, such
+    as indexes, paths and labels.
+    """
+    try:
+        found = [_outline(it, DEPTH) for it in _data_sets(data)]
+    except Exception:  # noqa: BLE001  a data set may have any `__len__`
+        return {}
+    return {"data": digest(found)} if found else {}
+
+
+def _data_sets(data: Any) -> list[Any]:
+    if isinstance(data, DataLoader):
+        return [data.dataset, *([data.sampler.indices] if hasattr(data.sampler, "indices") else [])]
+    members = data.values() if isinstance(data, dict) else data if isinstance(data, list | tuple) else ()
+    if members and all(isinstance(it, DataLoader) for it in members):
+        return [it for member in members for it in _data_sets(member)]
+    if data is None or _is_data(data):
+        return [] if data is None else [data]
+    return [it for it in vars(data).values() if _is_data(it)]
+
+
+def _is_data(value: object) -> bool:
+    is_table = hasattr(type(value), "__getitem__") and not isinstance(value, str | bytes | Mapping | Module)
+    return isinstance(value, Dataset) or is_table
+
+
+def _length(value: Any) -> int:
+    with suppress(TypeError):
+        return len(value)
+    return -1
+
+
+def _outline(data: Any, depth: int) -> Any:
+    length, package = _length(data), type(data).__module__.partition(".")[0]
+    rows = sorted({(length - 1) * at // (ROWS - 1) for at in range(ROWS)}) if length > 0 else []
+    if isinstance(data, list | tuple | range) or (package in ("numpy", "torch") and not isinstance(data, Dataset)):
+        return length, values.digest([outline(data[at]) for at in rows])
+    if package == "pandas":
+        return length, data.iloc[rows].to_csv()
+    if package == "datasets" and rows:  # this format has the stored values, without the script's transform
+        return length, data.with_format("arrow")[rows].to_pydict()
+    members = [it for _, it in sorted(getattr(data, "__dict__", {}).items())] if depth else []
+    members += [it for member in members if isinstance(member, list | tuple) and len(member) <= ROWS for it in member]
+    parts = [it for it in members if isinstance(it, Dataset) or (length > 0 and _is_data(it) and _length(it) == length)]
+    return length, [_outline(it, depth - 1) for it in parts]

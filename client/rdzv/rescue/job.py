@@ -1,0 +1,41 @@
+"""What the launcher knows of this worker's job, beyond its round. It needs no torch."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rdzv import worker
+
+VARIABLE = "RENDEZVOUSD_RESCUE_JOB"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Job:
+    uid: str
+    launcher: str  # a job that has none of its earlier launchers is a new submission
+    directory: str  # of `--rescue-dir`
+    lineage: str  # the same for a scheduler's job and its requeues; empty: there is no scheduler
+    continues: bool  # the scheduler may have run this lineage before
+    trainings: tuple[Path, ...]  # the stems that earlier rounds have used
+
+    def has_written(self, record: Mapping[str, Any]) -> bool:
+        """Return whether a record is of this job, or of the one that a scheduler continues with this one."""
+        is_requeued = self.continues and bool(self.lineage) and record.get("lineage") == self.lineage
+        return is_requeued or record.get("job") == self.uid
+
+
+def present() -> Job:
+    given = json.loads(os.environ.get(VARIABLE) or "{}")
+    return Job(
+        uid=os.environ.get(worker.JOB_UID, ""),
+        launcher=given.get("launcher", ""),
+        directory=given.get("dir", ""),
+        lineage=given.get("lineage", ""),
+        continues=given.get("continues", False),
+        trainings=tuple(map(Path, given.get("trainings", ()))),
+    )

@@ -1,0 +1,88 @@
+"""Where the files of a training are: in `--rescue-dir`, beside its output folder, or else inside it.
+
+The output folder is the script's. Many scripts refuse one that has files but no checkpoint, or sort all its entries.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import stat
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from rdzv.rescue import job
+from rdzv.rescue.folder import HIDDEN, Folder
+from rdzv.state import exchange
+from rdzv.state.exchange import Exchange
+
+NAME_MAX = 60  # characters of an output folder's name in ours
+
+
+def places_of(output: Path) -> list[Path | None]:
+    """Return the places for this output folder, the best one first. None: this one cannot be used here."""
+    output = Path(os.path.realpath(output))
+    name, chosen = output.name[:NAME_MAX], job.present().directory
+    own = Path(chosen, f"{name}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}") if chosen else None
+    beside = output.parent / f".{name}{HIDDEN}"
+    is_usable = bool(name) and is_same_mount(output, beside) and not _is_of_stranger(beside)
+    return [own, beside if is_usable else None, output / HIDDEN]
+
+
+def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool) -> Folder | None:
+    """Return the first folder in which all ranks see the record of this round. None: there is none.
+
+    `stems`: those of this rank, whose node may have mounted the folder elsewhere. `takes_rank_0s`: a rank may also use
+    the path of rank 0, because a script may make up another name on each rank.
+    """
+    for stem in stems:
+        is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
+        if (first := ranks.values(_begin(stem) if exchange.rank() == 0 else None)[0]) is None:
+            continue
+        paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
+        found = next((it for it in map(Folder, paths) if it.is_of_this_round()), None)
+        if all(ranks.values(found is not None)):
+            return found
+        if is_new:
+            with suppress(OSError):
+                Folder(first).remove()
+    return None
+
+
+def _begin(stem: Path | None) -> Path | None:
+    if stem is None:
+        return None
+    try:
+        Folder(stem).write(**Folder(stem).read())
+    except OSError:
+        return None
+    return stem
+
+
+def is_same_mount(one: Path, other: Path) -> bool:
+    """Return whether a file can be renamed from one path to the other. Two mounts of one file system do not allow it,
+    and the parent of a mount point is often not shared, or ends with its container."""
+    return _mount_of(one) == _mount_of(other)
+
+
+def _mount_of(path: Path) -> object:
+    for it in (path, *path.parents):
+        with suppress(OSError):
+            descriptor = os.open(it, os.O_PATH)
+            try:
+                found = None
+                with suppress(OSError):  # there is no /proc
+                    found = re.findall(r"mnt_id:\s*(\d+)", Path(f"/proc/self/fdinfo/{descriptor}").read_text())
+                return os.fstat(descriptor).st_dev, found
+            finally:
+                os.close(descriptor)
+    return None
+
+
+def _is_of_stranger(place: Path) -> bool:
+    """Return whether another user has made this entry in a folder like /tmp, to which all users can write."""
+    with suppress(OSError):
+        return bool(place.parent.stat().st_mode & stat.S_ISVTX) and place.lstat().st_uid != os.geteuid()
+    return False

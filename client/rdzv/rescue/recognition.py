@@ -1,0 +1,116 @@
+"""Which earlier training a call of `train()` or `fit()` continues. Pure.
+
+A restart runs the script from its first line. It may repeat its earlier trainings or skip them, and give each one
+another folder. So a training is recognised by what shapes it, and neither by a path nor by its order.
+
+A mistake about a training that has ended would replace a whole training with the result of another one. So all that is
+known must agree there. A training that has not ended can only be the one that was interrupted.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from rendezvousd.common.text import listed
+
+_OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
+
+
+@dataclass(frozen=True, kw_only=True)
+class Identity:
+    """The fingerprints of a training at its beginning. Records have these fields."""
+
+    output: str  # its folder
+    shapes: str  # of its model
+    order: int = 1  # among the trainings of its process with these shapes
+    world_size: int = 1
+    settings: Mapping[str, str] = field(default_factory=dict)
+    # Its data, and values that may differ in a restart too, like a seed.
+    details: Mapping[str, str] = field(default_factory=dict)
+    weights: str = ""  # a script without a seed has other ones in each round
+    script: str = ""  # its text
+
+    def to_json(self) -> dict[str, Any]:
+        return asdict(self)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Known:
+    """The record of a training that this process has not run yet."""
+
+    name: str
+    identity: Identity
+    is_of_this_job: bool
+    is_of_this_submission: bool  # one of its launchers still runs
+    has_ended: bool = False
+    final_weights: Sequence[str] = ()
+    has_state: bool = True  # a rescue or a checkpoint
+
+
+@dataclass(frozen=True, kw_only=True)
+class Match:
+    known: Known | None  # None: there is no training that could be this one
+    is_same: bool = False
+    is_own: bool = False  # it continues in this job. Otherwise it gets only what its script asks for
+    difference: str = ""  # for people
+
+
+def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> Match:
+    """Return the training that this one continues, or else the most similar one."""
+    similar = [it for it in records if it.identity.shapes == new.shapes]
+    matches = [_match(new, it, asks_newest) for it in similar if it.is_of_this_job or it.identity.output == new.output]
+    usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
+    return max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
+
+
+def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
+    old = known.identity
+    is_edited = not known.is_of_this_submission and old.script != new.script
+    is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
+    names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
+    settings = listed([f"{it} is {new.settings[it]} and not {old.settings[it]}" for it in names]) if names else ""
+    if is_edited or not known.is_of_this_job:
+        is_same = old.output == new.output and is_in_order and (asks_newest or not settings)
+        return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
+    other = _other_than_ended(new, known) if known.has_ended else ""
+    if not known.has_ended and not is_in_order and _differing(new.details, old.details):
+        other = _details(new, old)
+    # At another size, a script may also scale its learning rate or its steps.
+    is_same = not other and (not settings or (is_resized and is_in_order))
+    return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
+
+
+def _other_than_ended(new: Identity, known: Known) -> str:
+    old = known.identity
+    if _differing(new.details, old.details):
+        return _details(new, old)
+    if new.weights == old.weights:
+        return ""
+    if new.weights in known.final_weights:
+        return "it begins with the weights with which that one has ended"
+    return "" if new.output == old.output else "it has another folder, and begins with other weights"
+
+
+def _differing(new: Mapping[str, str], old: Mapping[str, str]) -> list[str]:
+    return [name for name, it in new.items() if old.get(name, it) != it]
+
+
+def _details(new: Identity, old: Identity) -> str:
+    return f"it has other {listed(_differing(new.details, old.details))}"
+
+
+def _likeness(new: Identity, match: Match) -> tuple[bool, ...]:
+    assert match.known is not None
+    old = match.known.identity
+    return (
+        match.is_same,
+        match.is_own,
+        not match.difference,
+        not _differing(new.details, old.details),
+        old.output == new.output,
+        old.weights == new.weights,
+        old.order == new.order,
+    )

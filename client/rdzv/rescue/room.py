@@ -1,0 +1,77 @@
+"""Let our files give way to those of the script when their disk gets full. Rank 0 does this."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from rdzv.rescue import launcher
+from rdzv.rescue.folder import Folder, Stamp, remove, stamp_of
+
+POLL_S = 0.2
+SPARE_BYTES = 1 << 20  # for the small files of a checkpoint
+_ENDINGS = (".dropped", ".before", ".end", ".pt")
+
+
+@dataclass(frozen=True)
+class _Kept:
+    stamp: Stamp  # a later file of this name is a new rescue, which the next round needs
+    needed: int
+
+
+class _Files:
+    def __init__(self) -> None:
+        self.kept: dict[Path, _Kept] = {}
+        self.lock = threading.Lock()
+        self.is_watched = False
+
+
+_files = _Files()
+
+
+def _forget() -> None:
+    global _files
+    _files = _Files()
+
+
+os.register_at_fork(after_in_child=_forget)
+
+
+def keep_free(folder: Folder, needed: int) -> None:
+    """From now on, remove the present large files of a training if their disk has fewer bytes left."""
+    with _files.lock:
+        for path in map(folder.file, _ENDINGS):
+            if (stamp := stamp_of(path)) is not None:
+                _files.kept[path] = _Kept(stamp, needed + SPARE_BYTES)
+        if _files.kept and not _files.is_watched:
+            _files.is_watched = True
+            threading.Thread(target=_watch, name="rdzv-room", daemon=True).start()
+    give_way()
+
+
+def give_way() -> None:
+    """Make room now, if it is needed. Call this before a save of the script."""
+    with _files.lock:
+        for path, kept in list(_files.kept.items()):
+            with suppress(OSError):
+                if shutil.disk_usage(path.parent).free >= kept.needed:
+                    continue
+                if stamp_of(path) == kept.stamp:
+                    remove(path)
+                    launcher.log_on_rank_0(f"{path} is removed, so that the disk has room for the script's own files")
+            del _files.kept[path]
+
+
+def _watch() -> None:
+    while True:
+        time.sleep(POLL_S)
+        give_way()
+        with _files.lock:
+            if not _files.kept:
+                _files.is_watched = False
+                return
