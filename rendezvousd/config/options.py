@@ -35,11 +35,15 @@ WORKER_VARIABLES = frozenset(
         "PAGE",
         "CHANNEL",
         "INHERITED",
+        "RESCUE",
+        "RESCUE_JOB",
     )
 )
 # Variables of clients. A launcher that hosts a daemon has them, and its token is one of the daemon's.
 TOKEN_VARIABLE = PREFIX + "TOKEN"
-CLIENT_VARIABLES = frozenset({TOKEN_VARIABLE, *(PREFIX + name for name in ("CLIENT_CA", "CLIENT_CERT", "CLIENT_KEY"))})
+CLIENT_VARIABLES = frozenset(
+    {TOKEN_VARIABLE, *(PREFIX + name for name in ("CLIENT_CA", "CLIENT_CERT", "CLIENT_KEY", "LINEAGE"))}
+)
 # Variables that Kubernetes sets in every pod next to a Service whose name begins with "rendezvousd".
 SERVICE_VARIABLE = re.compile(
     PREFIX + r"([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_[0-9]+_[A-Z]+(_(PROTO|PORT|ADDR))?)?)"

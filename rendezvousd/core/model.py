@@ -497,6 +497,8 @@ class Job(Struct, frozen=True, kw_only=True):
     exclusive: str = ""  # token of the first node whose token is exclusive; empty: none
     command: Command | None = None  # of the first node that reported one to this daemon. Not stored
     commands: tuple[Command, ...] = ()  # that the members of its last round run; empty: unknown
+    trainings: tuple[str, ...] = ()  # where its rescues are; see rules.trainings
+    lineage: str = ""  # of the first node that reported one
     age_s: float = 0.0  # at `began_at`, according to its history. Not stored
     nodes: Map[NodeUid, Node] = Map()
     arrivals: int = 0

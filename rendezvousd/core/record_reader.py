@@ -113,6 +113,8 @@ def _job(head: StoredHead, parts: _Parts, seed: str, now: float, answered_until_
         submission=head.submission,
         exclusive=head.exclusive,
         commands=tuple(Command(**msgspec.structs.asdict(it)) for it in head.commands),
+        trainings=head.trainings,
+        lineage=head.lineage,
         arrivals=head.arrivals,
         gone=Map((it.uid, it.departure) for it in parts.gone),
         departures=head.departures,

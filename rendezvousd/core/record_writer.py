@@ -204,6 +204,8 @@ def _head(job: Job) -> StoredHead:
         commands=tuple(
             StoredCommand(script=it.script, arguments=it.arguments, directory=it.directory) for it in job.commands
         ),
+        trainings=job.trainings,
+        lineage=job.lineage,
         arrivals=job.arrivals,
         departures=job.departures,
         watermark=job.watermark,

@@ -31,7 +31,7 @@ from rendezvousd.core.model import (
     SitOut,
 )
 
-MAJOR, MINOR = 1, 2
+MAJOR, MINOR = 1, 3
 
 
 class RecordError(Exception):
@@ -100,6 +100,8 @@ class StoredHead(Stored, frozen=True, kw_only=True):
     submission: str = ""
     exclusive: str = ""
     commands: tuple[StoredCommand, ...] = ()
+    trainings: tuple[str, ...] = ()
+    lineage: str = ""
     arrivals: int
     departures: int = 0
     watermark: JobWatermark

@@ -28,6 +28,9 @@ class Work(Struct, frozen=True, kw_only=True):
     # Its workers need a multiple of the first that divides the second. The flag: they refuse their present size.
     world_sizes: tuple[int, int, bool] | None = None
     rescue: Rescue = Rescue()
+    trainings: tuple[str, ...] = ()  # see rules.trainings
+    lineage: str = ""
+    continues: bool = False  # the scheduler may have run its lineage before
 
     @property
     def rescues(self) -> bool:

@@ -8,6 +8,7 @@ from itertools import islice
 from google.protobuf.message import DecodeError
 from immutables import Map
 
+from rendezvousd.common import trainings
 from rendezvousd.common.model import (
     Collective,
     Finding,
@@ -65,6 +66,7 @@ CHECK_BYTES = 64
 HEALTH_BYTES = 512  # of each text about a node's health
 RESCUE_BYTES = 1024  # it has a path
 BUSY_BYTES = 256
+LINEAGE_BYTES = 128
 DIVISOR_OF_MAX = 1 << 24  # the core lists its divisors
 # A node with more is parsed in full each time. A launcher sends about 5 KB at most.
 PROGRESS_BYTES = 8192
@@ -352,6 +354,9 @@ def _work(it: pb.Work) -> Work:
             step=min(it.rescue.step, NUMBER_MAX),
             text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
         ),
+        trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
+        lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
+        continues=it.continues,
     )
 
 

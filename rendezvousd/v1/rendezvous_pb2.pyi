@@ -881,6 +881,9 @@ class Work(google.protobuf.message.Message):
     WENT_BACK_FIELD_NUMBER: builtins.int
     WORLD_SIZES_FIELD_NUMBER: builtins.int
     RESCUE_FIELD_NUMBER: builtins.int
+    TRAININGS_FIELD_NUMBER: builtins.int
+    LINEAGE_FIELD_NUMBER: builtins.int
+    CONTINUES_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -891,6 +894,10 @@ class Work(google.protobuf.message.Message):
     """all workers ask should_stop() in a loop, so an agreed stop keeps their work"""
     holds_state: builtins.bool
     """a worker waits for the next round, and can give the others the whole state"""
+    lineage: builtins.str
+    """Equal for a scheduler's job and its requeues, if they run the same command with --rescue. Empty: none."""
+    continues: builtins.bool
+    """the scheduler may have run this lineage before"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -907,6 +914,10 @@ class Work(google.protobuf.message.Message):
     def rescue(self) -> global___Rescue:
         """of the workers of `worker_group`"""
 
+    @property
+    def trainings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """those that `JobWork.trainings` lacks; all that the node knows after it had no daemon"""
+
     def __init__(
         self,
         *,
@@ -918,9 +929,12 @@ class Work(google.protobuf.message.Message):
         went_back: global___WentBack | None = ...,
         world_sizes: global___WorldSizes | None = ...,
         rescue: global___Rescue | None = ...,
+        trainings: collections.abc.Iterable[builtins.str] | None = ...,
+        lineage: builtins.str = ...,
+        continues: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "holds_state", b"holds_state", "reached", b"reached", "rescue", b"rescue", "saves", b"saves", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "holds_state", b"holds_state", "lineage", b"lineage", "reached", b"reached", "rescue", b"rescue", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 
@@ -1824,6 +1838,7 @@ class JobWork(google.protobuf.message.Message):
     RESCUE_FIELD_NUMBER: builtins.int
     CAN_RESCUE_FIELD_NUMBER: builtins.int
     HANGS_FIELD_NUMBER: builtins.int
+    TRAININGS_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -1842,6 +1857,10 @@ class JobWork(google.protobuf.message.Message):
     def rescue(self) -> global___RescuePlan:
         """of the last round in which a node has held a step"""
 
+    @property
+    def trainings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """Where workers of this job or its lineage have kept their rescues: absolute paths without an ending, the newest last."""
+
     def __init__(
         self,
         *,
@@ -1852,9 +1871,10 @@ class JobWork(google.protobuf.message.Message):
         rescue: global___RescuePlan | None = ...,
         can_rescue: builtins.bool = ...,
         hangs: builtins.int = ...,
+        trainings: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

@@ -108,6 +108,10 @@ class Folder:
             self.file(".before").rename(target)
         return dropped
 
+    def after_failure(self, is_fault_of_script: bool) -> str:
+        """Return a line for people about the rescue of a job that has failed. Empty: there is nothing to print."""
+        return ""
+
     def remove(self) -> None:
         """Remove all files of this training, and the folder if no other one has files there."""
         self._remove_temporary()

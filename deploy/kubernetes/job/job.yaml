@@ -50,6 +50,7 @@ spec:
             - name: JOB_UID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/controller-uid']"}}
             - {name: PET_RDZV_CONF, value: submission=$(JOB_UID)}
+            - {name: RENDEZVOUSD_LINEAGE, value: $(JOB_UID)}  # new pods of this Job resume from its rescue
             - {name: RENDEZVOUSD_TOKEN_FILE, value: /etc/rendezvousd/tokens}
             - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
           ports:

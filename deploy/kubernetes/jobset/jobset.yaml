@@ -53,6 +53,8 @@ spec:
                         fieldRef: {fieldPath: "metadata.annotations['batch.kubernetes.io/job-completion-index']"}
                     - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                       valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                    - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
+                      valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                     - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
                   ports:
                     - {name: health, containerPort: 8080}

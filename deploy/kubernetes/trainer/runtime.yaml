@@ -49,6 +49,8 @@ spec:
                         - {name: PET_DRAIN_GRACE, value: "300"}  # seconds; see terminationGracePeriodSeconds
                         - name: RENDEZVOUSD_TOKEN  # the same on all nodes, and other jobs do not have it
                           valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
+                        - name: RENDEZVOUSD_LINEAGE  # new pods of this JobSet resume from its rescue
+                          valueFrom: {fieldRef: {fieldPath: "metadata.annotations['jobset.sigs.k8s.io/jobset-uid']"}}
                         - {name: TORCHELASTIC_HEALTH_CHECK_PORT, value: "8080"}
                       ports:
                         - {name: health, containerPort: 8080}

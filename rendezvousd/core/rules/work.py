@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from rendezvousd.core import shape
 from rendezvousd.core.counts import stop_due_at, update_node
 from rendezvousd.core.model import Job, Node, OfferState, Round
+from rendezvousd.core.rules import trainings
 from rendezvousd.core.work import Change, Reached, Work
 
 
@@ -24,7 +25,7 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     work, group = node.work, node.worker_group
     if work is None or work == before:
         return job
-    job = note_reached(job, work.reached)
+    job = trainings.note(note_reached(job, work.reached), work)
     if job.work.change is not None and node.member:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
     if before is not None and before.delays_stop and not work.delays_stop and node.due_at is not None:

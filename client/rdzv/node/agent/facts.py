@@ -149,6 +149,7 @@ class RescueWord(enum.Enum):
     """What a worker reports under `--rescue`. The values are those of its messages."""
 
     RESUMES = "resumes"  # from the rescue of the training that `text` names
+    NOT_RESUMED = "not resumed"  # `text` says why this round does not continue from the last rescue
     ARMED = "armed"  # it is in this training, which can be rescued
     ADVANCED = "advanced"  # it has made a new step in it
     DISARMED = "disarmed"
@@ -165,6 +166,12 @@ class RescueNews(Struct, frozen=True, kw_only=True):
     word: RescueWord
     number: int = 0
     text: str = ""
+
+
+class TrainingUsed(Struct, frozen=True):
+    """A worker keeps its rescues at this path."""
+
+    training: str
 
 
 class WorkersStopped(Struct, frozen=True, kw_only=True):
@@ -311,6 +318,7 @@ Fact: TypeAlias = (
     | LinkClosed
     | LeaseEnds
     | ZygoteLearns
+    | TrainingUsed
     | HardwareRead
     | CommandChecked
     | Unreaped

@@ -139,6 +139,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     rescue: RescuePlan | None = None  # the last one
     can_rescue: bool = False  # the daemon will name a writer
     hangs: int = 0  # that have used a restart
+    trainings: tuple[str, ...] = ()  # where the job's rescues are
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -200,6 +201,9 @@ class Work(Struct, frozen=True, kw_only=True):
     went_back: tuple[int, int] | None = None  # from which step, and to which
     world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
     rescue: Rescue = Rescue()
+    trainings: tuple[str, ...] = ()
+    lineage: str = ""
+    continues: bool = False
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):

@@ -184,6 +184,7 @@ class Exit(Struct, frozen=True, kw_only=True):
     code: int
     text: str
     is_outcome: bool = False  # the code is the job's, not only this node's
+    has_failed: bool = False  # the outcome of the job is a failure
     cause: Cause | None = None
     flush_s: float = 0.0
     last_stop: Stop | None = None  # after the report, dismiss and stop the workers that wait for a round

@@ -9,17 +9,18 @@ the daemon waits without one.
 from __future__ import annotations
 
 import enum
+import signal
 
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import RescueNews, RescueWord
-from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, DesiredState
+from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, DesiredState
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
 from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
-from rendezvousd.common.model import Rescue, RescuePlan, RescueState, WorkerGroupPhase
+from rendezvousd.common.model import NO_PROGRESS, NO_RETRY, Rescue, RescuePlan, RescueState, WorkerGroupPhase
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
@@ -29,6 +30,7 @@ FLUSH_BYTES_A_S = 50e6  # what it has written may still be in the page cache, so
 PRINT_S = 5.0
 TRIALS = 2  # failed rounds without a new step, until a rescue is dropped
 
+_BY_HANDLER = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 _TRAINS = (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING)
 
 
@@ -54,6 +56,8 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
         case RescueWord.ADVANCED:
             left = {name: count for name, count in failures.items() if name != agent.trials.training}
             return replace(agent, trials=replace(agent.trials, failures=left)), []
+        case RescueWord.NOT_RESUMED:
+            it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:
             return forget(agent, rank), []
         case RescueWord.HOLDS if rank in it.armed:
@@ -248,3 +252,12 @@ def is_rescued(agent: Agent) -> bool:
     """Return whether a node has saved the last step of the broken round of this worker group."""
     plan, result = _plan(agent), agent.rescue.result
     return (plan is not None and plan.saved) or (result is not None and result.state is RescueState.SAVED)
+
+
+def is_fault_of_script(cause: Cause | None) -> bool:
+    """Return whether this root cause is a worker that has ended by its own exception or exit code."""
+    failure = cause.failure if cause is not None and cause.kind == WORKER_FAILED else None
+    if failure is None or failure.signal or failure.victim:
+        return False
+    # A handler of a signal exits as a shell would report that signal.
+    return failure.kind in ("", NO_RETRY, NO_PROGRESS) and failure.exit_code not in _BY_HANDLER

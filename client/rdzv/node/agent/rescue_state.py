@@ -26,6 +26,7 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     answered: frozenset[int] = frozenset()
     steps: Mapping[int, int] = field(default_factory=dict)  # that they hold, by local rank
     why_not: str = ""  # one of them holds none
+    not_resumed: str = ""  # why this round does not continue from the last rescue
     writing: Writing | None = None
     result: Rescue | None = None  # of the write
     is_over: bool = False  # the workers may be stopped

@@ -302,7 +302,8 @@ def _exit(agent: Agent, now: float) -> Exit | None:
     if isinstance(over, Ended):
         if over.may_exit or agent.leaving is not None or now >= agent.final_status_at + agent.lease_s:
             code = 0 if over.outcome is Outcome.SUCCEEDED else over.exit_code or 1
-            return Exit(code=code, text=messages.ended(over), is_outcome=True, cause=over.cause)
+            failed = over.outcome is Outcome.FAILED
+            return Exit(code=code, text=messages.ended(over), is_outcome=True, has_failed=failed, cause=over.cause)
         return None
     if agent.refused:
         return Exit(code=USAGE, text=agent.refused)

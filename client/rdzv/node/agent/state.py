@@ -50,6 +50,10 @@ class Config(Struct, frozen=True, kw_only=True):
     never_replaced: bool = False  # the only worker has joined by itself, so the node leaves the job with it
     watches_work: bool = False  # the launcher gives the facts of rdzv.node.agent.work
     on_step_loss: str = "warn"  # "fail": the job ends
+    rescue: bool = False
+    lineage: str = ""  # see Work in rendezvous.proto
+    continues: bool = False  # the same
+    earlier_trainings: tuple[str, ...] = ()  # of its lineage. A round may form after the first report, which has them
 
 
 class Away(Struct, frozen=True, kw_only=True):
@@ -97,6 +101,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     held_stop: HeldStop | None = None
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
+    trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
@@ -209,11 +214,16 @@ def report(agent: Agent) -> NodeReport:
 
 
 def _work(agent: Agent) -> Work:
-    group = agent.worker_group
+    group, desired, config = agent.worker_group, agent.desired_state, agent.config
+    # The next daemon may have no memory, and may form a round as soon as it has this report.
+    stored = desired.work.trainings if desired is not None and agent.away is None else ()
+    trainings = tuple(it for it in agent.trainings if it not in stored)
+    of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues)
     if group is None:
-        return Work()
+        return of_job
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
-    return Work(
+    return replace(
+        of_job,
         answers=answers,
         busy=agent.rescue.busy or (group.busy[0] if group.busy and (answers or waits) else ""),
         saves=group.saves,

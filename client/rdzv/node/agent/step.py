@@ -22,7 +22,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, rescue, round_facts, survivors
+from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, rescue, round_facts, survivors, trainings
 from rdzv.node.agent.facts import (
     CannotHost,
     CommandChecked,
@@ -43,6 +43,7 @@ from rdzv.node.agent.facts import (
     StoreLost,
     StoreOpened,
     TimePassed,
+    TrainingUsed,
     Unreaped,
     ZygoteLearns,
 )
@@ -90,7 +91,7 @@ def begin(config: Config, now: float) -> Step:
     """Return a new node and its first orders. It opens a store for its first offer before it reaches a daemon."""
     loops = {0: LoopPhase.STARTS} if config.never_replaced else {}
     agent = Agent(config=config, loops=loops, away=Away(since=now, text="not reached yet"), idle_at=now)
-    return settle(agent, now)
+    return settle(trainings.used(agent, config.earlier_trainings), now)
 
 
 def step(agent: Agent, fact: Fact, now: float) -> Step:
@@ -137,6 +138,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return replace(agent, learns_since=now if fact.is_learning else None), []
         case HardwareRead() | CommandChecked() | Unreaped():
             return gate.apply(agent, fact, now)
+        case TrainingUsed():
+            return trainings.used(agent, [fact.training]), []
         case TimePassed():
             return agent, []
         case _:
@@ -179,7 +182,7 @@ def _desired_state_received(agent: Agent, desired_state: DesiredState, now: floa
     spare = isinstance(desired_state.status, Waiting) and desired_state.status.reason is WaitReason.SPARE
     agent = replace(agent, spare_since=(now if agent.spare_since is None else agent.spare_since) if spare else None)
     agent = replace(
-        agent,
+        trainings.received(agent, old, desired_state),
         desired_state=desired_state,
         watermark=_greatest(agent.watermark, desired_state.watermark),
         earlier_term=earlier_term,

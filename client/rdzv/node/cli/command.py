@@ -29,6 +29,10 @@ class Entry:
             digest.update(b"%d:" % len(data) + data)  # lengths, so that no two lists have the same bytes
         return digest.digest()
 
+    def lineage(self, job: str, directory: str) -> str:
+        """Return a name for this command in all attempts of a scheduler's job. `directory`: the working directory."""
+        return _digest(job, self.kind, os.path.normpath(os.path.join(directory, self.name)), *_common(self.args))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Command:

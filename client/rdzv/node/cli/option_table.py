@@ -208,6 +208,12 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue-dir",
+            "PATH",
+            "the folder for rescues, which all nodes must share (beside the script's output folder)",
+            ours=True,
+        ),
+        Argument(
             "hang-timeout",
             "SECONDS|auto",
             "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "

@@ -17,6 +17,7 @@ from rdzv.node.cli.devices import DeviceError, count_devices, cpu_count, has_plu
 from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
+from rdzv.node.cli.scheduler import scheduler_lineage
 from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
@@ -75,6 +76,9 @@ class Options(NodeOptions):
     recovery: Literal["process", "inprocess"] = "process"
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
     on_step_loss: str = "warn"
+    rescue_dir: str = ""  # absolute; empty: the workers choose
+    lineage: str = ""  # with --rescue; see Work in rendezvous.proto
+    continues: bool = False  # the same
     no_progress_restarts: int = 3  # rounds in a row without a greater step, until the job fails; 0: no limit
     health_checks: Literal["on", "warn", "off"] = "on"  # the built-in ones
     health_timeout_s: float = 60.0  # of `health_command`
@@ -110,6 +114,7 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
         "module" if options.module else "program" if options.no_python else "script", line.script, line.script_args
     )
     options = complete(replace(options, warnings=(*notes, *_without_effect(line))), entry, environ)
+    options = _with_lineage(options, entry, environ) if options.rescue else options
     # Last, because it may take seconds, and a typo should be reported at once.
     options = replace(options, nproc_per_node=_nproc(line, environ, virtual=options.virtual_local_rank))
     return _bound(options, line.given["numa_binding"], environ) if numa else options
@@ -181,6 +186,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     return replace(
         options,
         rescue=rescue,
+        rescue_dir=_rescue_dir(line, rescue=rescue),
         module=module,
         no_python=no_python,
         run_path=run_path,
@@ -189,6 +195,21 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         learns_imports=not line.flag("no_learn_imports"),
         hang_limits=_hang_limits(line, environ, rescue=rescue),
     )
+
+
+def _rescue_dir(line: CommandLine, *, rescue: bool) -> str:
+    if not (path := line.text("rescue_dir")):
+        return ""
+    if not rescue:
+        line.given["rescue_dir"].refuse("it is for --rescue; add that option")
+    if "://" in path or os.path.isfile(path):
+        line.given["rescue_dir"].refuse("expected a folder on a mounted file system")
+    return os.path.abspath(path)
+
+
+def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) -> Options:
+    job, continues = scheduler_lineage(environ)
+    return replace(options, lineage=entry.lineage(job, working_directory()), continues=continues) if job else options
 
 
 def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options:

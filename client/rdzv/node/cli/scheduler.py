@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+LINEAGE = "RENDEZVOUSD_LINEAGE"
+
 
 def scheduler_submission(environ: Mapping[str, str]) -> str:
     """Return the token that all nodes of one submission to a scheduler share, or "".
@@ -18,6 +20,17 @@ def scheduler_submission(environ: Mapping[str, str]) -> str:
 def scheduler_job(environ: Mapping[str, str]) -> str:
     """Return the scheduler's job id, which is the same in all attempts, or ""."""
     return _scheduler(environ)[0]
+
+
+def scheduler_lineage(environ: Mapping[str, str]) -> tuple[str, bool]:
+    """Return what all attempts of a scheduler's job share, or "", and whether there may have been one before.
+
+    A pod knows neither. Its manifest passes on the uid of its Job, because a new Job may have the name of an old one.
+    """
+    if given := environ.get(LINEAGE):
+        return given, True
+    job, attempt = _slurm(environ)
+    return (f"{environ.get('SLURM_CLUSTER_NAME', '')}/{job}", attempt not in ("", "0")) if job else ("", False)
 
 
 def scheduler_place(environ: Mapping[str, str]) -> str:

@@ -33,6 +33,7 @@ from rdzv.node.agent.model import (
 from rdzv.node.cli.node_options import NodeOptions
 from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, RescuePlan, WaitReason
 from rendezvousd.common.releases import RESCUE_WIRE
+from rendezvousd.common.trainings import remember
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
 
@@ -188,6 +189,9 @@ def _work_pb(work: Work) -> pb.Work:
         rescue=pb.Rescue(state=pb.Rescue.State.ValueType(rescue.state), step=rescue.step, text=rescue.text)
         if rescue.state
         else None,
+        trainings=work.trainings,
+        lineage=work.lineage,
+        continues=work.continues,
     )
 
 
@@ -203,6 +207,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         hangs=work.hangs,
+        trainings=remember((), work.trainings),
     )
 
 

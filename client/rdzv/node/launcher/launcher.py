@@ -140,8 +140,7 @@ class Launcher(NodeDriver):
                 await self._prepare()
                 await self._ended()
                 await self._end_survivors()
-                if self._workers is not None and (end := self._exit.result()).is_outcome and not end.code:
-                    await self._workers.rescues.remove()
+                notes = [] if self._workers is None else await self._workers.rescues.end(self._exit.result())
                 self._console.end_wait()
                 if self._host is not None:
                     await self._host.end()
@@ -161,7 +160,7 @@ class Launcher(NodeDriver):
                 self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
                 await self._workers.close()
             self._daemon_log.close()
-        self._console.finish(end)
+        self._console.finish(end, notes)
         return end
 
     async def _prepare(self) -> None:
@@ -193,7 +192,10 @@ class Launcher(NodeDriver):
         from rdzv.node.launcher.survivors import Survivors
         from rdzv.node.launcher.workers import Workers
 
-        survivors, rescues = Survivors(self._survivor_fact), Rescues(self._apply_soon, self._warn)
+        survivors, rescues = (
+            Survivors(self._survivor_fact),
+            Rescues(options, self._node_uid, self._apply_soon, self._warn),
+        )
         self._workers = Workers(options, self._environ, self._console.writer, self._warn, survivors, rescues)
         if own is not None:
             self._endpoints = (await own,)
@@ -213,7 +215,8 @@ class Launcher(NodeDriver):
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        self._begin(self._agent_config(), connect, partial(store_address, local_addr, self._endpoints))
+        config = replace(self._agent_config(), earlier_trainings=await rescues.of_lineage())
+        self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
             options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply, self._warn
         )
@@ -335,6 +338,8 @@ class Launcher(NodeDriver):
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)
         self._watcher.follow()
+        if self._workers is not None and self._workers.rescues.follow(self._agent):
+            self._tasks.create_task(self._workers.rescues.record())
         if self._agent.config.has_worker_lease:
             self._supervisor.set_lease_end(agents.watchdog_ends_at(self._agent))
         desired_state = self._agent.desired_state

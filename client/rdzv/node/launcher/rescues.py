@@ -5,31 +5,76 @@ rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher the other end
 
 from __future__ import annotations
 
+import asyncio
+import json
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
+from rdzv.node.agent.rescue import is_fault_of_script
+from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.folder import Folder
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
+    from rdzv.node.agent.state import Agent
+    from rdzv.node.cli.options import Options
+
+T = TypeVar("T")
 
 FILES_S = 20.0  # the file system may hang; the daemon waits for a stop somewhat longer
+RECORDERS = 3  # nodes that write the file of the lineage; one may have lost its mount
 
 
 class Rescues:
     """`Workers` has one. All calls belong to the event loop of the launcher."""
 
-    def __init__(self, on_fact: Callable[[facts.Fact], None], warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, options: Options, node_uid: str, on_fact: Callable[[facts.Fact], None], warn: Callable[[str], None]
+    ) -> None:
+        self._options, self._node_uid = options, node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
-        self._trainings: set[str] = set()  # of all rounds
+        self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
+        self._of_job: tuple[str, ...] = ()
+        self._file, self._recorded, self._recording = LineageFile(options), self._of_job, asyncio.Lock()
+
+    def describe(self) -> str:
+        """Return the value of RESCUE_JOB for a new worker."""
+        it = self._options
+        job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
+        return json.dumps({**job, "trainings": self._of_job})
+
+    async def of_lineage(self) -> tuple[str, ...]:
+        """Return the trainings of the earlier jobs of this lineage."""
+        try:
+            return await run_blocking(self._file.read, within_s=FILES_S) if self._options.continues else ()
+        except TimeoutError as error:
+            self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
+            return ()
+
+    def follow(self, agent: Agent) -> bool:
+        """Note the job's trainings. Return whether `record` must be called."""
+        self._of_job, group = agent.trainings, agent.worker_group
+        writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
+        if not writes or agent.exited or self._recorded == self._of_job:
+            return False
+        self._recorded = self._of_job
+        return True
+
+    async def record(self) -> None:
+        """Write the job's trainings for the next job of its lineage."""
+        async with self._recording:
+            try:
+                await run_blocking(partial(self._file.write, self._recorded), within_s=FILES_S)
+            except (OSError, TimeoutError) as error:
+                self._warn(f"cannot write where this job has its rescues: {_problem(error)}; give --rescue-dir")
 
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
         """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
@@ -63,13 +108,36 @@ class Rescues:
             with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
                 await run_blocking(_folder(training).repair, within_s=FILES_S)
 
-    async def remove(self) -> None:
-        """Remove the rescues of a job that has succeeded."""
-        for training in sorted(self._trainings):
+    async def end(self, end: orders.Exit) -> list[str]:
+        """Remove the rescues if the job has succeeded. If it has failed, return what the console must print of them."""
+        await asyncio.sleep(0)  # a last `record` may not have begun
+        async with self._recording:
+            if end.has_failed:
+                is_fault = is_fault_of_script(end.cause)
+                lines = await self._for_each(lambda it: it.after_failure(is_fault), "check")
+                return list(dict.fromkeys(filter(None, lines)))
+            if end.is_outcome and not end.code:
+                await self._for_each(lambda it: it.remove(), "remove")
+                with suppress(TimeoutError):
+                    if self._options.lineage:
+                        await run_blocking(self._file.remove, within_s=FILES_S)
+            return []
+
+    async def _for_each(self, call: Callable[[Folder], T], verb: str) -> list[T | None]:
+        def checked(training: str) -> T | None:
+            # Another node may name any path, so only a record of ours proves that the files there are rescues.
+            folder = _folder(training)
+            return call(folder) if training in self._trainings or folder.read() else None
+
+        results = []
+        for training in (*sorted(self._trainings.difference(self._of_job)), *self._of_job):
             try:
-                await run_blocking(_folder(training).remove, within_s=FILES_S)
+                results.append(await run_blocking(partial(checked, training), within_s=FILES_S))
             except (OSError, TimeoutError) as error:
-                self._warn(f"cannot remove the job's rescues: {messages.problem(error)}")
+                self._warn(f"cannot {verb} the job's rescues: {_problem(error)}")
+                if isinstance(error, TimeoutError):
+                    break
+        return results
 
     def close(self) -> None:
         self._links.close()
@@ -77,6 +145,7 @@ class Rescues:
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
         if (word := body["is"]) == "uses":
             self._trainings.add(body["text"])
+            self._on_fact(facts.TrainingUsed(body["text"]))
         elif word == "victim":
             self._on_fact(
                 facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")
@@ -92,3 +161,7 @@ class Rescues:
 
 def _folder(training: str) -> Folder:
     return Folder(Path(training))
+
+
+def _problem(error: Exception) -> str:
+    return messages.problem(error) or "the file system does not respond"

@@ -15,7 +15,7 @@ from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_recent, workers_python
 from rdzv.page.layout import PATH
-from rdzv.worker import OLDEST_NODE
+from rdzv.worker import OLDEST_NODE, RESCUE_JOB
 
 if TYPE_CHECKING:
     from rdzv.node.agent.model import Assignment
@@ -121,7 +121,7 @@ VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
     *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
-    OLDEST_NODE,
+    *(OLDEST_NODE, RESCUE_JOB),
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0

@@ -43,6 +43,7 @@ from rdzv.node.output.writer import Writer
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
+from rdzv.worker import RESCUE_JOB
 from rendezvousd.common.model import NO_RETRY, OOM, SPAWN
 from rendezvousd.common.text import exception_at
 
@@ -143,6 +144,7 @@ class Workers:
             pass_fds = self.survivors.connect(seat.round_uid, local_rank, env) if in_process else ()
             if can_rescue(options, self._environ):
                 pass_fds += self.rescues.connect(seat.round_uid, local_rank, env, after=len(pass_fds))
+                env[RESCUE_JOB] = self.rescues.describe()
             stdout, stderr = stdio[local_rank]
             argv = worker_argv(options, self._environ, local_rank)
             commands.append(

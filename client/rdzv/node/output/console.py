@@ -6,7 +6,7 @@ import os
 import re
 import textwrap
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from signal import SIGINT
 from typing import TYPE_CHECKING, Protocol
@@ -137,14 +137,16 @@ class Console:
         """Record that the last output of a failed worker has just been shown."""
         self._quoted[rank, pid] = self.writer.lines
 
-    def finish(self, end: Exit) -> None:
-        """Print the end of the job, with the full root cause last."""
+    def finish(self, end: Exit, notes: Sequence[str] = ()) -> None:
+        """Print the end of the job, with the full root cause last. `notes`: lines that come just before."""
         self.end_wait()
         cause = self._cause.line.cause if self._cause is not None else None
         if cause is not None and cause.text in end.text:
             self._cause = None
         self._print_cause()
         self._print_folds(end.cause or self._last)
+        for note in notes:
+            self._put(note)
         self._put(end.text, "bold red" if end.code else "green")
         if end.cause is not None and end.cause.failure is not None:
             facts, *text = self._about(end.cause.failure, hung=end.cause.kind == WORKER_HUNG)

@@ -1,0 +1,68 @@
+"""The file that lists the trainings of a lineage. A requeued job reads it, because its last daemon may be gone."""
+
+from __future__ import annotations
+
+import json
+import os
+import secrets
+from contextlib import suppress
+from pathlib import Path
+from stat import S_IWOTH
+
+from rdzv.net.arbiters import Folder
+from rdzv.node.cli.command import working_directory
+from rdzv.node.cli.options import Options
+from rendezvousd.common.trainings import remember
+
+VERSION = 1
+BYTES_MAX = 256 << 10
+
+
+class LineageFile:
+    """All calls block."""
+
+    def __init__(self, options: Options) -> None:
+        """It is in the first folder that can be written. Each of them is the same in each submission."""
+        meeting = options.arbiter.path if isinstance(options.arbiter, Folder) else ""
+        folders = (options.rescue_dir, meeting, working_directory()) if options.lineage else ()
+        self._paths = [Path(it, f".rdzv-{options.lineage}.json") for it in folders if it]
+
+    def read(self) -> tuple[str, ...]:
+        """Return the trainings. A file that is missing or damaged has none."""
+        found: tuple[str, ...] = ()
+        for path in self._paths:
+            with suppress(OSError, ValueError, KeyError, TypeError, RecursionError), path.open("rb") as file:
+                record = json.loads(file.read(BYTES_MAX))
+                # In a folder like /tmp, any user could lead the job to another one's weights.
+                is_trusted = os.fstat(file.fileno()).st_uid == os.geteuid() or not path.parent.stat().st_mode & S_IWOTH
+                if is_trusted and record["version"] == VERSION:
+                    found = remember(found, (it for it in record["trainings"] if isinstance(it, str)))
+        return found
+
+    def write(self, trainings: tuple[str, ...]) -> None:
+        """Raises OSError if no folder can be written."""
+        for path in self._paths:
+            try:
+                return _replace(path, json.dumps({"version": VERSION, "trainings": trainings}))
+            except OSError:
+                if path is self._paths[-1]:
+                    raise
+
+    def remove(self) -> None:
+        for path in self._paths:
+            with suppress(OSError):  # another node may be able to
+                path.unlink()
+
+
+def _replace(path: Path, text: str) -> None:
+    new = path.with_name(f"{path.name}.{secrets.token_hex(4)}")  # several nodes write
+    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        with new.open("x") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        new.replace(path)
+    finally:
+        with suppress(OSError):
+            new.unlink()
