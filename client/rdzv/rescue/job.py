@@ -11,8 +11,6 @@ from typing import Any
 
 from rdzv import worker
 
-VARIABLE = "RENDEZVOUSD_RESCUE_JOB"
-
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
@@ -30,7 +28,7 @@ class Job:
 
 
 def present() -> Job:
-    given = json.loads(os.environ.get(VARIABLE) or "{}")
+    given = json.loads(os.environ.get(worker.RESCUE_JOB) or "{}")
     return Job(
         uid=os.environ.get(worker.JOB_UID, ""),
         launcher=given.get("launcher", ""),
