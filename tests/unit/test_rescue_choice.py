@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from rdzv.rescue.choice import Asked, Saved, choose, unused
+from rdzv.rescue.choice import Asked, Saved, choose, not_finite, unused
 
 RESCUE = Saved(path="rescue", step=50, written_ns=500, is_rescue=True, is_of_this_job=True)
 REGULAR = Saved(path="checkpoint-40", step=40, written_ns=400, is_rescue=False, is_of_this_job=True)
@@ -28,6 +28,14 @@ def test_a_script_that_goes_back_on_purpose_gets_its_checkpoint():
 def test_a_script_without_code_to_resume_gets_a_newer_regular_checkpoint():
     assert choose(AFRESH, [replace(RESCUE, step=39), REGULAR]) == REGULAR
     assert choose(NEWEST, [replace(RESCUE, step=39), REGULAR]) is None
+
+
+@pytest.mark.parametrize("asked", [AFRESH, NEWEST])
+def test_a_checkpoint_that_is_not_finite_is_never_chosen(asked):
+    bad, good = replace(REGULAR, is_finite=False), replace(REGULAR, path="checkpoint-20", step=20, written_ns=200)
+    assert (choose(asked, [bad, good]), not_finite(asked, [bad, good], good)) == (good, bad)
+    assert (choose(asked, [bad]), not_finite(asked, [bad], None)) == (None, bad)
+    assert not_finite(asked, [RESCUE, bad], RESCUE) is None
 
 
 def test_a_rescue_is_preferred_to_the_checkpoint_of_its_step():

@@ -6,6 +6,7 @@ import shutil
 import socket
 import threading
 import time
+import zipfile
 from collections import namedtuple
 from pathlib import Path
 
@@ -14,11 +15,11 @@ import torch
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
-from rdzv.rescue import holder, launcher, loop, resuming
+from rdzv.rescue import holder, launcher, loop, reading, resuming
 from rdzv.rescue.folder import Folder
+from rdzv.rescue.training import Description, Training
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
-from rdzv.state.exchange import Exchange
 from rdzv.state.tensors import SMALL, is_finite
 from tests.unit.test_exchange import Crowd
 
@@ -29,6 +30,20 @@ class Worker:
         self.model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.schedule = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.5)
+
+    @property
+    def folder(self):
+        return Folder(self.path.parents[1] / ".out.rescue/ckpt.pt")
+
+    def restart(self, *, loads=True):
+        """Go on as the worker of the next round."""
+        loop._loops.pop().close()
+        self.__init__(self.path, self._channel)
+        if loads:
+            saved = torch.load(self.path)
+            self.model.load_state_dict(saved["model"])
+            self.step = saved["step"]
+        launcher.note_first_update(self.optimizer)
 
     def forward(self):
         self.model(torch.randn(8, 4)).square().mean().backward()
@@ -61,7 +76,9 @@ def worker(tmp_path, monkeypatch):
     for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(launcher, "_worker", launcher._Worker())
-    yield Worker(tmp_path / "ckpt.pt", Channel(ours))
+    monkeypatch.setattr(resuming, "_used", [])
+    (tmp_path / "out").mkdir()
+    yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while loop._loops:
         loop._loops.pop().close()
     ours.close()
@@ -181,8 +198,8 @@ def _fill_disk_later(_, monkeypatch):
 
 
 def _begin_later_round(worker, _):
-    record = worker.path.parent / ".rescue/ckpt.pt.json"
-    record.write_text(record.read_text().replace('"round"}', '"later"}'))
+    record = worker.folder.file(".json")
+    record.write_text(record.read_text().replace(': "round"', ': "later"'))
 
 
 @pytest.mark.parametrize(
@@ -201,7 +218,7 @@ def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monk
     word, _, text = worker.ask("write")
     assert (word, why in text) == ("failed", True)
     assert worker.path.read_bytes() == b"earlier"
-    assert not list(worker.path.parent.rglob("*.tmp"))
+    assert not list(worker.path.parents[1].rglob("*.tmp"))
 
 
 def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
@@ -216,17 +233,97 @@ def test_a_link_is_replaced_and_not_the_checkpoint_that_it_names(worker):
     worker.train(2)
     worker.ask("write")
     assert (older.read_bytes(), torch.load(worker.path)["step"]) == (b"earlier", 2)
-    Folder(worker.path.parent / ".rescue/ckpt.pt").drop()
+    worker.folder.drop()
     assert worker.path.readlink() == Path(older.name)
 
 
-@pytest.mark.parametrize(("size", "word"), [(None, "holds nothing"), (100, "holds")])
-def test_a_file_that_the_script_has_saved_since_stays_unless_it_is_torn(worker, size, word):
+@pytest.mark.parametrize("clock_s", [-60, 60])
+@pytest.mark.parametrize(("step", "size", "word"), [(2, None, "holds nothing"), (2, 100, "holds"), (1, None, "holds")])
+def test_a_file_of_this_job_stays_unless_it_is_torn_or_older(worker, step, size, word, clock_s):
     worker.train(2)
-    torch.save({"step": 2}, worker.path)
+    torch.save({"step": step}, worker.path)
     worker.path.write_bytes(worker.path.read_bytes()[:size])
-    os.utime(worker.path, (0, time.time() + 1))
+    os.utime(worker.path, (0, time.time() + clock_s))
     assert worker.ask("hold")[0] == word
+
+
+def test_a_later_state_of_an_earlier_job_is_replaced(worker):
+    torch.save({"step": 900}, worker.path)
+    worker.train(2)
+    assert worker.ask("hold")[0] == "holds"
+
+
+def rescued(worker, steps):
+    worker.train(steps)
+    assert worker.ask("write")[0] == "saved"
+
+
+def test_a_loop_that_continues_from_its_rescue_gets_no_warning(worker, caplog):
+    rescued(worker, 5)
+    worker.restart()
+    worker.train(2)
+    assert caplog.text == ""
+
+
+@pytest.mark.parametrize(
+    ("loads", "step", "text"),
+    [
+        (False, 0, "it begins with other weights, and its first step is 1, so 5 steps are repeated"),
+        (False, 5, "it begins with other weights\n"),
+        (True, 20, "its first step is 21, so 15 steps are left out"),
+        (True, 4, "1 step is repeated"),
+    ],
+)
+def test_a_loop_that_does_not_continue_from_its_rescue_is_warned(worker, caplog, loads, step, text):
+    rescued(worker, 5)
+    worker.restart(loads=loads)
+    worker.step = step
+    worker.train(2)
+    assert caplog.text.count(text) == 1
+    assert worker.ask("hold")[0] == ("holds" if worker.step > 5 else "holds nothing")
+
+
+@pytest.mark.parametrize("name", ["iter_num", "iteration", "global_step", "num_updates"])
+def test_other_keys_count_as_steps(worker, name):
+    for step in (7, 8):
+        worker.optimizer.step()
+        rdzv.rescue_point(worker.path, model=worker.model, adam=worker.optimizer, max_steps=99, **{name: step})
+    assert worker.ask("hold")[:2] == ("holds", 8)
+
+
+@pytest.mark.parametrize("is_fault_of_script", [True, False])
+def test_the_scripts_own_checkpoint_outlasts_all_rescues(worker, is_fault_of_script):
+    worker.path.write_bytes(b"good")
+    rescued(worker, 2)
+    worker.restart()
+    rescued(worker, 2)
+    line = worker.folder.after_failure(is_fault_of_script)
+    good, rescue = (worker.path, worker.folder.file(".dropped"))
+    if not is_fault_of_script:
+        good, rescue = worker.folder.file(".before"), worker.path
+    assert (good.read_bytes(), torch.load(rescue)["step"]) == (b"good", 4)
+    assert f"the rescue of step 4 is {rescue}" in line
+    assert str(good) in line
+
+
+def damage(path):
+    """Zero a part of its largest tensor. The file keeps its size and its time."""
+    before = path.stat()
+    with zipfile.ZipFile(path) as archive, path.open("r+b") as file:
+        file.seek(max(archive.infolist(), key=lambda it: it.file_size).header_offset + 1000)
+        file.write(bytes(4096))
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def test_a_loop_does_not_train_on_with_a_damaged_rescue(worker):
+    worker.path.write_bytes(b"good")
+    worker.train(2, table=torch.ones(9000))
+    worker.ask("write")
+    damage(worker.path)
+    worker.restart()
+    with pytest.raises(RuntimeError, match="it is damaged"):
+        worker.train()
+    assert worker.path.read_bytes() == b"good"
 
 
 @pytest.mark.parametrize("is_last_an_update", [True, False])
@@ -258,12 +355,12 @@ def test_a_dropped_rescue_gives_the_earlier_checkpoint_back(worker):
     worker.path.write_bytes(b"earlier")
     worker.train(2)
     worker.ask("write")
-    folder = Folder(worker.path.parent / ".rescue/ckpt.pt")
+    folder = worker.folder
     assert torch.load(folder.drop())["step"] == 2
     assert worker.path.read_bytes() == b"earlier"
     assert folder.drop() is None
     folder.remove()
-    assert list(worker.path.parent.iterdir()) == [worker.path]
+    assert list(worker.path.parents[1].rglob("*")) == [worker.path.parent, worker.path]
 
 
 def test_a_checkpoint_that_the_script_has_written_since_is_not_dropped(worker):
@@ -271,7 +368,7 @@ def test_a_checkpoint_that_the_script_has_written_since_is_not_dropped(worker):
     worker.ask("write")
     worker.path.write_bytes(b"later")
     os.utime(worker.path, ns=(1, 1))
-    assert Folder(worker.path.parent / ".rescue/ckpt.pt").drop() is None
+    assert worker.folder.drop() is None
     assert worker.path.read_bytes() == b"later"
 
 
@@ -365,27 +462,42 @@ def test_a_wrong_call_is_an_error(worker):
         rdzv.rescue_point(worker.path, worker.model)
 
 
-def test_a_rescue_that_could_run_code_is_not_read(worker, caplog):
-    folder = Folder(worker.path.parent / ".rescue/training")
-    folder.write()
-    torch.save(resuming.header(5, is_final=False) | {"more": Path("code")}, folder.file(".pt"))
-    assert resuming.agree(folder, Exchange(), None, asks_newest=True, advice="").rescue is None
-    assert "pathlib" in caplog.text
+def resume(worker, content):
+    """Begin a trainer's training twice. The first time leaves this rescue."""
+    first, second, description = Training(), Training(), Description(output=str(worker.path.parent))
+    first.choose(worker.model, description, None, asks_newest=False, advice="")
+    header = {reading.FORMAT: reading.VERSION, "job": first.record.fields["owner"], "step": 5, "is_final": False}
+    path = first.folder.file(".pt")
+    torch.save(header | {"ranks": [], "weights": torch.ones(9000)} | (content if type(content) is dict else {}), path)
+    if callable(content):
+        content(path)
+    resuming._used.clear()
+    second.choose(worker.model, description, None, asks_newest=False, advice="")
+    return second
 
 
-@pytest.mark.parametrize(("content", "why"), [({resuming.FORMAT: 3}, "version 3 of the format"), (None, "cannot read")])
-def test_a_newer_or_damaged_rescue_is_named_and_left_alone(worker, caplog, content, why):
-    folder = Folder(worker.path.parent / ".rescue/training")
-    folder.write()
-    torch.save(content, folder.file(".pt")) if content else folder.file(".pt").write_bytes(b"PK")
-    assert resuming.agree(folder, Exchange(), None, asks_newest=True, advice="").rescue is None
-    assert why in caplog.text
-    assert folder.file(".pt").exists()
+@pytest.mark.parametrize(
+    ("content", "why"),
+    [
+        ({"more": Path("code")}, "pathlib"),
+        ({reading.FORMAT: 3}, "version 3 of the format"),
+        (lambda it: it.write_bytes(b"PK"), "cannot read"),
+        (damage, "it is damaged"),
+    ],
+)
+def test_a_rescue_that_is_newer_damaged_or_has_code_is_named_and_left_alone(worker, caplog, content, why):
+    training = resume(worker, content)
+    assert (training.saved, training.folder.file(".pt").exists(), why in caplog.text) == (None, True, True)
+    assert why in next(text for word, _, text in worker.messages() if word == "not resumed")
+
+
+def test_a_whole_rescue_is_used(worker):
+    assert resume(worker, {}).saved["step"] == 5
 
 
 def test_a_state_that_the_next_round_could_not_read_is_refused():
     with pytest.raises(Refused, match="pathlib"):
-        resuming.check_readable({"folder": Path("out")})
+        reading.check_readable({"folder": Path("out")})
 
 
 def test_large_sums_are_finite():

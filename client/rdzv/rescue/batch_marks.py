@@ -89,9 +89,9 @@ def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[
         return ""
     where = f"step {step} on rank{'s' * (len(pairs) > 1)} {listed([str(it) for it in pairs])}"
     if any(None in (old[1], new[1]) for old, new in pairs.values()):
-        return f"{where} has another batch than before. Its stream does not repeat, so it may lose or repeat samples"
+        return f"{where} has another batch than before. Its stream has changed, so it may lose or repeat samples"
     if any(old[1] != new[1] for old, new in pairs.values()):
-        return f"{where} has other samples than before. Their order has changed, so this epoch loses or repeats some"
+        return f"{where} has other samples than before. Their order has changed, so some are lost or repeated"
     if all(new[2] for _, new in pairs.values()):
         return (
             f"{where} has the same samples with other values, as when loader processes draw random numbers. That is "

@@ -1,0 +1,67 @@
+"""Our files stay out of the script's folder, and give way to the script's own."""
+
+import json
+import os
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from rdzv import worker
+from rdzv.rescue import places, room
+from rdzv.rescue.folder import Folder
+from rdzv.state.exchange import Exchange
+
+
+@pytest.fixture(autouse=True)
+def _in_a_round(monkeypatch):
+    monkeypatch.setenv(worker.JOB_UID, "job")
+    monkeypatch.setenv(worker.ROUND_UID, "round")
+
+
+def place(output):
+    stems = [it and it / "training" for it in places.places_of(output)]
+    return places.agree(Exchange(), stems, takes_rank_0s=True).stem.parent
+
+
+def test_the_files_are_beside_the_output_folder(tmp_path):
+    (tmp_path / "scratch/out").mkdir(parents=True)
+    (tmp_path / "link").symlink_to("scratch/out")
+    assert place(tmp_path / "link") == tmp_path / "scratch/.out.rescue"
+    assert list((tmp_path / "link").iterdir()) == []
+
+
+def test_rescue_dir_names_another_place(tmp_path, monkeypatch):
+    monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"dir": str(tmp_path / "rescues")}))
+    one, other = place(tmp_path / "a/out"), place(tmp_path / "b/out")
+    assert (one.parent, one != other) == (tmp_path / "rescues", True)
+
+
+def test_they_are_inside_it_if_nothing_can_be_written_beside_it(tmp_path):
+    (tmp_path / ".out.rescue").touch()
+    assert place(tmp_path / "out") == tmp_path / "out/.rescue"
+
+
+def test_nothing_is_beside_a_mount_point():
+    assert places.places_of(places.Path("/proc"))[1] is None
+
+
+def test_a_folder_that_another_user_has_made_in_a_public_one_is_not_used(tmp_path, monkeypatch):
+    (tmp_path / ".out.rescue").mkdir()
+    tmp_path.chmod(0o1777)
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    assert place(tmp_path / "out") == tmp_path / "out/.rescue"
+
+
+def test_files_give_way_when_the_disk_fills_but_a_new_rescue_does_not(tmp_path, monkeypatch, caplog):
+    disk, folder = SimpleNamespace(free=10**9), Folder(tmp_path / "training")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    for ending in (".before", ".pt"):
+        folder.file(ending).write_text("old")
+    room.keep_free(folder, 10**8)
+    assert len(list(tmp_path.iterdir())) == 2
+    folder.file(".pt").write_text("a new one")
+    disk.free = 10**7
+    room.give_way()
+    assert list(tmp_path.iterdir()) == [folder.file(".pt")]
+    assert "training.before is removed" in caplog.text

@@ -1,0 +1,128 @@
+"""A training is recognised by its fingerprints, and neither by its folder nor by its order."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
+
+from rdzv.rescue import fingerprints
+from rdzv.rescue.recognition import Identity, Known, recognise
+
+FIRST = Identity(
+    output="out",
+    shapes="net",
+    world_size=2,
+    settings={"rate": "0.3", "batch": "8"},
+    details={"data": "a"},
+    weights="w0",
+)
+SECOND = replace(FIRST, order=2, settings={"rate": "0.2", "batch": "8"}, weights="w1")
+
+
+def known(identity, name="it", **more):
+    return Known(name=name, identity=identity, **{"is_of_this_job": True, "is_of_this_submission": True} | more)
+
+
+ENDED = known(FIRST, "ended", has_ended=True, final_weights=["w1"])
+
+
+def found(new, *records, asks_newest=False):
+    match = recognise(new, records, asks_newest=asks_newest)
+    return match.known.name if match.is_same else None
+
+
+@pytest.mark.parametrize(
+    "change", [{}, {"output": "out-12:01"}, {"weights": "unseeded"}, {"script": "mended"}, {"details": {"data": "b"}}]
+)
+def test_a_restart_continues_its_training(change):
+    assert recognise(replace(FIRST, **change), [known(FIRST)], asks_newest=False).is_own
+
+
+def test_a_script_may_scale_its_settings_with_its_size():
+    scaled = replace(FIRST, world_size=1, settings={"rate": "0.15", "batch": "16"})
+    match = recognise(scaled, [known(FIRST)], asks_newest=False)
+    assert (match.is_own, match.difference) == (True, "rate is 0.15 and not 0.3")
+
+
+@pytest.mark.parametrize("size", [2, 1])
+def test_a_script_that_skips_its_finished_stage_gets_the_rescue_of_the_next(size):
+    new = replace(SECOND, order=1, world_size=size)
+    assert found(new, ENDED, known(SECOND, "second")) == "second"
+    assert found(new, ENDED) is None
+
+
+def test_a_script_that_repeats_its_stages_gets_each_one():
+    same = known(replace(FIRST, order=2), "second")
+    assert (found(FIRST, same, ENDED), found(replace(FIRST, order=2), same)) == ("ended", "second")
+
+
+@pytest.mark.parametrize(
+    ("change", "difference"),
+    [
+        ({"settings": {"rate": "0.1"}}, "rate is 0.1 and not 0.3"),
+        ({"details": {"data": "next fold"}}, "it has other data"),
+        ({"weights": "w1"}, "it begins with the weights with which that one has ended"),
+        ({"weights": "other", "output": "member-2"}, "it has another folder, and begins with other weights"),
+    ],
+)
+def test_another_training_does_not_get_the_end_of_this_one(change, difference):
+    match = recognise(replace(FIRST, **change), [ENDED], asks_newest=False)
+    assert (match.is_same, match.difference) == (False, difference)
+
+
+def test_a_fold_whose_end_was_not_recorded_does_not_get_the_next_fold():
+    assert found(FIRST, known(replace(FIRST, order=2, details={"data": "b"}))) is None
+
+
+def test_the_text_of_the_script_counts_for_a_new_submission():
+    old, edited = known(FIRST, is_of_this_submission=False), replace(FIRST, script="edited")
+    assert recognise(FIRST, [old], asks_newest=False).is_own
+    match = recognise(edited, [old], asks_newest=False)
+    assert (match.is_own, match.difference) == (False, "its script was edited")
+
+
+def test_a_later_job_gets_other_settings_only_if_it_asks_for_the_newest():
+    old, new = known(FIRST, is_of_this_job=False), replace(FIRST, settings={"rate": "0.1"})
+    assert (found(new, old), found(new, old, asks_newest=True)) == (None, "it")
+    assert found(replace(FIRST, output="other"), old, asks_newest=True) is None
+
+
+def test_names_paths_and_times_are_no_settings():
+    given = {"lr": 0.1, "run_name": "a", "stamp": 1.8e9, "local_rank": 3, "lora_rank": 8, "net": {"betas": (0.9, 0.99)}}
+    assert fingerprints.settings_of(given) == {"lr": "0.1", "lora_rank": "8", "net.betas": "(0.9, 0.99)"}
+
+
+class Files(Dataset):
+    def __init__(self, paths):
+        self.paths, self.epoch = paths, np.random.rand()
+
+    def __len__(self):
+        return len(self.paths)
+
+    def __getitem__(self, _):
+        raise AssertionError("reading a sample may change the data set")
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda rows: [{"x": torch.tensor([it])} for it in rows],
+        lambda rows: Subset(Files(["a"] * 1000), np.array(rows)),
+        lambda rows: DataLoader(TensorDataset(torch.tensor(rows))),
+        lambda rows: {"only": DataLoader(Files(list(map(str, rows))))},
+    ],
+)
+def test_neighbouring_folds_have_other_data(make):
+    def fold(number):
+        return fingerprints.of_data(make([it for it in range(1000) if it // 50 != number]))
+
+    assert fold(3) == fold(3) != fold(4)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
+def test_one_other_element_of_a_frozen_weight_shows(dtype):
+    weights = torch.ones(3000, 400, dtype=dtype)
+    before, weights[2999, 7] = fingerprints.of_all_elements(weights), 2
+    assert fingerprints.of_all_elements(weights) != before
