@@ -11,29 +11,46 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from rendezvousd.common.exit_codes import RUN_AGAIN, USAGE
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Sequence
 
     from rdzv.node.cli.options import Options
     from rdzv.node.launcher.launcher import Launcher
     from rdzv.node.output.console import Console
     from rdzv.node.output.terminal import Terminal
+    from rdzv.node.wrap.settings import Settings
+    from rdzv.node.wrap.translation import Request
 
 OUTCOME_FILE_S = 10.0  # to write it; the file system may hang
 STOPPED_BY = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 def main() -> int:
-    """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only if it cannot start."""
+    """Run the launcher and exit with one of the codes in docs/rdzvrun.md. Return only if it cannot start, or with
+    --wrap."""
+    return _run(sys.argv[1:])
+
+
+def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") -> int:
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
-    from rdzv.node.cli import nesting
-    from rdzv.node.cli.devices import BrokenHost
-    from rdzv.node.cli.options import UsageError, parse
+    from dataclasses import replace
 
+    from rdzv.bare.wrapped import variables
+    from rdzv.node.cli import nesting
+    from rdzv.node.cli.arguments import read
+    from rdzv.node.cli.devices import BrokenHost
+    from rdzv.node.cli.options import UsageError, interpret
+
+    variables.remove(os.environ)  # a launcher below a worker is not wrapped
     outer = nesting.leave_outer_job(os.environ)
     try:
-        options = parse(sys.argv[1:], os.environ)
+        line = read(argv, os.environ)
+        if line.flag("wrap"):
+            from rdzv.node.wrap.wrapper import wrap
+
+            return in_style(wrap(line, os.environ, _warn), line.fields().get("exit_codes", "rdzvrun"))
+        options = replace(interpret(line, os.environ), replaces=replaces)
         nesting.check_own_job(options, outer, os.environ)
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
@@ -42,8 +59,6 @@ def main() -> int:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         return RUN_AGAIN
     if outer:
-        from dataclasses import replace
-
         from rdzv.node.agent.messages import nested
 
         options = replace(options, warnings=(nested(outer), *options.warnings))
@@ -80,6 +95,40 @@ def run_joined() -> None:
     fd, pid, *argv = sys.argv[1:]
     make = partial(JoinedNode, sock=socket.socket(fileno=int(fd)), pid=int(pid))
     aio.run(run_node(parse(argv, os.environ), began_at, make, None))
+
+
+def run_wrapped() -> NoReturn:
+    """Run a launcher in place of another one, in a command under --wrap. rdzv.bare.wrapped.launch calls this."""
+    _exit_on_signals()
+    _fill_stdio()
+    from rdzv.node.wrap.escort import Refused, escort
+
+    try:
+        sys.exit(escort(sys.argv[1:], _run_in_place))
+    except Refused as error:
+        print(f"rdzvrun: error: {error}", file=sys.stderr)
+        sys.exit(error.code)
+
+
+def _run_in_place(request: Request, settings: Settings) -> int:
+    from rdzv.node.cli.arguments import UsageError
+    from rdzv.node.wrap.translation import python_exec, translate
+
+    try:
+        launch = translate(request, settings.options)
+    except UsageError as error:
+        print(f"rdzvrun: error: {error}", file=sys.stderr)
+        return USAGE
+    if (python := python_exec(request, sys.executable, os.environ)) is not None:
+        os.environ["PYTHON_EXEC"] = python
+    print(f"rdzvrun: in place of {request.launcher}'s launcher: {launch}", file=sys.stderr)
+    for note in launch.notes:
+        _warn(note)
+    return _run(launch.argv, request.launcher)
+
+
+def _warn(text: str) -> None:
+    print(f"rdzvrun: warning: {text}", file=sys.stderr)
 
 
 def _exit_on_signals() -> None:

@@ -9,6 +9,7 @@ spawner.py             starts, stops and reaps processes
 starting.py            starts a process by fork and exec
 zygote.py              has imported torch, and forks workers
 warm/                  all else that makes a restart quick
+wrapped/               what runs in the processes of a command under --wrap
 script.py              runs a script like `python -u script.py`
 hooks.py               what --progress=optimizer and --rescue add to a script
 store_server.py        serves the bootstrap stores

@@ -7,4 +7,5 @@ connection/  the stream to the daemon
 hosting/     a daemon that this node hosts
 processes/   the launcher's side of keeper, spawner, zygote and store server
 output/      console and log files
+wrap/        --wrap: runs another tool's command, and starts launchers for it
 """

@@ -79,7 +79,9 @@ def read(argv: Sequence[str], environ: Mapping[str, str]) -> CommandLine:
     parsed = vars(parser().parse_args(head))
     if "print_completion" in parsed:
         _print_completion(Given(parsed["print_completion"], "--print-completion"))
-    if "self_test" in parsed:
+    if "wrap" in parsed and script is None:
+        raise UsageError("--wrap expects a command: rdzvrun [options] --wrap accelerate launch train.py")
+    if "self_test" in parsed and "wrap" not in parsed:
         script = _self_test(parsed, script)
     if script is None:
         raise UsageError("no training script: expected rdzvrun [options] script.py [arguments]; see rdzvrun --help")
@@ -191,7 +193,7 @@ def _keys() -> str:
 def parser() -> argparse.ArgumentParser:
     parser = _Parser(
         prog="rdzvrun",
-        usage="rdzvrun [options] script.py [arguments of the script]",
+        usage="rdzvrun [options] script.py [arguments of the script]\n       rdzvrun [options] --wrap COMMAND ...",
         description="Run a training script on this node as part of a PyTorch job.",
         epilog=EPILOG.format(keys=_keys()),
         formatter_class=argparse.RawDescriptionHelpFormatter,

@@ -72,6 +72,14 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument("rdzv-id", "ID", "name of the job, the same on all nodes (the scheduler's job id)"),
         Argument("standalone", None, "run one node with its own daemon; the default for one node without an endpoint"),
         Argument("module", None, "run a module, like python -m", short="-m"),
+        Argument(
+            "wrap",
+            None,
+            "in place of a script, run a command such as accelerate launch; where it would start torch's or "
+            "DeepSpeed's launcher, rdzvrun starts, with the command's options and then these",
+            variable=False,
+            ours=True,
+        ),
         Argument("log-dir", "DIR", "directory for log files of the workers", as_text),
         Argument(
             "tee",

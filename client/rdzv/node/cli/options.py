@@ -20,7 +20,7 @@ from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
-__all__ = ["Options", "UsageError", "parse"]
+__all__ = ["Options", "UsageError", "interpret", "parse"]
 
 _RETRY_MAX_S = 1.0  # the daemon assumes this if workers end with their lease
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
@@ -85,6 +85,7 @@ class Options(NodeOptions):
     event_log_handler: str = "null"  # torch's name of the handler that gets its events
     monitor_interval_s: float = 0.1  # without effect, like others that `notes` names
     worker_cpus: tuple[tuple[int, ...], ...] = ()  # that each local rank may use (--numa-binding); empty: all of them
+    replaces: Literal["", "torch", "deepspeed"] = ""  # under --wrap, whose launcher the command wanted to start
 
     @property
     def enforced_checks(self) -> frozenset[str]:
@@ -99,7 +100,11 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
 
     If there may be accelerators to count, it asks torch in a child process.
     """
-    line = read(argv, environ)
+    return interpret(read(argv, environ), environ)
+
+
+def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
+    """Return the options of a command line without --wrap. Raises UsageError."""
     notes: list[str] = []
     options = Options(
         **_plain_fields(line, environ), training_script=line.script, training_script_args=line.script_args

@@ -143,7 +143,7 @@ _WITHOUT_EFFECT = {
 def parse_rdzv_conf(text: str) -> RdzvConf:
     """Parse `key=value,...`; empty: all defaults. Raises ValueError with a text that names the key and the value."""
     values: dict[str, Any] = {}
-    pairs, notes = legacy.renamed(_pairs(text))
+    pairs, notes = legacy.renamed(split_pairs(text))
     for name, raw in pairs:
         if name in _WITHOUT_EFFECT:
             notes.append(f"{name} has no effect: {_WITHOUT_EFFECT[name]}")
@@ -167,7 +167,8 @@ def known_keys() -> tuple[str, ...]:
     return (*KEYS, *TORCH_STORE, *_WITHOUT_EFFECT)
 
 
-def _pairs(text: str) -> list[tuple[str, str]]:
+def split_pairs(text: str) -> list[tuple[str, str]]:
+    """Return the keys with the texts of their values. Raises ValueError."""
     if not _unquoted(text):
         return []
     found: dict[str, str] = {}

@@ -67,6 +67,8 @@ if TYPE_CHECKING:
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
 LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
 LOG_S = 2.0  # to open the daemon's log; the file system may hang
+# Under --wrap, a signal to all processes of the node arrives once directly, and again from each parent.
+SAME_SIGNAL_S = 1.0
 OWN_DAEMON = "daemon"  # name of the helper process
 LOOPBACK = "127.0.0.1"
 SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -121,6 +123,7 @@ class Launcher(NodeDriver):
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
         self._log_dir_printed = ""
+        self._signalled_at: dict[int, float] = {}
         self._workers: Workers | None = None
 
     async def run(self) -> orders.Exit:
@@ -360,6 +363,10 @@ class Launcher(NodeDriver):
                 self._loop.add_signal_handler(number, self._signalled, number)
 
     def _signalled(self, number: signal.Signals) -> None:
+        now, before = self._loop.time(), self._signalled_at.get(number)
+        if self._options.replaces and before is not None and now < before + SAME_SIGNAL_S:
+            return
+        self._signalled_at[number] = now
         path = self._options.drain_file
         if self._exit.done():
             if self._host is not None and number in SIGNALS:

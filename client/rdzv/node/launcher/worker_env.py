@@ -41,20 +41,22 @@ def worker_environment(
     token_file: str = "",
     virtual_local_rank: bool = False,
     page: str = "",
+    as_deepspeed: bool = False,
 ) -> dict[str, str]:
     """Return the environment of worker `local_rank`: `base` with torchrun's variables and ours.
 
     `endpoint` is the daemon's host:port, or several separated by commas. Empty if there is none: `error_file`,
     `token_file`, which has the workers' token, and `page` (see rdzv.page). Raises ValueError if `virtual_local_rank` is
-    set and `base` has no visible device left for this worker.
+    set and `base` has no visible device left for this worker. `as_deepspeed`: this launcher replaces DeepSpeed's.
     """
     # This variable was meant for the launcher, not for its workers.
     inherited = credentials.for_workers(run_id, base, token_file)
     inherited.pop(_ERROR_FILE, None)
     found = {
         **inherited,
-        **standing_defaults(base, assignment.slots),
+        **standing_defaults(base, assignment.slots, as_deepspeed=as_deepspeed),
         **torchruns_variables(assignment, local_rank, role=role),
+        **(_deepspeeds_variables(assignment) if as_deepspeed else {}),
         **(_virtual(base, local_rank) if virtual_local_rank else {}),
         "TORCHELASTIC_RUN_ID": run_id,
         **({_ERROR_FILE: error_file} if error_file else {}),
@@ -117,7 +119,11 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
     if options.start_method != "zygote" or not is_recent(environ):
         return None
     in_process = options.recovery == "inprocess"
-    defaults = standing_defaults(environ, options.nproc_per_node)
+    as_deepspeed = options.replaces == "deepspeed"
+    defaults = standing_defaults(environ, options.nproc_per_node, as_deepspeed=as_deepspeed)
+    if as_deepspeed:  # this one is the same in all rounds
+        defaults["LOCAL_SIZE"] = str(options.nproc_per_node)
+    varies = (*VARIES, *(("CROSS_RANK", "CROSS_SIZE") if as_deepspeed else ()))
     return ZygotePlan(
         worker_argv=worker_argv(options, environ, 0),
         env={**credentials.without_token(environ), **defaults},
@@ -127,17 +133,18 @@ def zygote_plan(options: Options, environ: Mapping[str, str]) -> ZygotePlan | No
         learns=options.learns_imports,
         vouched=options.learn_packages,
         stagger_s=random.uniform(0.0, min(STAGGER_MAX_S, STAGGER_S * (options.max_nodes - 1))),
-        varies=(*VARIES, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
+        varies=(*varies, *(("CUDA_VISIBLE_DEVICES",) if options.virtual_local_rank else ())),
         # Most failures take one worker, and the others of the node stay.
         reserves=int(in_process),
         learned_reserves=1 if in_process else options.nproc_per_node,
     )
 
 
-def standing_defaults(base: Mapping[str, str], slots: int) -> dict[str, str]:
+def standing_defaults(base: Mapping[str, str], slots: int, *, as_deepspeed: bool) -> dict[str, str]:
     """Return defaults for variables that the user has not set."""
     found = {_HANDLING: base.get(_HANDLING, "1")}
-    if slots > 1 and "OMP_NUM_THREADS" not in base:
+    # DeepSpeed's launcher sets no limit, and its optimizers for the CPU need their threads.
+    if slots > 1 and not as_deepspeed and "OMP_NUM_THREADS" not in base:
         found["OMP_NUM_THREADS"] = "1"  # otherwise every worker starts as many threads as the host has CPUs
     return found
 
@@ -160,6 +167,15 @@ def torchruns_variables(assignment: Assignment, local_rank: int, *, role: str) -
         "TORCHELASTIC_MAX_RESTARTS": str(assignment.max_restarts),
         # The round's store usually exists before the workers start. Then rank 0 must not open another one.
         "TORCHELASTIC_USE_AGENT_STORE": str(not assignment.master_offer_id.endswith(UNSERVED)),
+    }
+
+
+def _deepspeeds_variables(assignment: Assignment) -> dict[str, str]:
+    """Return the variables that DeepSpeed's launcher sets besides those of torchrun."""
+    return {
+        "LOCAL_SIZE": str(assignment.slots),
+        "CROSS_RANK": str(assignment.group_rank),
+        "CROSS_SIZE": str(assignment.group_size),
     }
 
 

@@ -134,6 +134,7 @@ class Workers:
                 token_file=token_file,
                 virtual_local_rank=options.virtual_local_rank,
                 page=pages[local_rank],
+                as_deepspeed=options.replaces == "deepspeed",
             )
             if local_rank in survivors:
                 self._continued[local_rank] = env

@@ -1,0 +1,40 @@
+"""The two variables of a wrapped command: PYTHONPATH, and one with the wrapper's settings."""
+
+from __future__ import annotations
+
+import os
+
+TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
+if TYPE_CHECKING:
+    from collections.abc import Mapping, MutableMapping
+    from typing import Any
+
+# DeepSpeed sends variables that begin with PYTHON to its other hosts. It does not quote them, so the value is in hex.
+SETTINGS = "PYTHON_RDZV_WRAP"
+SITE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "site")
+
+
+def added(environ: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, str]:
+    """Return the environment of a wrapped command."""
+    import json
+
+    path = os.pathsep.join(filter(None, (SITE, environ.get("PYTHONPATH"))))
+    return {**environ, "PYTHONPATH": path, SETTINGS: json.dumps(settings).encode().hex()}
+
+
+def decoded(text: str) -> dict[str, Any]:
+    """Return the settings in a value of the variable."""
+    import json
+
+    return dict(json.loads(bytes.fromhex(text)))
+
+
+def remove(environ: MutableMapping[str, str]) -> None:
+    """Undo `added`, and keep what the command has added to PYTHONPATH since."""
+    environ.pop(SETTINGS, None)
+    entries = environ.get("PYTHONPATH", "").split(os.pathsep)
+    if SITE in entries:
+        del environ["PYTHONPATH"]
+        others = [entry for entry in entries if entry != SITE]
+        if others:
+            environ["PYTHONPATH"] = os.pathsep.join(others)

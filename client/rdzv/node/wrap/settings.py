@@ -1,0 +1,84 @@
+"""The options of `rdzvrun --wrap`, checked before the command starts."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import sys
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from rdzv.node.cli.arguments import CommandLine, UsageError
+from rdzv.node.cli.option_table import ARGUMENTS
+from rdzv.node.cli.values import as_nnodes
+from rdzv.node.wrap import link
+
+ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_FOR_WORKERS = (signal.SIGUSR1, signal.SIGUSR2)
+_OF_SCRIPT = ("module", "no_python", "run_path", "self_test")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """What each process of the command inherits, as JSON."""
+
+    options: dict[str, str]  # ours, by dest
+    python: str  # it has our package
+    stop_signals: list[int]  # they make a node leave its job
+    other_signals: list[int]  # they are forwarded too
+    host: str  # see link.py for these three
+    address: str
+    secret: str
+
+
+def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
+    """Return the settings for this command line. Raises UsageError."""
+    _check(line, environ)
+    drains = drain_signals(line)
+    named = {signal.Signals[name] for name in line.fields().get("signals_to_handle", ())}
+    stops = {*ENDING, *named}.difference(_FOR_WORKERS)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup
+        stops.discard(signal.SIGHUP)
+    # The launcher reads the PET_ variables itself. The command may change its directory before.
+    options = {
+        dest: os.path.abspath(given.text) if ARGUMENTS[dest].value in ("DIR", "PATH") and given.text else given.text
+        for dest, given in line.given.items()
+        if given.source.startswith("--") and dest != "wrap"
+    }
+    return Settings(
+        options=options,
+        python=sys.executable,
+        stop_signals=sorted(stops | drains),
+        other_signals=sorted(set(_FOR_WORKERS) - drains),
+        host=link.this_host(),
+        address=f"rdzvrun-wrap-{os.urandom(8).hex()}",
+        secret=os.urandom(16).hex(),
+    )
+
+
+def drain_signals(line: CommandLine) -> set[signal.Signals]:
+    """Return the signals that --drain-signals names."""
+    return {signal.Signals[name] for name in line.fields().get("drain_signals", ())}
+
+
+def _check(line: CommandLine, environ: Mapping[str, str]) -> None:
+    """Raises UsageError for all faults that do not depend on the other launcher's options."""
+    for dest in _OF_SCRIPT:
+        if dest in line.given and line.given[dest].source.startswith("--"):
+            raise UsageError(f"{line.given[dest].source} and --wrap exclude each other: the command names the script")
+    line.fields()
+    line.take("nnodes", (1, 1), as_nnodes)
+    if shutil.which(line.script, path=environ.get("PATH")) is None:
+        raise UsageError(f"--wrap {line.script}: {_why_not(line.script)}")
+
+
+def _why_not(program: str) -> str:
+    if os.path.isfile(program):
+        return "not a program on PATH, nor the path of one; put its interpreter first, such as bash or python"
+    if re.match(r"\w+=", program):
+        return "no such program; set variables before rdzvrun"
+    if " " in program:
+        return "no such program; give the command without quotes around it, or use sh -c"
+    return "no such program"
