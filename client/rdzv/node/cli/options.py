@@ -20,7 +20,7 @@ from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
-__all__ = ["Options", "UsageError", "interpret", "parse"]
+__all__ = ["Options", "UsageError", "check_alone", "interpret", "parse"]
 
 _RETRY_MAX_S = 1.0  # the daemon assumes this if workers end with their lease
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
@@ -121,6 +121,16 @@ def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
     return _bound(options, line.given["numa_binding"], environ) if numa else options
 
 
+def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
+    """Raises UsageError for options that are wrong whatever the script and the place of the rendezvous are."""
+    _plain_fields(line, environ)
+    line.take("nnodes", (1, 1), as_nnodes)
+    line.take("rdzv_id", "", as_name)
+    _hang_limits(line, environ, rescue=_rescue(line))
+    _start_method(line, True, [])
+    _reports_steps(line, True, [])
+
+
 def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, Any]:
     """Return the values that have a field of their own."""
     fields = line.fields()
@@ -177,11 +187,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     if options.isolate and environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
         line.given["isolate"].refuse("give it without TORCHELASTIC_ENABLE_FILE_TIMER=1")
     forkable = bool(directory) and not no_python and (module or _is_source(line.script))
-    rescue = line.flag("rescue")
-    if rescue and options.recovery == "inprocess":
-        raise UsageError(
-            "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
-        )
+    rescue = _rescue(line)
     if rescue and not forkable:
         raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
     return replace(
@@ -195,6 +201,15 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         learns_imports=not line.flag("no_learn_imports"),
         hang_limits=_hang_limits(line, environ, rescue=rescue),
     )
+
+
+def _rescue(line: CommandLine) -> bool:
+    rescue = line.flag("rescue")
+    if rescue and line.fields().get("recovery") == "inprocess":
+        raise UsageError(
+            "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
+        )
+    return rescue
 
 
 def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options:

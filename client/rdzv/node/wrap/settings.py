@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.cli.option_table import ARGUMENTS
-from rdzv.node.cli.values import as_nnodes
+from rdzv.node.cli.options import check_alone
 from rdzv.node.wrap import link
 
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -64,12 +64,11 @@ def drain_signals(line: CommandLine) -> set[signal.Signals]:
 
 
 def _check(line: CommandLine, environ: Mapping[str, str]) -> None:
-    """Raises UsageError for all faults that do not depend on the other launcher's options."""
+    """Raises UsageError. Each launcher checks the rest, together with the other launcher's options."""
     for dest in _OF_SCRIPT:
         if dest in line.given and line.given[dest].source.startswith("--"):
             raise UsageError(f"{line.given[dest].source} and --wrap exclude each other: the command names the script")
-    line.fields()
-    line.take("nnodes", (1, 1), as_nnodes)
+    check_alone(line, environ)
     if shutil.which(line.script, path=environ.get("PATH")) is None:
         raise UsageError(f"--wrap {line.script}: {_why_not(line.script)}")
 

@@ -24,10 +24,8 @@ from rdzv.node.wrap.signals import Signals, exit_code
 
 PATIENCE_S = 60.0  # a training without our launcher may run for days, so the warning must not wait for its end
 _CAUSES = "Most tools start none for one process. A script must keep PYTHONPATH, and may only add to it"
-NOT_YET = (
-    f"the command has started no launcher on this host so far, so the options of rdzvrun have no effect. {_CAUSES}"
-)
-NEVER = f"the command started no launcher on this host, so the options of rdzvrun had no effect. {_CAUSES}"
+NOT_YET = f"the command has started no launcher here yet, so rdzvrun's options have no effect on this host. {_CAUSES}"
+NEVER = f"the command started no launcher here, so rdzvrun's options had no effect on this host. {_CAUSES}"
 
 
 def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], None]) -> int:
