@@ -118,6 +118,7 @@ $(OLD_PYTHON)/.installed: pyproject.toml
 
 test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Python 3.10; needs micromamba
 	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
+	  tests/e2e/test_wrap.py::test_code_after_a_launch_in_the_process_runs_as_under_torch \
 	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
 	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
 

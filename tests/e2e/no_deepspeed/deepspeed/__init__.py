@@ -1,0 +1,1 @@
+"""Stands in for DeepSpeed in tests of --wrap, because its launcher then starts without the import of torch."""
