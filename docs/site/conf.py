@@ -17,7 +17,7 @@ smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "Start": "tutorial choosing integrations/README",
+    "Start": "tutorial wrap choosing integrations/README",
     "How-to": "rescue checkpoints elastic worker-api in-process failover gpu operations security daemon-loss slurm "
     "kubernetes docker torchrun upgrading",
     "Reference": "rdzvrun daemon rdzvctl cli api store metrics versions benchmarks glossary ../CHANGELOG ../SECURITY",
