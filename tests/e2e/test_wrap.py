@@ -10,11 +10,15 @@ import signal
 import subprocess
 import sys
 import venv
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 
+from rdzv.bare.wrapped import variables
+from rdzv.node.cli.arguments import read
 from rdzv.node.wrap import wrapper
+from rdzv.node.wrap.settings import settings_of
 from tests.e2e.harness import RDZVRUN, STAND_IN, TOGETHER, JobHarness, LauncherProcess, until
 from tests.paths import python_path
 from tests.ports import free_port
@@ -149,6 +153,15 @@ def test_a_killed_wrapper_takes_its_workers_with_it_and_no_launch_follows(jobs: 
     until(lambda: not jobs.alive(), "no process is left")
     assert "of this command has ended" in node.text()
     assert len(jobs.progress(event="start")) == 1
+
+
+def test_on_another_host_of_deepspeed_a_launcher_runs_without_the_wrapper(jobs: JobHarness) -> None:
+    settings = replace(settings_of(read(["--node-name=b", "--wrap", "true"], {}), os.environ), host="another")
+    node = jobs.start("b", *shlex.split(LAUNCH), *STAND_IN, env=variables.added(environment(), asdict(settings)))
+    jobs.world(1)
+    node.send(signal.SIGTERM)  # DeepSpeed signals only the process that it has started
+    assert node.ends() == 143
+    assert "--node-name=b" in node.text()
 
 
 def test_two_launches_at_once_do_not_become_one_job(jobs: JobHarness) -> None:
