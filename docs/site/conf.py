@@ -17,7 +17,7 @@ smartquotes = False  # it would join the two dashes of an option
 
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
-    "Start": "tutorial choosing integrations/README",
+    "Start": "tutorial wrap choosing integrations/README",
     "Scripts": "rescue checkpoints elastic worker-api in-process",
     "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
     "Trouble": "operations rdzvctl",

@@ -9,10 +9,11 @@ import io
 import json
 import random
 import signal
+import subprocess
 import sys
 import tempfile
 from collections.abc import Sequence
-from contextlib import redirect_stdout
+from contextlib import ExitStack, redirect_stdout
 from importlib.util import find_spec
 from itertools import count, groupby, pairwise
 from pathlib import Path
@@ -73,7 +74,7 @@ def _fault(chance: random.Random, plan: dict) -> dict:
 def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Path:
     """Run plans of one shape in one job, and do to its nodes what their faults ask for. Return their folder."""
     folder = jobs.directory / name
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     (folder / "plans.json").write_text(json.dumps(plans))
     names, nodes, left = (f"{name}-{number}" for number in count()), {}, {}
     shape = (f"--nnodes={plans[0]['nodes']}", f"--nproc-per-node={plans[0]['per_node']}")
@@ -130,14 +131,35 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
     plain = run(jobs, [it | {"faults": []} for it in plans], "plain", "--max-restarts=0")
     faulty = run(jobs, plans, "faulty", "--rescue", "--drain-signals=SIGUSR1", *options)
     found = []
-    for seed in (str(it["seed"]) for it in plans):
-        wanted, got = (json.loads((it / seed / "result.json").read_text()) for it in (plain, faulty))
+    for plan in plans:
+        seed, wanted, got = str(plan["seed"]), _result(plain, plan), _result(faulty, plan)
         before, after = events(plain / seed), events(faulty / seed)
         problems = [*_unequal(wanted, got), *_repeats(after)]
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
         found += [f"seed {seed}: {it}" for it in problems]
     return found + [f"{it} is left" for it in faulty.rglob("*.rescue")]
+
+
+def harm(jobs: JobHarness, plans: Sequence[dict]) -> list[str]:
+    """Return what --rescue changes in trainings without a fault, on disks that have little more than they need."""
+    plans = [it | {"faults": [], "predictions": 1 << 20} for it in plans]
+    plain = run(jobs, plans, "plain", "--max-restarts=0")
+    with ExitStack() as stack:
+        for seed in (it["seed"] for it in plans):
+            (disk := jobs.directory / "small" / str(seed)).mkdir(parents=True)
+            used = sum(it.stat().st_blocks * 512 for it in (plain / str(seed)).rglob("*") if it.is_file())
+            size = used + (32 << 10) + int(random.Random(seed).random() ** 3 * (1 << 20))
+            subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={size}", "small", disk], check=True)
+            stack.callback(subprocess.run, ["umount", "--lazy", disk], check=True)
+        small = run(jobs, plans, "small", "--rescue", "--max-restarts=0")
+        return [
+            f"seed {it['seed']}: {text}" for it in plans for text in _unequal(_result(plain, it), _result(small, it))
+        ]
+
+
+def _result(folder: Path, plan: dict) -> dict:
+    return json.loads((folder / str(plan["seed"]) / "result.json").read_text())
 
 
 def events(folder: Path) -> list[dict]:

@@ -7,9 +7,10 @@ from itertools import groupby, pairwise
 
 import pytest
 
-from tests.e2e.rescue_plans import SHAPES, differences, plan_of
+from tests import needs
+from tests.e2e.rescue_plans import SHAPES, differences, harm, plan_of
 from tests.e2e.test_frameworks import workers
-from tests.slow import SEED
+from tests.slow import SEED, slow
 
 SCRIPT = "tests.e2e.workers.rescue_user"
 BOTH = pytest.mark.parametrize("kind", ["trainer", "lightning"])
@@ -40,6 +41,13 @@ def test_seeded_faults_change_no_training(jobs):
 def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
     jobs.daemon()
     assert differences(jobs, [plan_of(SEED + it, kind, shape) for it in range(3)]) == []
+
+
+@pytest.mark.system(needs.root())
+@pytest.mark.parametrize("seeds", [(11, 12, 13, 14), slow(range(SEED, SEED + 15))])
+def test_seeded_trainings_on_small_disks_end_as_without_the_flag(jobs, seeds):
+    jobs.daemon()
+    assert harm(jobs, [plan_of(it, shape=(1, 2), loaders=0, persistent=False, compile=False) for it in seeds]) == []
 
 
 def launch(jobs, kind, names, *words, nnodes="2", options=(), output="out", **more):

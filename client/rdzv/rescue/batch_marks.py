@@ -98,6 +98,6 @@ def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[
             "harmless, but the result is not bit-equal to that of a run without a failure"
         )
     return (
-        f"{where} has the same indexes with other values. The data has changed, or its data set or collator has its own "
-        "generator of random numbers"
+        f"{where} has the same indexes with other values. The data has changed, or its data set or collator has its "
+        "own generator of random numbers"
     )

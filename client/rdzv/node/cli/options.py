@@ -21,7 +21,7 @@ from rdzv.node.cli.scheduler import scheduler_lineage
 from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
-__all__ = ["Options", "UsageError", "parse"]
+__all__ = ["Options", "UsageError", "check_alone", "interpret", "parse"]
 
 _RETRY_MAX_S = 1.0  # the daemon assumes this if workers end with their lease
 _HOSTED_BACKENDS = ("c10d", "static")  # of torch, where one node hosts the rendezvous, as here
@@ -88,6 +88,7 @@ class Options(NodeOptions):
     event_log_handler: str = "null"  # torch's name of the handler that gets its events
     monitor_interval_s: float = 0.1  # without effect, like others that `notes` names
     worker_cpus: tuple[tuple[int, ...], ...] = ()  # that each local rank may use (--numa-binding); empty: all of them
+    replaces: Literal["", "torch", "deepspeed"] = ""  # under --wrap, whose launcher the command wanted to start
 
     @property
     def enforced_checks(self) -> frozenset[str]:
@@ -102,7 +103,11 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
 
     If there may be accelerators to count, it asks torch in a child process.
     """
-    line = read(argv, environ)
+    return interpret(read(argv, environ), environ)
+
+
+def interpret(line: CommandLine, environ: Mapping[str, str]) -> Options:
+    """Return the options of a command line without --wrap. Raises UsageError."""
     notes: list[str] = []
     options = Options(
         **_plain_fields(line, environ), training_script=line.script, training_script_args=line.script_args
@@ -118,6 +123,16 @@ def parse(argv: Sequence[str], environ: Mapping[str, str]) -> Options:
     # Last, because it may take seconds, and a typo should be reported at once.
     options = replace(options, nproc_per_node=_nproc(line, environ, virtual=options.virtual_local_rank))
     return _bound(options, line.given["numa_binding"], environ) if numa else options
+
+
+def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
+    """Raises UsageError for options that are wrong whatever the script and the place of the rendezvous are."""
+    _plain_fields(line, environ)
+    line.take("nnodes", (1, 1), as_nnodes)
+    line.take("rdzv_id", "", as_name)
+    _hang_limits(line, environ, rescue=_rescue(line))
+    _start_method(line, True, [])
+    _reports_steps(line, True, [])
 
 
 def _plain_fields(line: CommandLine, environ: Mapping[str, str]) -> dict[str, Any]:
@@ -176,11 +191,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     if options.isolate and environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1":
         line.given["isolate"].refuse("give it without TORCHELASTIC_ENABLE_FILE_TIMER=1")
     forkable = bool(directory) and not no_python and (module or _is_source(line.script))
-    rescue = line.flag("rescue")
-    if rescue and options.recovery == "inprocess":
-        raise UsageError(
-            "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
-        )
+    rescue = _rescue(line)
     if rescue and not forkable:
         raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
     return replace(
@@ -210,6 +221,15 @@ def _rescue_dir(line: CommandLine, *, rescue: bool) -> str:
 def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) -> Options:
     job, continues = scheduler_lineage(environ)
     return replace(options, lineage=entry.lineage(job, working_directory()), continues=continues) if job else options
+
+
+def _rescue(line: CommandLine) -> bool:
+    rescue = line.flag("rescue")
+    if rescue and line.fields().get("recovery") == "inprocess":
+        raise UsageError(
+            "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
+        )
+    return rescue
 
 
 def _bound(options: Options, numa: Given, environ: Mapping[str, str]) -> Options:

@@ -18,9 +18,11 @@ dist.init_process_group("gloo")
 for plan in plans:
     case = Case(folder / str(plan["seed"]), plan)
     if not case.result.exists():
+        case.guard()
         result = trainings[plan["kind"]].train(case)
         dist.barrier()
         if dist.get_rank() == 0:
+            (case.output / "predictions").write_bytes(bytes(case["predictions"] or 0))
             case.result.write_text(json.dumps(result))
         dist.barrier()
 dist.destroy_process_group()

@@ -19,7 +19,7 @@ BEGAN_AT = time.monotonic()
 
 
 class Case:
-    """One plan, with its folder. It has `__iter__`, so a rescue does not follow its attributes."""
+    """One plan, with its folder."""
 
     def __init__(self, folder: Path, plan: dict):
         self.folder, self.plan, self.output, self.result = folder, plan, folder / "output", folder / "result.json"
@@ -29,9 +29,6 @@ class Case:
         np.random.seed(plan["seed"] + rank())
         torch.manual_seed(plan["seed"])
         torch.save = self._save
-
-    def __iter__(self):
-        return iter(self.plan)
 
     def __getitem__(self, name):
         return self.plan.get(name)
@@ -45,6 +42,8 @@ class Case:
         """Cause the next fault if it is due: at this place, and at its step or later. A round has one."""
         if place == "end":
             self.note(step=step)
+        if place == "after":
+            self.guard()
         this_round, last = int(os.environ["RENDEZVOUSD_ROUND"]), (0, -1)
         for number, fault in enumerate(self["faults"] or ()):
             marker = self.folder / f"fault-{number}"
@@ -61,6 +60,12 @@ class Case:
                 self.note(fault=fault["kind"], place=place, at=step)
                 self._cause(fault)
             return
+
+    def guard(self):
+        """As scripts do that refuse a folder with other files than their own."""
+        found = [name for _, folders, files in os.walk(self.output) for name in folders + files]
+        if strange := [it for it in found if "rescue" in it or ("rdzv" in it and not self["callback"])]:
+            raise SystemExit(f"will not use {self.output}, which has {strange}")
 
     def _cause(self, fault):
         if fault["kind"] == "kill" and int(os.environ["RENDEZVOUSD_ROUND"]) % 2:
