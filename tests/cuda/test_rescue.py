@@ -43,6 +43,14 @@ def test_a_survivor_that_waits_in_a_collective_saves_the_last_step(jobs, stand_i
     assert WARNING not in node.text()
 
 
+@pytest.mark.parametrize(("streams", "queues"), [(1, 1), slow(30, 8), slow(31, 8)])
+def test_the_writer_gets_past_a_collective_and_the_script_does_not(jobs, stand_ins, streams, queues):
+    env = {"CUDA_DEVICE_MAX_CONNECTIONS": str(queues)}
+    node = launch(jobs, stand_ins(), f"kill --streams={streams} --blocks=read --write-s=1", env=env)
+    assert resumed(node) == STEP_4
+    assert "has read" not in node.text()
+
+
 @pytest.mark.slow
 def test_a_frozen_peer_costs_one_step(jobs, stand_ins):
     assert resumed(launch(jobs, stand_ins(), "freeze", options=["--hang-timeout=3"])) == STEP_4

@@ -9,14 +9,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-import torch
-
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import wait_for_gpu
 from rdzv.reporting import phase
-from rdzv.rescue import gpu, launcher, writer
+from rdzv.rescue import launcher, writer
 from rdzv.rescue.checks import EarlyChecks
 from rdzv.rescue.folder import Folder
+from rdzv.rescue.gpu import Gpu
 from rdzv.state import exchange
 from rdzv.state.errors import Hopeless, Refused, reason
 from rdzv.state.exchange import Exchange, RankStates
@@ -44,7 +43,7 @@ class Holder:
     def __init__(self, folder: Folder, model: ModuleTensors, ranks: Exchange) -> None:
         self.guard, self.checks = StepGuard(), EarlyChecks(model, ranks)
         self._folder, self._ranks = folder, ranks
-        self._device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+        self._gpu = Gpu()
         self._writing = threading.Lock()
         self._rescue: Rescue | None = None  # None: the worker has nothing that its checkpoint lacks
         self._undo: Callable[[], None] | None = None
@@ -154,7 +153,7 @@ class Holder:
             if rescue is None or not self.is_armed:
                 return False  # the launcher is about to read that
             try:
-                with gpu.beside_training(self._device, rescue.on_gpu):
+                with self._gpu.beside_training(rescue.on_gpu):
                     text = writer.write(self._folder, rescue.target, rescue)
             except Exception as error:  # noqa: BLE001  hooks of the script run too
                 text = f"{writer.who()} rescues nothing: {reason(error)}; the last checkpoint stands"
@@ -169,7 +168,8 @@ class Holder:
             raise Refused("the optimizer's step was not finished")
         if (rescue := self._rescue) is None:
             return None
-        with gpu.beside_training(self._device, rescue.on_gpu):
+        self._gpu.end_training(rescue.on_gpu)
+        with self._gpu.beside_training(rescue.on_gpu):
             if self._undo is not None:
                 self._undo()
                 rescue.probe.renew_stamps()

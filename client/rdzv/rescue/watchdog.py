@@ -1,7 +1,7 @@
 """Take the place of torch's watchdog for NCCL, which would end the worker that writes a rescue.
 
 torch still detects a collective that has failed or timed out. A thread reports that to the launcher, which stops the
-worker after the rescue. Nothing is aborted, so the GPU never goes on with an incomplete result.
+worker after the rescue. Nothing is aborted while the script runs, so it never goes on with an incomplete result.
 """
 
 from __future__ import annotations

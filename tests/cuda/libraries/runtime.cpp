@@ -74,7 +74,11 @@ struct CUevent_st {
   long ticket = 0;
 };
 
+// CUDA_DEVICE_MAX_CONNECTIONS is the number of work queues that the streams share (CUDA C++ Programming Guide,
+// environment variables). The stand-in takes the worst case of 1: each stream waits for the earlier work of all.
 CUstream_st &stream_of(cudaStream_t handle) {
+  static const char *queues = getenv("CUDA_DEVICE_MAX_CONNECTIONS");
+  if (queues && atoi(queues) == 1) return *process.default_stream;
   return !handle || handle == cudaStreamLegacy || handle == cudaStreamPerThread ? *process.default_stream : *handle;
 }
 

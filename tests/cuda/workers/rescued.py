@@ -23,8 +23,11 @@ parser.add_argument("fault", choices=["kill", "freeze", "sleep", "network"])
 parser.add_argument("--at", choices=["start", "gradient", "loss"], default="gradient", help="the collective it misses")
 parser.add_argument("--timeout", type=float, default=600, help="of a collective, in seconds")
 parser.add_argument("--abort", choices=["group", "all"], help="rank 0 aborts that collective")
-parser.add_argument("--blocks", choices=["save", "gil", "destroy"], help="rank 0 calls this behind that collective")
+parser.add_argument(
+    "--blocks", choices=["save", "read", "gil", "destroy"], help="rank 0 calls this behind that collective"
+)
 parser.add_argument("--subgroup", action="store_true", help="the script's collectives use another group")
+parser.add_argument("--streams", type=int, default=0, help="how many the script takes from torch's pool")
 parser.add_argument("--no-point", action="store_true")
 parser.add_argument("--no-set-device", action="store_true")
 parser.add_argument("--write-s", type=float, default=0, help="how long a rescue takes")
@@ -74,7 +77,12 @@ def summed(value, where, step):
         dist.set_timeout(datetime.timedelta(seconds=options.timeout), group)
     if is_due and rank == 1:
         fail()
-    dist.all_reduce(tensor, group=group)
+    if options.streams:
+        dist.all_reduce(tensor, group=group, async_op=True).wait()  # as DDP does: on NCCL's own stream
+    else:
+        dist.all_reduce(tensor, group=group)
+    if is_due and options.blocks == "read":
+        print(f"has read {tensor.cpu().tolist()}")
     if is_due and options.abort:
         threading.Timer(1, group.abort if options.abort == "group" else c10d._abort_process_group).start()
     if is_due and options.blocks == "save":
@@ -99,6 +107,8 @@ if path.exists():
     print(f"resumes from step {done}: {saved['model']['weights'].tolist()} {saved['loss'].tolist()}\n", end="")
 summed(0, "", 0).cpu()  # NCCL connects
 summed(0, "start", 5).cpu()
+for _ in range(options.streams):
+    torch.cuda.Stream()
 for step in range(done + 1, 9):
     model["weights"].grad = summed(step, "gradient", step)
     optimizer.step()
