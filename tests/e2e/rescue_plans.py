@@ -31,7 +31,7 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
     """Return a training and its faults. `fixed` overrides what the seed has chosen."""
     chance = random.Random(seed)
     kind = kind or KINDS[seed % len(KINDS)]
-    # A loop has no blank step, so with more than two workers DDP rounds the first sum of a round differently.
+    # A loop has no replayed step, so with over two workers DDP rounds the first sum of a round differently.
     nodes, per_node = shape or (SHAPES[0] if kind == "loop" else chance.choice(SHAPES))
     flags = ("batch_norm", "plateau", "by_epoch", "best", "average", "early")
     plan = {"seed": seed, "kind": kind, "nodes": nodes, "per_node": per_node}

@@ -54,7 +54,7 @@ class Case:
                 last = max(last, (position[0], position[1] + 1))
                 continue
             is_due = (self.call, step) >= (fault["call"], fault["step"]) and place == fault["place"]
-            # Only the second one may hit a blank step, because two failures without a new step drop the rescue.
+            # Only the second one may hit a replayed step, because two failures without a new step drop the rescue.
             if is_due and rank() == fault["rank"] and (number == 1 or (self.call, step) > last):
                 marker.write_text(f"{this_round} {self.call} {step}")
                 self.note(fault=fault["kind"], place=place, at=step)
