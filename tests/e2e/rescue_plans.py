@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import json
 import random
+import re
 import signal
 import subprocess
 import sys
@@ -127,7 +128,7 @@ def run(jobs: JobHarness, plans: Sequence[dict], name: str, *options: str) -> Pa
 
 
 def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[str]:
-    """Return what the faults have changed, and where more than one step was repeated."""
+    """Return what the faults have changed, where more than one step was repeated, and all false alarms."""
     plain = run(jobs, [it | {"faults": []} for it in plans], "plain", "--max-restarts=0")
     faulty = run(jobs, plans, "faulty", "--rescue", "--drain-signals=SIGUSR1", *options)
     found = []
@@ -138,6 +139,8 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
         found += [f"seed {seed}: {it}" for it in problems]
+    lines = [line for log in jobs.directory.glob("faulty-*.log") for line in log.read_text().splitlines()]
+    found += [it for it in lines if re.search("rdzv: (step .* has|the (frozen|script does not|rescue does not))", it)]
     return found + [f"{it} is left" for it in faulty.rglob("*.rescue")]
 
 

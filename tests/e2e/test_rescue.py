@@ -24,6 +24,7 @@ def test_seeded_faults_change_no_training(jobs):
     plans = [plan_of(seed, kind, (1, 2), loaders=0, persistent=False, compile=False) for seed, kind in kinds.items()]
     plans[0] |= {"stream": True, "resumes": False}
     plans[1] |= {"calls": 2, "best": True, "resumes": False, "stream": False}
+    plans[2] |= {"plateau": True}  # with this seed, its optimizer gets another group
     # The first training ends with a replayed step, and the second one replaces its checkpoints.
     plans[1] |= {"early": False, "by_epoch": True, "samples": 48, "accumulation": 1}
     plans[1]["faults"] = [

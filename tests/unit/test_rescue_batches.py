@@ -25,6 +25,7 @@ class Stream(IterableDataset):
 
 def mark(loader, change=0, *, has_processes=False):
     marks = batch_marks.BatchMarks()
+    marks.watch_draws()
     batch = next(iter(loader))
     loader.num_workers = int(has_processes)
     marks.note({"inputs": batch + change, "name": "text"}, [loader])
@@ -32,14 +33,15 @@ def mark(loader, change=0, *, has_processes=False):
     return marks.take()
 
 
-def loader(order=(0, 1, 2, 3)):
-    return DataLoader(torch.arange(4.0), 2, sampler=list(order))
+def loader(order=(0, 1, 2, 3), **more):
+    return DataLoader(torch.arange(4.0), 2, sampler=list(order), **more)
 
 
 @pytest.mark.parametrize(
     ("again", "text"),
     [
         (lambda: mark(loader()), None),
+        (lambda: mark(loader(collate_fn=lambda _: torch.rand(2))), None),
         (lambda: mark(loader([2, 3])), "has other samples"),
         (lambda: mark(loader(), 0.1, has_processes=True), "loader processes draw random numbers. That is harmless"),
         (lambda: mark(loader(), 0.1), "The data has changed"),

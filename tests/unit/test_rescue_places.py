@@ -31,6 +31,10 @@ def test_the_files_are_beside_the_output_folder(tmp_path):
     assert list((tmp_path / "link").iterdir()) == []
 
 
+def test_long_names_that_begin_alike_have_their_own_places(tmp_path):
+    assert place(tmp_path / f"{'ü' * 120}-1") != place(tmp_path / f"{'ü' * 120}-2")
+
+
 def test_rescue_dir_names_another_place(tmp_path, monkeypatch):
     monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"dir": str(tmp_path / "rescues")}))
     one, other = place(tmp_path / "a/out"), place(tmp_path / "b/out")

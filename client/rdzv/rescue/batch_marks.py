@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import islice
@@ -11,11 +11,12 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
-from rdzv.state import tensors, torch_private
+from rdzv.state import generators, tensors, torch_private
 from rendezvousd.common.text import listed
 
-# A checksum of the values, one of the indexes that its loaders have asked for last, and whether they have processes.
-Mark: TypeAlias = tuple[int, int | None, bool]
+# A checksum of the values, one of the indexes that its loaders have asked for last, and who draws random numbers.
+Mark: TypeAlias = tuple[int, int | None, str]
+PROCESSES, DEFAULT = "loader processes", "the default generators of the worker"
 
 ELEMENTS = 256  # of a tensor
 LEAVES = 32  # of a micro-batch
@@ -44,21 +45,37 @@ class BatchMarks:
         self._indexes = _last_indexes()
         self._leaves: list[Any] = []
         self._asked: list[Any] = []
-        self._has_processes = False
+        self._draws = ""
+        self._before_fetch: generators.States | None = None
+        self._stop_watching: Callable[[], None] | None = None
+
+    def watch_draws(self) -> None:
+        """Find out whether the next step's batches draw from the default generators. It is too slow for each step."""
+
+        def before(*_: object) -> None:
+            self._before_fetch = generators.read()
+
+        self._stop_watching = self._stop_watching or torch_private.before_each_fetch(before)
 
     def note(self, batch: Any, loaders: Iterable[Any]) -> None:
         """The script may change the batch later, so this copies some elements. It does not wait for a GPU."""
         self._leaves += islice(_leaves(batch), LEAVES)
         loaders = list(loaders)
         self._asked = [self._indexes.get(id(getattr(it, "dataset", None))) for it in loaders]
-        self._has_processes = any(getattr(it, "num_workers", 0) for it in loaders)
+        if any(getattr(it, "num_workers", 0) for it in loaders):
+            self._draws = PROCESSES
+        elif self._before_fetch is not None and generators.differ(self._before_fetch, generators.read()):
+            self._draws = DEFAULT
 
     def take(self) -> Mark:
         """Return the mark of the batches since the last call."""
-        leaves, self._leaves = self._leaves, []
+        if self._stop_watching is not None:
+            self._stop_watching()
+        leaves, draws = self._leaves, self._draws
+        self._leaves, self._draws, self._before_fetch, self._stop_watching = [], "", None, None
         content = b"".join(tensors.bytes_of(it) if isinstance(it, Tensor) else repr(it).encode() for it in leaves)
         is_known = bool(self._asked) and all(_are_indexes(it) for it in self._asked)
-        return zlib.crc32(content), zlib.crc32(repr(self._asked).encode()) if is_known else None, self._has_processes
+        return zlib.crc32(content), zlib.crc32(repr(self._asked).encode()) if is_known else None, draws
 
 
 def _are_indexes(asked: Any) -> bool:
@@ -92,6 +109,8 @@ def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[
         return f"{where} has another batch than before. Its stream has changed, so it may lose or repeat samples"
     if any(old[1] != new[1] for old, new in pairs.values()):
         return f"{where} has other samples than before. Their order has changed, so some are lost or repeated"
+    if all(new[2] == DEFAULT for _, new in pairs.values()):
+        return ""  # the random state is restored only after the batch, whose result is overwritten
     if all(new[2] for _, new in pairs.values()):
         return (
             f"{where} has the same samples with other values, as when loader processes draw random numbers. That is "

@@ -18,14 +18,15 @@ from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 
-NAME_MAX = 60  # characters of an output folder's name in ours
+NAME_MAX = 56  # characters of an output folder's name in ours
 
 
 def places_of(output: Path) -> list[Path | None]:
     """Return the places for this output folder, the best one first. None: this one cannot be used here."""
     output = Path(os.path.realpath(output))
-    name, chosen = output.name[:NAME_MAX], job.present().directory
-    own = Path(chosen, f"{name}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}") if chosen else None
+    unique = f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
+    name = output.name if len(output.name) <= NAME_MAX else unique
+    own = Path(chosen, unique) if (chosen := job.present().directory) else None
     beside = output.parent / f".{name}{HIDDEN}"
     is_usable = bool(name) and is_same_mount(output, beside) and not _is_of_stranger(beside)
     return [own, beside if is_usable else None, output / HIDDEN]

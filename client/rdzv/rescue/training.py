@@ -167,6 +167,8 @@ class Training:
             self._earlier_batch = [it.get("batch") for it in self.saved["ranks"]] if self.record.is_kept else []
         elif chosen.checkpoint is not None:
             self._earlier_batch = self.record.batch_after(os.path.abspath(chosen.checkpoint))
+        if chosen.has_rescue or chosen.checkpoint is not None:
+            self.batches.watch_draws()
         if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return chosen.checkpoint

@@ -14,6 +14,7 @@ name of its GPU. What a framework keeps in attributes belongs to the process, or
 from __future__ import annotations
 
 import functools
+import inspect
 import numbers
 import sys
 from collections import deque
@@ -133,7 +134,9 @@ class Attributes(Generic[Owner]):
 
     def _may_hide(self, value: Any) -> bool:
         """Return whether `small` can miss a change of this value. A tensor may have been changed through `.data`."""
-        return not _is_activation(value) if isinstance(value, Tensor) else self._read(value) is _ABSENT
+        if isinstance(value, Tensor):
+            return not _is_activation(value)
+        return not inspect.isroutine(value) and self._read(value) is _ABSENT
 
     def _places(self, owners: Mapping[Owner, object]) -> Iterator[tuple[tuple[Owner, str], dict[str, Any]]]:
         for name, owner in owners.items():

@@ -12,40 +12,81 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Any
+from itertools import compress
+from operator import attrgetter
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 
 from rdzv.state import torch_private
-from rdzv.state.tensors import PLAIN, SAMPLE, bytes_of, has_own_elements, same_bits, sample, spacing
+from rdzv.state.tensors import (
+    PLAIN,
+    SAMPLE,
+    bytes_of,
+    has_own_elements,
+    is_plain,
+    memory_of,
+    same_bits,
+    sample,
+    spacing,
+)
 from rdzv.state.values import LARGE_BYTES
 
+PLANS_MAX = 32
+_NBYTES = attrgetter("nbytes")
+_WORDS: dict[int, Any] = {1: "B", 2: "H", 4: "I", 8: "Q", 16: "Q"}  # by the bytes of an element
 AUDIT_EVERY = 4096  # steps, after the powers of two
 AUDITED = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
 
 
 class Samples:
-    """Copies of about `count` elements of each tensor. It does not keep the tensors alive."""
+    """Copies of about `count` elements of each tensor. It does not keep the tensors alive.
+
+    Each operation of torch has a fixed cost, and a model has hundreds of tensors. So host memory is read without torch,
+    and a GPU copies all samples of a type with one kernel.
+    """
 
     def __init__(self, tensors: Sequence[Tensor], count: int = SAMPLE) -> None:
         self._count = count
-        # One operation copies all of a kind, because each has a fixed cost.
-        self._copies = [torch_private.flat_copy(views) for views in self._views(tensors)]
+        self._of_host, others = self._read(tensors)
+        self._copies = [views[0].clone() if len(views) == 1 else torch.cat(views) for views in others]
 
     def are_those_of(self, tensors: Sequence[Tensor]) -> bool:
         """This runs no kernel on a GPU. Raises Refused for a tensor whose elements cannot be read."""
-        return [b"".join(map(bytes_of, views)) for views in self._views(tensors)] == list(map(bytes_of, self._copies))
+        of_host, others = self._read(tensors)
+        now = [b"".join(map(bytes_of, views)) for views in others]
+        return of_host == self._of_host and now == list(map(bytes_of, self._copies))
 
-    def _views(self, tensors: Sequence[Tensor]) -> list[list[Tensor]]:
+    def _read(self, tensors: Sequence[Tensor]) -> tuple[bytes, list[list[Tensor]]]:
+        """Return the samples in host memory, and views of the others by their kind."""
+        windows, others = _plan_of(tensors, self._count)
         kinds: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
-        with torch.no_grad():
-            for at, it in enumerate(tensors):
-                if type(it) in PLAIN and it.layout is torch.strided and it.is_contiguous():
-                    kinds[it.dtype, it.is_cpu or it.device].append(it.as_strided(*spacing(it.numel(), self._count)))
-                else:
-                    kinds[it.dtype, it.device, type(it) in PLAIN or at].append(sample(it, self._count))
-        return list(kinds.values())
+        for at in others:
+            it = tensors[at]
+            kinds[it.dtype, it.device, type(it) in PLAIN or at].append(sample(it, self._count))
+        return b"".join(map(memoryview.tobytes, windows)), list(kinds.values())
+
+
+_Plan: TypeAlias = tuple[list[memoryview], list[int]]
+_plans: dict[object, _Plan] = {}
+
+
+def _plan_of(tensors: Sequence[Tensor], count: int) -> _Plan:
+    """Return views of the samples in host memory, and the indexes of the other tensors. The views own nothing, so they
+    are used again only for tensors in the same blocks of memory."""
+    try:
+        key: object = count, *(tuple(map(read, tensors)) for read in (Tensor.data_ptr, _NBYTES, Tensor.stride))
+    except RuntimeError:  # one is sparse, or its elements are elsewhere
+        return [], list(range(len(tensors)))
+    if (plan := _plans.get(key)) is None:
+        is_host = [is_plain(it) and it.is_cpu and it.is_contiguous() and it.numel() > 0 for it in tensors]
+        words = [memory_of(it).cast("B").cast(_WORDS[it.element_size()]) for it in compress(tensors, is_host)]
+        windows = [it[:: spacing(len(it), count)[1][0]] for it in words]
+        if len(_plans) >= PLANS_MAX:
+            _plans.clear()
+        plan = _plans[key] = windows, [at for at, it in enumerate(is_host) if not it]
+    return plan
 
 
 class Probe:

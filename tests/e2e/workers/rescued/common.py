@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import nn
 
+from rdzv.rescue import reading
+
 SAVE = torch.save
 WIDTH = 12
 BEGAN_AT = time.monotonic()
@@ -29,6 +31,7 @@ class Case:
         np.random.seed(plan["seed"] + rank())
         torch.manual_seed(plan["seed"])
         torch.save = self._save
+        reading.READING_NODES = 0 if plan["seed"] % 2 else 4  # as in a large job
 
     def __getitem__(self, name):
         return self.plan.get(name)

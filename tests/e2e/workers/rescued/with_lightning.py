@@ -31,6 +31,12 @@ class Model(lightning.LightningModule):
         self.body[3].p = 0.3 / (1 + self.current_epoch)
         if self.current_epoch == 1:
             self.body[1].eval()
+        if self.current_epoch == 1 and len((optimizer := self.trainer.optimizers[0]).param_groups) < self._groups():
+            self.zero_grad()
+            optimizer.add_param_group({"params": list(self.body[4].parameters()), "lr": 0.01})
+
+    def _groups(self):
+        return 2 if self.plan["plateau"] and self.plan["seed"] % 3 == 0 else 1
 
     def training_step(self, batch):
         self.batches, self.turn = self.batches + 1, (self.turn + 1) % 2
@@ -51,7 +57,8 @@ class Model(lightning.LightningModule):
         self.log("loss", self._loss(batch), sync_dist=True, batch_size=4)
 
     def configure_optimizers(self):
-        optimizer = torch.optim.AdamW(self.parameters(), lr=0.03)
+        later = "body.4." if self._groups() == 2 else "none"
+        optimizer = torch.optim.AdamW([it for name, it in self.named_parameters() if later not in name], lr=0.03)
         if self.plan["plateau"]:
             schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=0, factor=0.7, threshold=0.2)
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "monitor": "train"}}
@@ -108,6 +115,7 @@ def train(case):
             scaler = torch.amp.GradScaler("cpu", init_scale=2.0**126, growth_interval=3, backoff_factor=2.0**-20)
             precision = {"plugins": [MixedPrecision("16-mixed", "cpu", scaler)]}
         trainer = lightning.Trainer(
+            default_root_dir=case.output,
             accelerator="cpu",
             strategy="ddp",
             devices=case["per_node"],

@@ -67,13 +67,18 @@ class Average(TrainerCallback):
 
 
 class Stream(torch.utils.data.IterableDataset):
-    """It has no length, so the trainer cannot compute an epoch from a step."""
+    """It has no length, so no epoch follows from a step. Its buffer and dropout share a generator."""
 
     def __init__(self, samples):
         self.samples = samples
 
     def __iter__(self):
-        return (self.samples[it] for it in range(len(self.samples)))
+        buffer = []
+        for index in range(len(self.samples)):
+            buffer.append(self.samples[index])
+            if len(buffer) == 9:
+                yield buffer.pop(int(torch.randint(9, ())))
+        yield from buffer
 
 
 class Saving(Trainer):
