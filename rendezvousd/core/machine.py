@@ -139,7 +139,8 @@ def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job
     if reported.drain is None:
         return job
     gone = Departure(by=reported.name, reason=reported.drain.reason, exit_code=DRAINED)
-    return agreed_stop.drain(job, reported.uid, gone, reported.drain.grace_s, limits, now)
+    job = agreed_stop.drain(job, reported.uid, gone, reported.drain.grace_s, limits, now)
+    return agreed_stop.break_if_held(job, reported.uid, now)
 
 
 def _restart(job: Job, event: RestartRequested, now: float) -> Job:

@@ -2,7 +2,8 @@
 
 Slurm and systemd may send it to every process of a node. It is meant for the launcher, but would end the workers and
 their data loaders before they have saved anything. Ignoring the signal would not do: all child processes would inherit
-that, and the launcher could not stop a worker. Nothing here has an effect unless the launcher has an option for drains.
+that, and the launcher could not stop a worker. Nothing here has an effect unless the launcher has an option for drains,
+or `--rescue`.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Callable
 from types import FrameType
+from typing import Any
 
 from rdzv.page import mine
 from rdzv.page.layout import PATH, Sigterm, Word
@@ -32,6 +35,23 @@ def protect_worker(page: mine.Page) -> None:
             _thread.start_new_thread(_end_if_blocked, (page,))
 
 
+def defer_handler(stock: Callable[[Any], None], connector: Any) -> None:
+    """Stands for `register_signal_handlers` of Lightning, whose handler would end the worker before the agreed step."""
+    stock(connector)
+    page, handler, pid = mine.page(), signal.getsignal(signal.SIGTERM), os.getpid()
+    if page is None or not page.words[Word.SIGTERM] or not callable(handler):
+        return
+
+    def deferred(number: int, frame: FrameType | None) -> None:
+        if os.getpid() == pid and _must_go_on(page):
+            _thread.start_new_thread(_repeat_at_end, (page,))
+        else:
+            handler(number, frame)
+
+    with contextlib.suppress(ValueError):  # only the main thread can set a handler
+        signal.signal(signal.SIGTERM, deferred)
+
+
 def after_fork() -> None:
     """Give a forked child the default action. A worker of torch's DataLoader obeys only the SIGTERM of its parent."""
     if _is_protected():
@@ -48,12 +68,24 @@ def _is_protected() -> bool:
 def _ask_launcher(number: int, _: FrameType | None) -> None:
     if not _is_protected():
         return  # the script's handler calls the one before it
-    page, until = mine.page(), time.monotonic() + ANSWER_S
-    while page is not None and page.words[Word.SIGTERM] == Sigterm.ASK and time.monotonic() < until:
-        time.sleep(NAP_S)
-    if page is None or page.words[Word.SIGTERM] != Sigterm.GO_ON:
+    if not _must_go_on(mine.page()):
         signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
+
+
+def _must_go_on(page: mine.Page | None) -> bool:
+    """Return whether the launcher has received the signal too, and drains this worker."""
+    until = time.monotonic() + ANSWER_S
+    while page is not None and page.words[Word.SIGTERM] == Sigterm.ASK and time.monotonic() < until:
+        time.sleep(NAP_S)
+    return page is not None and page.words[Word.SIGTERM] == Sigterm.GO_ON
+
+
+def _repeat_at_end(page: mine.Page) -> None:
+    """The launcher sends no SIGTERM to a worker that has had one."""
+    while page.words[Word.SIGTERM] != Sigterm.END:
+        time.sleep(LOOK_S)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 
 def _end_if_blocked(page: mine.Page) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import DRAINED
-from rendezvousd.common.model import Outcome
+from rendezvousd.common.model import Outcome, RescueState
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.model import (
     Cause,
@@ -44,6 +44,15 @@ def drain(job: Job, uid: NodeUid, departure: Departure, grace_s: float, limits: 
     if job.recovering is not None and grace_s > 0:  # whether its workers run is not known yet
         return update_node(job, replace(node, drain=departure), now)
     return _drain(job, node, departure, grace_s, limits, now)
+
+
+def break_if_held(job: Job, uid: NodeUid, now: float) -> Job:
+    """Break the round if this drained node could not wait for the agreed stop, and holds its workers for a rescue."""
+    round_, node = job.running, job.nodes.get(uid)
+    if round_ is None or round_.stop is None or node is None or node.work is None or node.worker_group is None:
+        return job
+    is_held = node.worker_group.round_uid == round_.uid and node.work.rescue.state is RescueState.HOLDS
+    return add_cause(job, replace(round_.stop.cause, at=now), now) if is_held else job
 
 
 def resume(job: Job, limits: Limits, now: float) -> Job:

@@ -78,10 +78,10 @@ class AgreedStops:
         """A daemon has read a report."""
         if report.HasField("drain"):
             self.drained(report.node_uid, daemon)
-        if report.stop_promise.refusal:
+        if report.stop_promise.refusal or (report.HasField("drain") and report.work.rescue.state == pb.Rescue.HOLDS):
             self._stop(report.worker_group.assignment.round_uid).refused = True
         asked = self._stop(report.worker_group.assignment.round_uid).wanted_at is not None
-        if report.HasField("drain") and asked and report.node_uid in self.terminated:
+        if report.HasField("drain") and (asked or report.spec.rescue_wire) and report.node_uid in self.terminated:
             self.requested.add(report.node_uid)
 
     def sent(self, daemon: Process, desired_state: Any) -> None:

@@ -6,6 +6,7 @@ The daemon collects the promises, see rendezvousd.core.rules.agreed_stop. While 
 training stands. So they go on if no daemon answers for GATE_S.
 
 A SIGTERM usually follows the notice that a host is taken away. So the first one does not interrupt an agreed stop.
+With `--rescue` it begins one.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from msgspec.structs import replace
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import DrainRequested, LeaveRequested, StopPromised
 from rdzv.node.agent.model import WorkerGroup
-from rdzv.node.agent.orders import LogLine, OpenGate, Order, PrepareStop, SpareWorkers, StopAt, Topic
+from rdzv.node.agent.orders import CheckStop, Exit, LogLine, OpenGate, Order, PrepareStop, SpareWorkers, StopAt, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.common.model import StopPromise, WorkerGroupPhase
 
 GATE_S = 30.0  # without a daemon; a killed one has restarted, or another one leads, long before
@@ -26,6 +28,9 @@ SLACK_S = 5.0  # the daemon ends the grace first, and then this node
 # A scheduler may send its signal to all processes of a node, one after the other. Workers get no signal from this
 # launcher for this long after it has received one. By then the spawner knows whether they have it already.
 ECHO_S = 0.2
+# Slurm and Kubernetes send SIGKILL 30 s after SIGTERM. Workers that are still in a step or an evaluation this long
+# after it are held, and the step before is rescued.
+STEP_S = 10.0
 
 
 def signalled(agent: Agent, number: int, now: float) -> tuple[Agent, list[Order]] | None:
@@ -33,14 +38,56 @@ def signalled(agent: Agent, number: int, now: float) -> tuple[Agent, list[Order]
     group, is_term = agent.worker_group, number == signal.SIGTERM
     saves = group is not None and group.stop_prepared and group.stop_at is None and not group.terminated
     continues = is_term and (saves or agent.drain is not None)
-    if (is_term and agent.got_sigterm) or not (continues or number in agent.config.drain_signals):
+    is_asked = continues or number in agent.config.drain_signals
+    if (is_term and agent.got_sigterm) or not (is_asked or (is_term and _may_rescue(agent))):
         return None
-    reason = messages.got(number)
+    fact = DrainRequested(reason=messages.got(number), grace_s=agent.config.drain_grace_s)
+    if not is_asked:  # without a daemon nothing can be saved, and the user has not chosen to wait for one
+        fact = replace(fact, signal=number, grace_s=fact.grace_s if agent.away is None else agent.config.stop_grace_s)
     orders: list[Order] = [SpareWorkers()] if is_term else []
     if is_term and agent.drain is not None and not agent.no_processes:
         orders.append(LogLine(Topic.NEWS, messages.STILL_DRAINING))
-    agent, more = drain(agent, DrainRequested(reason=reason, grace_s=agent.config.drain_grace_s), now)
+    agent, more = drain(agent, fact, now)
     return agent, [*orders, *more]
+
+
+def _may_rescue(agent: Agent) -> bool:
+    """Return whether the workers may have a step to save.
+
+    Rule "Save first": With `--rescue`, the first SIGTERM drains a node whose workers run. If they reach no agreed stop
+    within 10 s, their last finished step is rescued. The exit code is that of the signal, and a second one kills them.
+    Why: A preemption is the most common end of a round, and its signal must not cost more than a crash.
+    Checked in tests/unit/test_agent_sigterm.py.
+    """
+    group, config = agent.worker_group, agent.config
+    if not config.rescue or config.in_process or agent.leaving_for_good or group is None or group.terminated:
+        return False
+    runs = group.phase is WorkerGroupPhase.RUNNING and agent.away is None
+    return group.stop_at is None and (runs or bool(agent.rescue.armed))
+
+
+def check_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
+    """Ask whether the workers have reached their stop. Those that have may write a checkpoint, and are left alone."""
+    at, group = stop_checked_at(agent), agent.worker_group
+    if at is None or group is None or now < at:
+        return agent, []
+    return replace(agent, worker_group=replace(group, stop_checked=True)), [CheckStop(group.round_uid)]
+
+
+def stop_checked_at(agent: Agent) -> float | None:
+    """Return when CheckStop is due. None: never."""
+    group, fact = agent.worker_group, agent.drain
+    if group is None or fact is None or not fact.signal or not agent.rescue.armed:
+        return None
+    is_open = not group.stop_checked and group.stop_at is None and not group.terminated
+    return agent.drain_until - fact.grace_s + STEP_S if is_open else None
+
+
+def with_code_of_signal(agent: Agent, exit_: Exit) -> Exit:
+    """Return the Exit that the node would have without `--rescue`."""
+    if agent.drain is None or not agent.drain.signal or exit_.code != DRAINED or exit_.has_failed:
+        return exit_
+    return replace(exit_, code=128 + agent.drain.signal, is_outcome=False)
 
 
 def echo_left_s(agent: Agent, now: float) -> float:

@@ -234,6 +234,13 @@ class DrainRequested(Struct, frozen=True, kw_only=True):
     reason: str
     grace_s: float
     by_daemon: bool = False  # an operator has asked the daemon
+    signal: int = 0  # this signal has stopped the node, and only --rescue makes that a drain; 0: none
+
+
+class StopMissed(Struct, frozen=True):
+    """The answer to CheckStop: no worker has reached the agreed stop."""
+
+    round_uid: str
 
 
 class StopPromised(Struct, frozen=True, kw_only=True):
@@ -294,6 +301,7 @@ RoundFact: TypeAlias = (
     | HangSuspected
     | EvidenceCollected
     | StopPromised
+    | StopMissed
     | WorkersSeen
     | WorkersBegan
     | SizesRequested

@@ -89,6 +89,8 @@ def leaving(asked: LeaveRequested, kill_s: float) -> str:
 
 
 def draining(asked: DrainRequested) -> str:
+    if asked.signal:
+        return f"{asked.reason}: the workers save their step first; a second signal stops them"
     return f"{asked.reason}: the workers save their state, SIGTERM in {asked.grace_s:g} s"
 
 

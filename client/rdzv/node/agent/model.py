@@ -226,6 +226,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     promise: StopPromise | None = None
     stop_call: int = 0  # the agreed call, which the workers know; 0: none
     stopped: bool = False  # a worker has ended because of it
+    stop_checked: bool = False  # CheckStop was ordered
+    stop_missed: bool = False  # its answer
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
     after_step: int | None = None  # that the job had reached before this round; None: unknown
     went_back: tuple[int, int] | None = None  # as in Work

@@ -130,6 +130,12 @@ class StopAt(Struct, frozen=True):
     call: int
 
 
+class CheckStop(Struct, frozen=True):
+    """Look whether a worker has reached the agreed stop. If none has, the answer is StopMissed."""
+
+    round_uid: str
+
+
 class OpenGate(Struct, frozen=True):
     """Let the workers go on after a PrepareStop."""
 
@@ -210,6 +216,7 @@ Order: TypeAlias = (
     | KillNow
     | PrepareStop
     | StopAt
+    | CheckStop
     | OpenGate
     | SendReport
     | LogLine

@@ -16,6 +16,7 @@ from rdzv.node.agent.facts import (
     RoundFact,
     SizesRequested,
     SpawnFailed,
+    StopMissed,
     StopPromised,
     WorkerEnded,
     WorkersBegan,
@@ -101,6 +102,7 @@ def _of_live_workers(
     fact: HangSuspected
     | EvidenceCollected
     | StopPromised
+    | StopMissed
     | WorkersSeen
     | WorkersBegan
     | SizesRequested
@@ -113,6 +115,8 @@ def _of_live_workers(
             return with_hang(agent, worker_group, fact)
         case StopPromised():
             return agreed_stop.promised(worker_group, fact)
+        case StopMissed():
+            return replace(worker_group, stop_missed=True)
         case WorkersSeen():
             return work.seen(worker_group, fact)
         case WorkersBegan():

@@ -41,6 +41,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.adopt_drain,
         agreed_stop.open_gate,
         agreed_stop.give_up,
+        agreed_stop.check_stop,
         first_failure.note,
         work.follow,
         _stop_workers,
@@ -136,6 +137,7 @@ def _stop_workers(agent: Agent, now: float) -> Step:
         and worker_group.phase not in (WorkerGroupPhase.SUCCEEDED, WorkerGroupPhase.DRAINED)
         and not agent.leaving_for_good
         and agent.rescue.asked_at is None
+        and not worker_group.stop_missed
     ):
         return agent, []
     if (at := work.phases_due_at(agent)) is not None and now < at:
@@ -291,7 +293,9 @@ def _end(agent: Agent, now: float) -> Step:
     group = agent.worker_group
     if exit_.code == DRAINED and not exit_.is_outcome and group and group.failures and not rescue.is_rescued(agent):
         exit_ = replace(exit_, text=messages.unsaved(exit_.text, group.failures[0].rank))
-    return replace(agent, exited=True), [replace(exit_, last_stop=survivors.last_stop(agent))]
+    return replace(agent, exited=True), [
+        replace(agreed_stop.with_code_of_signal(agent, exit_), last_stop=survivors.last_stop(agent))
+    ]
 
 
 def _exit(agent: Agent, now: float) -> Exit | None:
@@ -363,6 +367,7 @@ def wakes_at(agent: Agent) -> float | None:
         _daemon_given_up_at(agent),
         agreed_stop.gate_opens_at(agent),
         agreed_stop.given_up_at(agent),
+        agreed_stop.stop_checked_at(agent),
         survivors.due_at(agent),
         None if agent.rescue.goes_on else first_failure.due_at(agent),
         rescue.due_at(agent),

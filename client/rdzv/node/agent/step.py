@@ -315,6 +315,8 @@ def _asked_to_leave(agent: Agent, fact: LeaveRequested | DrainRequested | Signal
         return agreed_stop.drain(agent, fact, now)
     if agent.leaving is not None:
         return survivors.hurry(replace(agent, skips_grace=True), now)
+    if fact.signal and agent.drain is not None and agent.drain.signal:  # as a second signal does without --rescue
+        return survivors.hurry(replace(agent, leaving=fact, skips_grace=True), now)
     logged: list[Order] = []
     if not agent.no_processes:
         logged = [LogLine(Topic.NEWS, messages.leaving(fact, agent.config.stop_grace_s))]

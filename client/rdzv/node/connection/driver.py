@@ -39,6 +39,7 @@ WorkerOrder: TypeAlias = (
     | orders.KillNow
     | orders.PrepareStop
     | orders.StopAt
+    | orders.CheckStop
     | orders.OpenGate
 )
 

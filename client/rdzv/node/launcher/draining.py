@@ -14,12 +14,14 @@ from rdzv.node.launcher.notices import notice
 from rdzv.node.launcher.watch.pages import Pages
 from rendezvousd.common.backports import assert_never
 
-StopOrder: TypeAlias = orders.PrepareStop | orders.StopAt | orders.OpenGate
+StopOrder: TypeAlias = orders.PrepareStop | orders.StopAt | orders.CheckStop | orders.OpenGate
 
 LOOK_S = 1.0  # between two looks at --drain-file
 
 
-async def execute(order: StopOrder, pages: Pages, seat: model.Assignment) -> facts.StopPromised | None:
+async def execute(
+    order: StopOrder, pages: Pages, seat: model.Assignment
+) -> facts.StopPromised | facts.StopMissed | None:
     """Execute an order for the workers of this seat, and return what they answer. None: nothing."""
     match order:
         case orders.PrepareStop():
@@ -29,6 +31,8 @@ async def execute(order: StopOrder, pages: Pages, seat: model.Assignment) -> fac
         case orders.StopAt():
             pages.stop_at(order.call)
             return None
+        case orders.CheckStop():
+            return None if any(map(pages.stopped, range(seat.slots))) else facts.StopMissed(seat.round_uid)
         case orders.OpenGate():
             pages.open_gate()
             return None

@@ -455,7 +455,7 @@ class Launcher(NodeDriver):
                 self._tasks.create_task(self._stop(order))
             case orders.ReadHardware() | orders.RunHealthCommand() | orders.EndChecks():
                 self._health.execute(order)
-            case orders.PrepareStop() | orders.StopAt() | orders.OpenGate():
+            case orders.PrepareStop() | orders.StopAt() | orders.CheckStop() | orders.OpenGate():
                 self._tasks.create_task(self._agree_on_stop(order))
             case orders.AskHolders() | orders.WriteRescue() | orders.DropRescue():
                 self._tasks.create_task(self._rescue(self._workers, order))

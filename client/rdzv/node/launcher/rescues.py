@@ -43,7 +43,8 @@ class Rescues:
         self._links = WorkerLinks(RESCUE_SOCKET)
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
-        self._file, self._recorded, self._recording = LineageFile(options), self._of_job, asyncio.Lock()
+        self._recorded: tuple[str, ...] = ()
+        self._file, self._recording = LineageFile(options), asyncio.Lock()
 
     def describe(self) -> str:
         """Return the value of RESCUE_JOB for a new worker."""

@@ -82,6 +82,7 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
     return (python, "-u", *module, _with_local_rank(options.training_script, local_rank), *args)
 
 
+_SIGNALS_OF_LIGHTNING = "trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers"
 # See rdzv.bare.hooks.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
 RESCUE_HOOKS = (
@@ -93,6 +94,8 @@ RESCUE_HOOKS = (
     "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
     "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
+    f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
+    f"pytorch_lightning.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
 )
 
 

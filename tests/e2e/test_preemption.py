@@ -1,0 +1,52 @@
+"""A job with --rescue saves its step at SIGTERM (Save first), and its requeue knows where (Trainings)."""
+
+import json
+import signal
+from contextlib import suppress
+
+import psutil
+import pytest
+
+from tests.e2e.test_rescue import reach, steps
+
+SLOW = pytest.mark.slow
+
+
+def start(jobs, name, kind, *words, options=(), **env):
+    script = ("-m", "tests.e2e.workers.preempted", kind, str(jobs.directory / name), *words)
+    return jobs.run(name, "--rescue", "--nproc-per-node=2", *options, *script, env={"OMP_NUM_THREADS": "1", **env})
+
+
+def preempt(jobs, node):
+    """Signal all processes of the node, as Slurm and systemd do. The launcher is the last one, which is the worst."""
+    reach(jobs, 3)
+    launcher = psutil.Process(node.process.pid)
+    for process in [*launcher.children(recursive=True), launcher]:
+        with suppress(psutil.NoSuchProcess):
+            process.send_signal(signal.SIGTERM)
+    assert node.ends() == 128 + signal.SIGTERM
+    assert int(node.prints(r"has rescued step (\d+)")[1]) - steps(jobs)[0][-1] in (0, 1)
+
+
+@SLOW
+@pytest.mark.parametrize("method", ["zygote", "exec"])
+@pytest.mark.parametrize("kind", ["loop", "trainer", "lightning"])
+def test_sigterm_to_all_processes_saves_the_step(jobs, kind, method):
+    preempt(jobs, start(jobs, "a", kind, options=(f"--start-method={method}",)))
+
+
+@SLOW
+def test_sigterm_in_a_long_step_saves_the_step_before(jobs):
+    preempt(jobs, start(jobs, "a", "loop", "long"))
+
+
+def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_that(jobs):
+    kept = jobs.directory / "kept"
+    slurm = {"options": (f"--rescue-dir={kept}",), "SLURM_JOB_ID": "7"}
+    preempt(jobs, start(jobs, "a", "loop", **slurm))
+    [path] = kept.glob(".rdzv-*.json")
+    assert len(trainings := json.loads(path.read_text())["trainings"]) == 1
+    node = start(jobs, "a", "loop", SLURM_RESTART_COUNT="1", **slurm)
+    assert node.ends() == 0
+    assert json.dumps({"continues": True, "trainings": trainings})[1:] in node.text()
+    assert not path.exists()
