@@ -25,8 +25,8 @@ join the next one.
   gets further. A drained node gets no seat again.
 - One writer: Among the nodes that the daemon can reach, at most one worker writes the rescue of a round at a time, and
   no round is sealed while it does. A worker that holds a step is stopped only when this step or a later one is saved,
-  the write has failed, three nodes have tried, or its own node has stalled or leaves. A change of the daemon does not
-  alter this.
+  the state was refused, three nodes have tried, or its own node has stalled, cannot write or leaves. A change of the
+  daemon does not alter this.
 - Stop: No process acts in a stopped round for longer than its rescue and its grace.
 """
 

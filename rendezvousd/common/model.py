@@ -70,6 +70,7 @@ class Rescue(Struct, frozen=True, kw_only=True):
     state: RescueState = RescueState.NONE
     step: int = 0  # that it holds
     text: str = ""  # the result of its write, for people
+    is_local: bool = False  # its write has failed, and that of another node may succeed
 
 
 class RescuePlan(Struct, frozen=True, kw_only=True):

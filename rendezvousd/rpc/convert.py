@@ -353,6 +353,7 @@ def _work(it: pb.Work) -> Work:
             state=RescueState(it.rescue.state) if 0 <= it.rescue.state <= max(RescueState) else RescueState.NONE,
             step=min(it.rescue.step, NUMBER_MAX),
             text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
+            is_local=it.rescue.is_local,
         ),
         trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
         lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),

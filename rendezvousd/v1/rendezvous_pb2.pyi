@@ -958,7 +958,7 @@ class Rescue(google.protobuf.message.Message):
         WRITES: Rescue._State.ValueType  # 3
         SAVED: Rescue._State.ValueType  # 4
         FAILED: Rescue._State.ValueType  # 5
-        """no other node would do better"""
+        """no other node would do better, unless `is_local` is set"""
 
     class State(_State, metaclass=_StateEnumTypeWrapper): ...
     NONE: Rescue.State.ValueType  # 0
@@ -969,23 +969,27 @@ class Rescue(google.protobuf.message.Message):
     WRITES: Rescue.State.ValueType  # 3
     SAVED: Rescue.State.ValueType  # 4
     FAILED: Rescue.State.ValueType  # 5
-    """no other node would do better"""
+    """no other node would do better, unless `is_local` is set"""
 
     STATE_FIELD_NUMBER: builtins.int
     STEP_FIELD_NUMBER: builtins.int
     TEXT_FIELD_NUMBER: builtins.int
+    IS_LOCAL_FIELD_NUMBER: builtins.int
     state: global___Rescue.State.ValueType
     step: builtins.int
     text: builtins.str
     """with SAVED and FAILED, for people"""
+    is_local: builtins.bool
+    """with FAILED: the state is sound, so another node may be able to write it"""
     def __init__(
         self,
         *,
         state: global___Rescue.State.ValueType = ...,
         step: builtins.int = ...,
         text: builtins.str = ...,
+        is_local: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["state", b"state", "step", b"step", "text", b"text"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["is_local", b"is_local", "state", b"state", "step", b"step", "text", b"text"]) -> None: ...
 
 global___Rescue = Rescue
 

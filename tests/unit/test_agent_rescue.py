@@ -381,3 +381,10 @@ def test_without_a_restart_only_a_limit_of_the_user_stops_a_worker(limits, max_r
     sim = AgentSim()
     sim.max_restarts = max_restarts  # one is used
     assert hangs.only_warns(limits, sim.running().worker_group.assignment, reading) is only_warns
+
+
+@pytest.mark.parametrize(("number", "is_local"), [(0, True), (1, False)])
+def test_a_failed_write_reports_whether_another_node_may_succeed(number, is_local):
+    sim = writing()
+    assert only(says(sim, 1, "failed", number, "why"), Stop)
+    assert reported(sim) == Rescue(state=RescueState.FAILED, text="why", is_local=is_local)

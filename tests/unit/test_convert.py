@@ -141,7 +141,7 @@ def test_what_a_worker_does_arrives_complete() -> None:
 
 @pytest.mark.parametrize("state", list(RescueState)[1:])
 def test_a_rescue_arrives_complete(state: RescueState) -> None:
-    sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8")
+    sent = Rescue(state=state, step=8, text="rank 1 has rescued step 8", is_local=True)
     assert pb.Rescue.State.Name(state) == state.name
     assert daemon._work(node._work_pb(Work(rescue=sent))).rescue == sent
 

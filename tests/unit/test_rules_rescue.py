@@ -17,8 +17,8 @@ GROWS = "rank 1 rescues step 8: 20.0 GB of 80.0 GB"
 LONG_S = 500  # far beyond the stop grace and a lease
 
 
-def reports(sim, node, state, step=0, text="", busy=""):
-    node.work = Work(rescue=Rescue(state=state, step=step, text=text), busy=busy)
+def reports(sim, node, state, step=0, text="", busy="", **more):
+    node.work = Work(rescue=Rescue(state=state, step=step, text=text, **more), busy=busy)
     sim.report(node)
 
 
@@ -88,10 +88,19 @@ def test_rescue_the_next_greatest_step_takes_over(ends):
     assert writer(sim) == c.uid
 
 
-def test_rescue_no_node_takes_over_a_write_that_has_failed():
+def test_rescue_no_node_takes_over_a_state_that_was_refused():
     sim, _, b = holding(7, 8)
-    reports(sim, b, FAILED, text="the disk is full")
-    assert (sim.job.work.rescue.saved, sim.job.work.rescue.outcome) == (False, "on b, the disk is full")
+    reports(sim, b, FAILED, text="it is not finite")
+    assert (sim.job.work.rescue.saved, sim.job.work.rescue.outcome) == (False, "on b, it is not finite")
+
+
+@pytest.mark.parametrize(("steps", "outcome"), [((8, 8), "on b, it is read-only"), ((8,) * 4, "3 nodes have not")])
+def test_rescue_the_next_node_tries_if_one_cannot_write(steps, outcome):
+    sim, *nodes = holding(*steps)
+    for node in nodes[:3]:
+        assert (writer(sim), sim.job.work.rescue.outcome) == (node.uid, "")
+        reports(sim, node, FAILED, text="it is read-only", is_local=True)
+    assert outcome in sim.job.work.rescue.outcome
 
 
 def test_rescue_only_three_nodes_try():

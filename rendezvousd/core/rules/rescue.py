@@ -36,8 +36,9 @@ def settle(job: Job) -> Job:
 
     Rule "Rescue": With `--rescue`, each node of a broken round reports the step that its workers hold. When all have
     answered, the daemon names the node with the greatest step, or one that writes already. The others keep their
-    workers until there is an outcome, and take over if the writer dies or stalls. Three nodes try at most. The next
-    round, a drained node until its deadline, and a worker lease wait while the file grows.
+    workers until there is an outcome, and take over if the writer dies, stalls or cannot write. Three nodes try at
+    most, and only one if the state itself is at fault. The next round, a drained node until its deadline, and a worker
+    lease wait while the file grows.
     Why: Survivors may be a step apart, and two writers would double the load on the file system.
     Checked in tests/unit/test_rules_rescue.py.
     """
@@ -49,7 +50,8 @@ def settle(job: Job) -> Job:
     state = RescueState.NONE if writer is None else _state(writer, round_)
     if plan.outcome or state in _ABLE or not (job.counts.rescuers or plan.writer):
         return job
-    if writer is not None and state in _ENDED:
+    others_may_try = job.counts.rescuers or job.counts.armed or job.counts.inherited
+    if writer is not None and state in _ENDED and not (_is_local(writer) and others_may_try):
         plan = _ended_by(writer, plan)
     elif job.counts.armed or job.counts.inherited or not job.counts.rescuers:
         plan = replace(plan, writer="")
@@ -75,11 +77,17 @@ def _choose(job: Job, round_: Round, plan: RescuePlan) -> RescuePlan:
 
 
 def _preference(node: Node, round_: Round) -> tuple[int, ...]:
-    """A result or a write stands. Otherwise the greatest step counts, because survivors may be a step apart."""
+    """A result or a write stands. Otherwise the greatest step counts, because survivors may be a step apart. A
+    node that could not write comes last."""
     assert node.work is not None
     it = node.work.rescue
     seat = round_.index.get(node.uid, len(round_.seats) + node.arrival)
-    return it.state is RescueState.SAVED, it.state, it.step, node.drain is None, -seat
+    return it.state is RescueState.SAVED, not _is_local(node), it.state, it.step, node.drain is None, -seat
+
+
+def _is_local(node: Node) -> bool:
+    """Return whether the write of this node has failed for a reason that other nodes may not have."""
+    return node.work is not None and node.work.rescue.state is RescueState.FAILED and node.work.rescue.is_local
 
 
 def _state(node: Node, round_: Round) -> RescueState:

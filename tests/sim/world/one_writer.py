@@ -24,6 +24,7 @@ class ObservedRescue:
     saved: int = 0  # the greatest step
     has_failed: bool = False
     stalled: list[Worker] = field(default_factory=list)
+    unable: list[Worker] = field(default_factory=list)  # their nodes cannot write
     active_until: float = 0.0  # when the last write ended, or must be given up
 
 
@@ -60,6 +61,8 @@ class OneWriter:
         rescue = self._rescue(worker)
         rescue.saved = max(rescue.saved, step if fate == "saved" else 0)
         rescue.has_failed |= fate == "failed"
+        if fate == "cannot write":
+            rescue.unable.append(worker)
         if fate == "stalls":
             rescue.stalled.append(worker)
         else:
@@ -89,7 +92,7 @@ class OneWriter:
         if step is None or step <= rescue.saved or rescue.has_failed or checker.cluster.plan.wide.old_daemon:
             return
         has_tried = (
-            any(it.node is node for it in rescue.stalled)
+            any(it.node is node for it in (*rescue.stalled, *rescue.unable))
             or len({it.node for it in rescue.writers}) >= WRITERS_MAX
             or any(it.rescuer is not None and not it.rescuer.is_asked for it in rescue.writers)  # for an agreed stop
         )

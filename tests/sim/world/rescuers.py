@@ -24,7 +24,14 @@ REPORT_S = 1.0
 HALTED = 0.5  # the share of hung workers that never answer
 TORN = 0.1  # the share of workers that hold nothing
 UNRECOGNISED = 0.1  # the share of victims that exit, because their error is not known as that of a victim
-FATES = ("saved",) * 10 + ("dies", "dies", "dies", "stalls", "failed")  # of a write, while faults happen
+FATES = ("saved",) * 10 + (
+    "dies",
+    "dies",
+    "dies",
+    "stalls",
+    "failed",
+    "cannot write",
+)  # of a write, while faults happen
 
 
 class Rescuer:
@@ -106,8 +113,10 @@ class Rescuer:
         self._checker.ends(self.worker, step, fate)
         if fate == "dies":
             self.worker.node.training.fail(self.worker, 0, 9)
+        elif fate == "cannot write":
+            self._say("failed", 0, "the file system is read-only")
         elif fate != "stalls":
-            self._say(fate, text=f"rank {self.worker.rank} has {fate} step {step}")
+            self._say(fate, int(fate == "failed"), text=f"rank {self.worker.rank} has {fate} step {step}")
 
     def _disarm(self) -> None:
         self._group = None

@@ -157,7 +157,7 @@ class RescueWord(enum.Enum):
     HOLDS_NOTHING = "holds nothing"  # `text` says why; empty: nothing would be lost
     WRITES = "writes"  # it has written `number` bytes
     SAVED = "saved"
-    FAILED = "failed"
+    FAILED = "failed"  # `number` is 1 if the state itself is at fault, and 0 if another node may succeed
 
 
 class RescueNews(Struct, frozen=True, kw_only=True):

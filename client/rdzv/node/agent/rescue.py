@@ -201,7 +201,8 @@ def _writes(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Ord
 def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
     """Before a stop, the worker has written by itself: for an agreed stop, or at the end of a training."""
     saved = fact.word is RescueWord.SAVED
-    result = Rescue(state=RescueState.SAVED if saved else RescueState.FAILED, text=fact.text)
+    state = RescueState.SAVED if saved else RescueState.FAILED
+    result = Rescue(state=state, text=fact.text, is_local=not saved and not fact.number)
     is_planned = agent.rescue.asked_at is not None
     it = replace(agent.rescue, writing=None, result=result if is_planned else None)
     agent = replace(_with_rescue(agent) if saved and not is_planned else agent, rescue=it)

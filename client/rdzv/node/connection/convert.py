@@ -186,7 +186,9 @@ def _work_pb(work: Work) -> pb.Work:
         else pb.WorldSizes(multiple_of=sizes[0], divisor_of=sizes[1], refused=sizes[2]),
         reached=None if reached is None else pb.Reached(round=reached[0], step=reached[1]),
         went_back=None if back is None else pb.WentBack(from_step=back[0], to_step=back[1]),
-        rescue=pb.Rescue(state=pb.Rescue.State.ValueType(rescue.state), step=rescue.step, text=rescue.text)
+        rescue=pb.Rescue(
+            state=pb.Rescue.State.ValueType(rescue.state), step=rescue.step, text=rescue.text, is_local=rescue.is_local
+        )
         if rescue.state
         else None,
         trainings=work.trainings,
