@@ -79,8 +79,8 @@ def test_the_end_of_stderr_is_quoted_for_a_worker_without_record(jobs: JobHarnes
         head, facts, *rest = (line.strip() for line in launcher.summary())
         assert head == "job failed: rank 1 on host exited with code 1"
         assert launcher.text().count("Traceback (most recent call last)") == 1
-        assert launcher.text().count("LookupError: no such shard") == 1
-        assert facts.endswith("output above") == (not rest)
+        assert launcher.text().count("LookupError: no such shard") == (1 if rest else 2)
+        assert facts.endswith("output above: LookupError: no such shard") == (not rest)
     outs = [out_of(launcher.log).read_text() for launcher in both]
     assert sorted(outs) == ["", "a line without end"], "a single worker has no prefix"
 

@@ -159,7 +159,7 @@ def test_the_summary_has_the_traceback_that_the_worker_recorded(jobs: JobHarness
         assert re.match(rf"local rank 0, pid {pid}, \d{{4}}-\d\d-\d\d \d\d:\d\d:\d\d", facts)
         assert node.text().count("Traceback (most recent call last)") == 1
         if name == culprit:
-            assert facts.endswith(", output above")
+            assert ", output above: ArithmeticError: the loss is not a number" in facts
             assert not rest
         else:
             assert rest[0] == "Traceback (most recent call last):"

@@ -388,3 +388,24 @@ def test_a_failed_write_reports_whether_another_node_may_succeed(number, is_loca
     sim = writing()
     assert only(says(sim, 1, "failed", number, "why"), Stop)
     assert reported(sim) == Rescue(state=RescueState.FAILED, text="why", is_local=is_local)
+
+
+@pytest.mark.parametrize(("has_option", "restarts", "warnings"), [(True, 0, 1), (True, 1, 0), (False, 0, 0)])
+def test_round_1_warns_that_no_restart_follows_a_rescue(has_option, restarts, warnings):
+    sim = AgentSim(rescue=has_option)
+    sim.max_restarts = restarts
+    assert sum("--max-restarts" in it.text for it in sim.running().orders if isinstance(it, LogLine)) == warnings
+
+
+def test_the_console_does_not_claim_that_held_workers_train():
+    sim = armed()
+
+    def away():
+        sim.receive(DaemonAway(text="gone"))
+        sim.now += 3
+        sim.receive(DaemonAway(text="gone"))
+        return [it.text for it in sim.orders if isinstance(it, LogLine)][-1]
+
+    assert "training continues" in away()
+    sim.ended(0, 1)
+    assert "the workers wait" in away()

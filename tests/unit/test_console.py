@@ -128,7 +128,7 @@ def test_recent_output_of_a_worker_is_not_quoted_unless_much_output_followed() -
         console.finish(end)
 
     lines = read(story)
-    assert lines[1].endswith(", output above")
+    assert lines[1].endswith(", output above: ValueError: x")
     assert lines[2:4] == ["[node] 0", "[node] 1"]
     assert lines[-2:] == ["[node]   Traceback", "[node]   ValueError: x"]
 

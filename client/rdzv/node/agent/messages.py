@@ -187,6 +187,10 @@ def away_while_training(error: str, timeout_s: float | None) -> str:
     return f"no daemon, training continues{bound}: {error}"
 
 
+def away_while_held(error: str) -> str:
+    return f"no daemon, the workers wait for one before they save their step: {error}"
+
+
 def cannot_store(trouble: str) -> str:
     return f"the job waits until the daemon can store a change: {trouble}"
 
@@ -396,6 +400,7 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
 
 
+NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_ANSWER = "a worker did not answer"
 STALLED = "the write has stalled"
 NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"

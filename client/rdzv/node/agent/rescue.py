@@ -107,7 +107,8 @@ def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
         # These workers never train again, so a daemon without memory must not adopt their round as a running one.
         group = group.moved(dict.fromkeys(_TRAINS, WorkerGroupPhase.STOPPING))
         asked = replace(it, asked_at=now)
-        return replace(agent, worker_group=group, rescue=asked, phases_since=None), [AskHolders(it.armed)]
+        away = agent.away if agent.away is None else replace(agent.away, reported=False)  # training no longer continues
+        return replace(agent, worker_group=group, rescue=asked, phases_since=None, away=away), [AskHolders(it.armed)]
     plan = _plan(agent)
     if plan is not None and plan.outcome:
         return _finish(agent, plan.outcome, saved=plan.saved)

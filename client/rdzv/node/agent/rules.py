@@ -204,6 +204,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
         )
     logged = LogLine(Topic.NEWS, messages.formed(seat))
     notices = dict.fromkeys(seat.notice.splitlines())
+    if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
+        notices[messages.NO_RESTART] = None
     noticed: list[Order] = [LogLine(Topic.WARN, text) for text in notices if text not in agent.warned]
     agent = replace(agent, warned=frozenset(notices))
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:

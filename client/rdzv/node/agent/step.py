@@ -293,6 +293,8 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
         text = messages.away_after_success(fact.text, success_wait_s(agent))
     elif agent.worker_lease is not None:
         text = messages.away_with_lease(fact.text, agent.worker_lease.lease_s)
+    elif agent.rescue.goes_on or agreed_stop.gate_opens_at(replace(agent, away=away)) is not None:
+        text = messages.away_while_held(fact.text)
     else:
         text = messages.away_while_training(fact.text, agent.config.daemon_loss_timeout_s)
     return replace(agent, away=replace(away, reported=True)), [LogLine(Topic.WARN, text)]

@@ -18,7 +18,7 @@ from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.node.output.writer import Writer
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.text import headline
+from rendezvousd.common.text import exception_at, headline
 
 if TYPE_CHECKING:
     from rdzv.node.output.terminal import Terminal
@@ -207,7 +207,8 @@ class Console:
         shown_at = self._quoted.get((failure.rank, failure.pid))
         near = shown_at is not None and self.writer.lines - shown_at <= NEAR_LINES and not hung
         if failure.text and near:
-            facts.append("output above")
+            has_raised = not failure.signal and exception_at(failure.text) is not None
+            facts.append(f"output above: {headline(failure.text)}" if has_raised else "output above")
         return [", ".join(facts), *([] if near else failure.text.splitlines())]
 
     def _screen(self) -> Terminal | None:
