@@ -73,6 +73,15 @@ class Rescue(Struct, frozen=True, kw_only=True):
     is_local: bool = False  # its write has failed, and that of another node may succeed
 
 
+class Rescued(Struct, frozen=True, kw_only=True):
+    """What has come of a node's part in a rescue, also in an agreed stop. Only for people."""
+
+    saved: bool = False
+    step: int = 0  # that was saved; 0: unknown
+    why_not: str = ""
+    was_tried: bool = False  # a worker has begun to write
+
+
 class RescuePlan(Struct, frozen=True, kw_only=True):
     """Who saves the last finished step of a broken round, and what came of it."""
 

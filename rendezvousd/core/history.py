@@ -20,7 +20,7 @@ from rendezvousd.core.events import (
     RestartRequested,
 )
 from rendezvousd.core.model import Cause, CauseKind, Departure, Job, NodeUid, Round
-from rendezvousd.core.rules import rescue
+from rendezvousd.core.rules import rescue, rescued
 from rendezvousd.core.rules.admit import DAEMON
 from rendezvousd.core.rules.steering import describe
 
@@ -173,21 +173,23 @@ def _rounds(before: Job | None, job: Job) -> Iterator[JobEvent]:
     old, new = None if before is None else before.round, job.round
     follows = old is not None and new is not None and old.uid != new.uid
     if old is not None and follows and not old.final and job.last_cause is not None:
-        yield _broke(old, job.last_cause)
+        yield _broke(job, old, job.last_cause)
     if new is not None and (old is None or follows):
         text = f"round {new.number} formed: {_many(len(new.seats), 'node')}, {_many(new.world_size, 'rank')}"
         yield JobEvent(kind=JobEventKind.ROUND_FORMED, text=text, round=new.number)
     if new is not None and new.final and new.cause is not None and (old is None or follows or not old.final):
-        yield _broke(new, new.cause)
+        yield _broke(job, new, new.cause)
     if job.ending is not None and (before is None or before.ending is None):
         cause = job.ending.cause
         text = f"the job {_OUTCOMES[job.ending.outcome]}" + (f": {cause.text}" if cause is not None else "")
+        if job.ending.outcome is Outcome.DRAINED and new is not None and new.cause is None:  # its round has not broken
+            text = "; ".join(filter(None, (text, rescued.describe(job, new.number))))
         kind = cause.kind if cause is not None else None
         yield JobEvent(kind=JobEventKind.JOB_ENDED, text=text, cause=kind, outcome=job.ending.outcome)
 
 
-def _broke(round_: Round, cause: Cause) -> JobEvent:
-    text = f"round {round_.number} broke: {cause.text}"
+def _broke(job: Job, round_: Round, cause: Cause) -> JobEvent:
+    text = "; ".join(filter(None, (f"round {round_.number} broke: {cause.text}", rescued.describe(job, round_.number))))
     return JobEvent(kind=JobEventKind.ROUND_BROKE, text=text, round=round_.number, node=cause.name, cause=cause.kind)
 
 

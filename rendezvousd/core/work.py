@@ -5,7 +5,7 @@ from __future__ import annotations
 from immutables import Map
 from msgspec import Struct
 
-from rendezvousd.common.model import Rescue, RescuePlan, RescueState
+from rendezvousd.common.model import Rescue, Rescued, RescuePlan, RescueState
 
 
 class Reached(Struct, frozen=True, order=True):
@@ -31,6 +31,9 @@ class Work(Struct, frozen=True, kw_only=True):
     trainings: tuple[str, ...] = ()  # see rules.trainings
     lineage: str = ""
     continues: bool = False  # the scheduler may have run its lineage before
+    rescued: Rescued = Rescued()
+    not_resumed: str = ""  # why its present round does not continue from the last rescue
+    ended_round: int = 0  # the last one whose last step was the end of a training under `--rescue`
 
     @property
     def rescues(self) -> bool:
@@ -66,4 +69,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     node_counts: tuple[int, ...] = ()  # that give one of `Work.world_sizes`, sorted; empty: any
     refused_counts: frozenset[int] = frozenset()  # of nodes, at which workers have refused to train
     rescue: RescuePlan | None = None  # the last one; see rules.rescue
+    rescued: Map[int, Rescued] = Map()  # by the number of the round; see rules.rescued
+    not_resumed: tuple[int, str] = (0, "")  # the last round that did not continue from the last rescue, and why
+    ended_round: int = 0  # as in Work
     hangs: int = 0  # that have used a restart; each doubles the default limit of `--rescue`

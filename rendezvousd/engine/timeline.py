@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
+from rendezvousd.common.model import Outcome
 from rendezvousd.core.model import Cause, CauseKind, Job, Round
-from rendezvousd.core.rules import hangs
+from rendezvousd.core.rules import hangs, rescued
 
 POINTS_MAX = 600
 GAP_S = 0.5  # between two points at first; it doubles whenever there are too many
@@ -34,6 +35,7 @@ class RoundRecord:
     places: tuple[Place, ...] = ()  # if it hung; the rarest first
     phases_ms: dict[str, int] = field(default_factory=dict)  # of its start, each in its slowest node
     went_back: tuple[int, int] | None = None  # from which step, and to which
+    rescue: str = ""  # what was rescued of it, for people; empty: not known yet, or the job has no --rescue
 
 
 @dataclass(slots=True)
@@ -51,6 +53,7 @@ class Timeline:
         if round_.number not in self.rounds:
             if self.rounds and (last := self.rounds[max(self.rounds)]) is not None:
                 last.broke_at, last.cause = last.broke_at or now, job.last_cause or last.cause
+                last.rescue = rescued.describe(job, max(self.rounds))
             self.rounds[round_.number] = RoundRecord(formed_at=now)
             if len(self.rounds) > ROUNDS_MAX:
                 del self.rounds[min(self.rounds)]
@@ -60,6 +63,8 @@ class Timeline:
             if round_.cause is not None and round_.cause.kind is CauseKind.WORKER_HUNG:
                 record.places = _places(job, round_)
         record.cause = round_.cause
+        if (round_.final and job.ending is None) or (job.ending and job.ending.outcome is not Outcome.SUCCEEDED):
+            record.rescue = rescued.describe(job, round_.number)
         if job.work.went_back_round == round_.number:
             record.went_back = job.work.went_back_steps
         self._note_last_step(job)

@@ -46,4 +46,5 @@ def _round(number: int, record: RoundRecord) -> dict[str, Any]:
         "failed": cause is not None and cause.kind.is_failure,
         "phases": {name: ms / 1000 for name, ms in record.phases_ms.items()},
         "wentBack": record.went_back,
+        "rescue": record.rescue,
     }

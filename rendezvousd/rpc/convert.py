@@ -18,6 +18,7 @@ from rendezvousd.common.model import (
     JobWatermark,
     Progress,
     Rescue,
+    Rescued,
     RescueState,
     RoundUid,
     StopPromise,
@@ -358,6 +359,14 @@ def _work(it: pb.Work) -> Work:
         trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
         lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
         continues=it.continues,
+        rescued=Rescued(
+            saved=it.rescued.saved,
+            step=min(it.rescued.step, NUMBER_MAX),
+            why_not=cut(it.rescued.why_not, RESCUE_BYTES, one_line=True),
+            was_tried=it.rescued.was_tried,
+        ),
+        not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
+        ended_round=min(it.ended_round, NUMBER_MAX),
     )
 
 

@@ -124,6 +124,8 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.can_rescue = True
     if job.work.hangs:
         message.work.hangs = job.work.hangs
+    if job.work.ended_round:
+        message.work.ended_round = job.work.ended_round
     if job.trainings:
         message.work.trainings.extend(job.trainings)
 

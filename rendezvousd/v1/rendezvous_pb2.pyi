@@ -884,6 +884,9 @@ class Work(google.protobuf.message.Message):
     TRAININGS_FIELD_NUMBER: builtins.int
     LINEAGE_FIELD_NUMBER: builtins.int
     CONTINUES_FIELD_NUMBER: builtins.int
+    RESCUED_FIELD_NUMBER: builtins.int
+    NOT_RESUMED_FIELD_NUMBER: builtins.int
+    ENDED_ROUND_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -898,6 +901,10 @@ class Work(google.protobuf.message.Message):
     """Equal for a scheduler's job and its requeues, if they run the same command with --rescue. Empty: none."""
     continues: builtins.bool
     """the scheduler may have run this lineage before"""
+    not_resumed: builtins.str
+    """why they do not continue from the last rescue, for people; empty: they do, or there is none"""
+    ended_round: builtins.int
+    """the last round whose last step was the end of a training under --rescue; 0: none"""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -918,6 +925,10 @@ class Work(google.protobuf.message.Message):
     def trainings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """those that `JobWork.trainings` lacks; all that the node knows after it had no daemon"""
 
+    @property
+    def rescued(self) -> global___Rescued:
+        """of the workers of `worker_group`"""
+
     def __init__(
         self,
         *,
@@ -932,11 +943,42 @@ class Work(google.protobuf.message.Message):
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
         lineage: builtins.str = ...,
         continues: builtins.bool = ...,
+        rescued: global___Rescued | None = ...,
+        not_resumed: builtins.str = ...,
+        ended_round: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "holds_state", b"holds_state", "lineage", b"lineage", "reached", b"reached", "rescue", b"rescue", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class Rescued(google.protobuf.message.Message):
+    """What has come of a node's part in a rescue, also in an agreed stop. Only for people."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SAVED_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    WHY_NOT_FIELD_NUMBER: builtins.int
+    WAS_TRIED_FIELD_NUMBER: builtins.int
+    saved: builtins.bool
+    step: builtins.int
+    """that was saved; 0: unknown"""
+    why_not: builtins.str
+    was_tried: builtins.bool
+    """a worker has begun to write"""
+    def __init__(
+        self,
+        *,
+        saved: builtins.bool = ...,
+        step: builtins.int = ...,
+        why_not: builtins.str = ...,
+        was_tried: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["saved", b"saved", "step", b"step", "was_tried", b"was_tried", "why_not", b"why_not"]) -> None: ...
+
+global___Rescued = Rescued
 
 @typing.final
 class Rescue(google.protobuf.message.Message):
@@ -1843,6 +1885,7 @@ class JobWork(google.protobuf.message.Message):
     CAN_RESCUE_FIELD_NUMBER: builtins.int
     HANGS_FIELD_NUMBER: builtins.int
     TRAININGS_FIELD_NUMBER: builtins.int
+    ENDED_ROUND_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -1853,6 +1896,8 @@ class JobWork(google.protobuf.message.Message):
     """this daemon names a writer. Set only while a node reports a Rescue"""
     hangs: builtins.int
     """rounds that have used a restart because of a hang"""
+    ended_round: builtins.int
+    """the greatest `Work.ended_round`. The steps of the next training begin at 0 again"""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -1876,9 +1921,10 @@ class JobWork(google.protobuf.message.Message):
         can_rescue: builtins.bool = ...,
         hangs: builtins.int = ...,
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
+        ended_round: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

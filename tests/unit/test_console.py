@@ -117,7 +117,7 @@ def test_only_the_final_cause_of_a_broken_round_is_printed_before_the_next_one()
 
 
 def test_recent_output_of_a_worker_is_not_quoted_unless_much_output_followed() -> None:
-    failure = broken(3, "Traceback\nValueError: x")
+    failure = broken(3, "Traceback (most recent call last):\nValueError: x")
     end = Exit(code=1, text="job failed", cause=Cause(kind=WORKER_FAILED, failure=failure))
 
     def story(console: Console) -> None:
@@ -130,7 +130,7 @@ def test_recent_output_of_a_worker_is_not_quoted_unless_much_output_followed() -
     lines = read(story)
     assert lines[1].endswith(", output above: ValueError: x")
     assert lines[2:4] == ["[node] 0", "[node] 1"]
-    assert lines[-2:] == ["[node]   Traceback", "[node]   ValueError: x"]
+    assert lines[-2:] == ["[node]   Traceback (most recent call last):", "[node]   ValueError: x"]
 
 
 def test_the_outcome_is_one_line_with_the_root_cause(monkeypatch: pytest.MonkeyPatch) -> None:

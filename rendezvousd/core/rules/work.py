@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from rendezvousd.core import shape
 from rendezvousd.core.counts import stop_due_at, update_node
 from rendezvousd.core.model import Job, Node, OfferState, Round
-from rendezvousd.core.rules import trainings
+from rendezvousd.core.rules import rescued, trainings
 from rendezvousd.core.work import Change, Reached, Work
 
 
@@ -18,13 +18,18 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
     """Return the job after what this node has reported of its work. `before`: what it had reported.
 
     Rule "Going back": If a round begins before the step that the job had reached, all nodes and the history report both
-    steps and the cause.
+    steps and the cause. With `--rescue`, they also report why it has no rescue or does not use it. A round that follows
+    the end of a training does not go back then.
     Why: A job that begins again at step 0 also succeeds.
     Checked in tests/unit/test_rules_work.py.
     """
     work, group = node.work, node.worker_group
+    if work is not None and node.rescue_wire and group is not None and job.round is not None:
+        job = rescued.note(job, group.round, work.rescued) if group.round_uid == job.round.uid else job
     if work is None or work == before:
         return job
+    if job.work.ended_round < work.ended_round <= job.watermark.round:
+        job = replace(job, work=replace(job.work, ended_round=work.ended_round))
     job = trainings.note(note_reached(job, work.reached), work)
     if job.work.change is not None and node.member:
         job = replace(job, work=replace(job.work, change=answered(job.work.change, node)))
@@ -36,9 +41,12 @@ def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
         job = wait_again(job, replace(node, overdue=False), now)
     if work.world_sizes is not None:
         job = _with_sizes(job, round_, *work.world_sizes)
-    if work.went_back is None or job.work.went_back_round == group.round:
-        return job
-    return _went_back(job, group.round, *work.went_back)
+    has_new_reason = bool(work.not_resumed) and job.work.not_resumed[0] != group.round
+    if has_new_reason:
+        job = replace(job, work=replace(job.work, not_resumed=(group.round, work.not_resumed)))
+    is_known = job.work.went_back_round == group.round
+    steps = job.work.went_back_steps if is_known else work.went_back
+    return job if steps is None or (is_known and not has_new_reason) else _went_back(job, group.round, *steps)
 
 
 def _with_sizes(job: Job, round_: Round, multiple_of: int, divisor_of: int, refuses: bool) -> Job:
@@ -89,6 +97,17 @@ def went_back(job: Job) -> str:
 
 
 def _went_back(job: Job, number: int, before: int, after: int) -> Job:
-    why = f" when the round before broke: {job.last_cause.text}" if job.last_cause is not None else ""
-    text = f"round {number} went back from step {before} to step {after}; no worker kept the state{why}"
+    text = f"round {number} went back from step {before} to step {after}; {_why_back(job, number)}"
     return replace(job, work=replace(job.work, went_back=text, went_back_round=number, went_back_steps=(before, after)))
+
+
+def _why_back(job: Job, number: int) -> str:
+    if job.work.not_resumed[0] == number:
+        return job.work.not_resumed[1]
+    reached, cause = job.work.reached, job.last_cause
+    last = reached.round if reached is not None and reached.round < number else number - 1
+    if (it := job.work.rescued.get(last)) is not None and it.saved:
+        return f"{rescued.describe(job, last)}, but the workers have not resumed from it"
+    if it is not None:
+        return rescued.describe(job, last) + (f"; the round before broke: {cause.text}" if cause is not None else "")
+    return "no worker kept the state" + (f" when the round before broke: {cause.text}" if cause is not None else "")

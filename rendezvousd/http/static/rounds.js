@@ -27,7 +27,7 @@ function showTable() {
   const longest = Math.max(0.001, ...rounds.map((it) => sum(seconds(it))));
   showLegend($("phase-legend"), PHASES.map((name) => [name, name]));
   $("round-table").tBodies[0].replaceChildren(...rounds.toReversed().map((round) => {
-    const { number, from, to, cause, failed, wentBack } = round;
+    const { number, from, to, cause, failed, wentBack, rescue } = round;
     const why = element(failed ? "button" : "span", cause || (to === null ? "it runs" : "the job has ended"), failed ? "link" : "");
     why.addEventListener("click", () => {
       if (!failed) return;
@@ -37,6 +37,7 @@ function showTable() {
     const lost = wentBack ? `${wentBack[0] - wentBack[1]}, from step ${wentBack[0]} to ${wentBack[1]}` : "";
     const made = row(`${number}`, clock(from), startOf(round, longest), lost, to === null ? "" : duration(to - from), why);
     made.cells[5].className = "why";
+    if (rescue) made.cells[5].append(element("div", rescue));
     return made;
   }));
 }

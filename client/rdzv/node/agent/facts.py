@@ -110,6 +110,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     round_uid: str
     step: int | None = None  # as in WorkerEnded
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
+    is_done: bool = False  # a worker had reported the end of its training
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):

@@ -402,6 +402,9 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
 
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_ANSWER = "a worker did not answer"
+NO_NEW_STEP = "the workers had made no step since their last save"
+DROPPED = "the last rescue was dropped, because two rounds failed without a new step"
+LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
 STALLED = "the write has stalled"
 NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 

@@ -18,6 +18,7 @@ from rendezvousd.common.model import (
     JobWatermark,
     Outcome,
     Rescue,
+    Rescued,
     RescuePlan,
     StopPromise,
     WaitReason,
@@ -140,6 +141,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     can_rescue: bool = False  # the daemon will name a writer
     hangs: int = 0  # that have used a restart
     trainings: tuple[str, ...] = ()  # where the job's rescues are
+    ended_round: int = 0  # as in Work
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -204,6 +206,9 @@ class Work(Struct, frozen=True, kw_only=True):
     trainings: tuple[str, ...] = ()
     lineage: str = ""
     continues: bool = False
+    rescued: Rescued = Rescued()
+    not_resumed: str = ""
+    ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):

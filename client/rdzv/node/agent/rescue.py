@@ -20,7 +20,7 @@ from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
 from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
-from rendezvousd.common.model import NO_PROGRESS, NO_RETRY, Rescue, RescuePlan, RescueState, WorkerGroupPhase
+from rendezvousd.common.model import NO_PROGRESS, NO_RETRY, Rescue, Rescued, RescuePlan, RescueState, WorkerGroupPhase
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
@@ -48,6 +48,7 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
     match fact.word:
         case RescueWord.ARMED:
             trials = replace(agent.trials, training=fact.text)
+            it = replace(it, is_between=it.is_between or (it.has_advanced and fact.text != agent.trials.training))
             is_late = it.asked_at is not None or it.is_over
             return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
         case RescueWord.RESUMES:
@@ -55,7 +56,8 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
             return replace(agent, trials=trials), []
         case RescueWord.ADVANCED:
             left = {name: count for name, count in failures.items() if name != agent.trials.training}
-            return replace(agent, trials=replace(agent.trials, failures=left)), []
+            it = replace(it, has_advanced=True, is_between=False)
+            return replace(agent, rescue=it, trials=replace(agent.trials, failures=left)), []
         case RescueWord.NOT_RESUMED:
             it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:
@@ -102,7 +104,8 @@ def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     if it.is_over or group is None:
         return agent, []
     if not it.armed or agent.leaving_for_good or it.result is not None or _is_left_out(agent):
-        return _finish(agent, messages.not_rescued(it.why_not) if it.why_not and it.result is None else "")
+        agent = _noted(agent, messages.LEFT_AT_ONCE) if it.armed and agent.leaving_for_good else agent
+        return _without_rescue(agent, it.why_not if it.result is None else "")
     if it.asked_at is None:
         # These workers never train again, so a daemon without memory must not adopt their round as a running one.
         group = group.moved(dict.fromkeys(_TRAINS, WorkerGroupPhase.STOPPING))
@@ -111,7 +114,7 @@ def before_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
         return replace(agent, worker_group=group, rescue=asked, phases_since=None, away=away), [AskHolders(it.armed)]
     plan = _plan(agent)
     if plan is not None and plan.outcome:
-        return _finish(agent, plan.outcome, saved=plan.saved)
+        return _finish(agent if plan.saved else _noted(agent, plan.outcome), plan.outcome, saved=plan.saved)
     if it.writing is not None and plan is not None and plan.writer not in ("", agent.config.node_uid):
         return _finish(agent, "")  # this node was taken for lost, and another one has taken over
     return _wait(agent, plan, now)
@@ -148,11 +151,11 @@ def _wait(agent: Agent, plan: RescuePlan | None, now: float) -> tuple[Agent, lis
         silent = replace(it, answered=it.answered | it.armed, why_not=it.why_not or messages.NO_ANSWER)
         return _wait(replace(agent, rescue=silent), plan, now) if is_due else (agent, [])
     if wait is _Wait.WRITE:
-        return _finish(agent, messages.not_rescued(messages.STALLED)) if is_due else (agent, [])
+        return _without_rescue(agent, messages.STALLED) if is_due else (agent, [])
     if not it.steps:
-        return _finish(agent, messages.not_rescued(it.why_not) if it.why_not else "")
+        return _without_rescue(_noted(agent, it.why_not or messages.NO_NEW_STEP), it.why_not)
     if is_due:
-        return _finish(agent, messages.not_rescued(messages.NO_WRITER))
+        return _without_rescue(agent, messages.NO_WRITER)
     if plan is None or plan.writer != agent.config.node_uid or agent.away is not None:
         return agent, []
     rank = max(sorted(it.steps), key=lambda rank: it.steps[rank])
@@ -206,6 +209,9 @@ def _has_written(agent: Agent, fact: RescueNews) -> tuple[Agent, list[Order]]:
     result = Rescue(state=state, text=fact.text, is_local=not saved and not fact.number)
     is_planned = agent.rescue.asked_at is not None
     it = replace(agent.rescue, writing=None, result=result if is_planned else None)
+    if is_planned or fact.text:  # the rescue at the end of a training has none, and another training may follow
+        step = it.steps.get(fact.local_rank, fact.number) if saved else 0
+        it = replace(it, rescued=Rescued(saved=saved, step=step, why_not="" if saved else fact.text, was_tried=True))
     agent = replace(_with_rescue(agent) if saved and not is_planned else agent, rescue=it)
     return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, fact.text)] if fact.text else []
 
@@ -216,6 +222,19 @@ def _with_rescue(agent: Agent) -> Agent:
     steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps()
     trials = replace(agent.trials, failures={**agent.trials.failures, agent.trials.training: 0})
     return replace(agent, trials=trials, steps=steps)
+
+
+def _without_rescue(agent: Agent, why: str) -> tuple[Agent, list[Order]]:
+    """`why`: empty if there is nothing to print."""
+    return _finish(_noted(agent, why), messages.not_rescued(why) if why else "")
+
+
+def _noted(agent: Agent, why: str) -> Agent:
+    """Return the agent that reports why it has rescued nothing, unless it has written."""
+    it = agent.rescue
+    if it.rescued.was_tried or not why:
+        return agent
+    return replace(agent, rescue=replace(it, rescued=Rescued(why_not=why, was_tried=it.writing is not None)))
 
 
 def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, list[Order]]:
@@ -231,6 +250,7 @@ def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, lis
         del failures[training]
         dropped |= {training}
         orders.append(DropRescue(training))
+        agent = replace(agent, rescue=replace(agent.rescue, has_dropped=True))
     return replace(agent, trials=replace(agent.trials, failures=failures, dropped=dropped)), orders
 
 
@@ -247,7 +267,14 @@ def _has_failed(agent: Agent) -> bool:
 
 def begin_round(agent: Agent) -> Agent:
     """Return the agent for a new worker group. It still has the last one."""
-    return replace(_with_rescue(agent) if is_rescued(agent) and agent.trials.training else agent, rescue=RoundRescue())
+    new = RoundRescue(not_resumed=messages.DROPPED if agent.rescue.has_dropped else "")
+    return replace(_with_rescue(agent) if is_rescued(agent) and agent.trials.training else agent, rescue=new)
+
+
+def has_ended_training(agent: Agent, *, is_done: bool) -> bool:
+    """Return whether the last step of the workers was the end of a training that has a rescue. No round repeats its
+    steps, so those of the next round belong to another one. `is_done`: as in WorkersGone."""
+    return agent.rescue.is_between or (is_done and agent.rescue.has_advanced)
 
 
 def is_rescued(agent: Agent) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct, field
 
-from rendezvousd.common.model import Rescue, RescueState
+from rendezvousd.common.model import Rescue, Rescued, RescueState
 
 
 class Writing(Struct, frozen=True, kw_only=True):
@@ -29,6 +29,10 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     not_resumed: str = ""  # why this round does not continue from the last rescue
     writing: Writing | None = None
     result: Rescue | None = None  # of the write
+    rescued: Rescued = Rescued()
+    has_advanced: bool = False  # the workers have made a new step in a training that can be rescued
+    is_between: bool = False  # they have left that training for another, and have made no new step there
+    has_dropped: bool = False  # the last rescue, after this round
     is_over: bool = False  # the workers may be stopped
 
     @property

@@ -148,6 +148,8 @@ def _no_worker_left(agent: Agent, worker_group: WorkerGroup, fact: WorkersGone |
         agent = replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now)
         if isinstance(fact, WorkersGone) and fact.reached is not None:
             agent = replace(agent, reached_step=(worker_group.assignment.round, fact.reached))
+            if rescue.has_ended_training(agent, is_done=fact.is_done):
+                agent = replace(agent, ended_round=worker_group.assignment.round)
         return _after_instant_failure(agent, worker_group, now)
     # The report that they are stopped breaks the round for all nodes, and uses no restart.
     phases = dict.fromkeys((WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING), WorkerGroupPhase.STOPPED)

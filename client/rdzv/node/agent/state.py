@@ -105,6 +105,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
     phases_since: float | None = None  # since when the stop waits for the end of phases
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
+    ended_round: int = 0  # as in Work
     went_back_printed: str = ""
     victims_since: float | None = None  # since when the stop waits for the first failure
     skips_grace: bool = False  # in all further stops
@@ -232,6 +233,9 @@ def _work(agent: Agent) -> Work:
         went_back=group.went_back,
         world_sizes=group.world_sizes,
         rescue=agent.rescue.report,
+        rescued=agent.rescue.rescued,
+        not_resumed=agent.rescue.not_resumed,
+        ended_round=agent.ended_round,
     )
 
 

@@ -48,10 +48,12 @@ def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: floa
 
 
 def step_before(agent: Agent, seat: Assignment) -> int | None:
-    """Return the last step of the last round that has made steps. None: it is not known."""
+    """Return the last step of the last round that has made steps. None: it is not known, or it was the end of a
+    training under --rescue."""
     known = (agent.reached_step, agent.desired_state.work.reached if agent.desired_state is not None else None)
     last = max((it for it in known if it is not None and it[0] < seat.round), default=None)
-    return None if last is None else last[1]
+    ended = (agent.ended_round, agent.desired_state.work.ended_round if agent.desired_state is not None else 0)
+    return None if last is None or last[0] in ended else last[1]
 
 
 def follow(agent: Agent, now: float) -> tuple[Agent, list[Order]]:

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from operator import attrgetter
 from typing import Any
 
+import msgspec
 from google.protobuf.message import Message
 from msgspec import Struct
 
@@ -31,7 +32,17 @@ from rdzv.node.agent.model import (
     WorkerGroup,
 )
 from rdzv.node.cli.node_options import NodeOptions
-from rendezvousd.common.model import Grow, Hang, Health, JobWatermark, OnDaemonLoss, Outcome, RescuePlan, WaitReason
+from rendezvousd.common.model import (
+    Grow,
+    Hang,
+    Health,
+    JobWatermark,
+    OnDaemonLoss,
+    Outcome,
+    Rescued,
+    RescuePlan,
+    WaitReason,
+)
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.trainings import remember
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -194,6 +205,9 @@ def _work_pb(work: Work) -> pb.Work:
         trainings=work.trainings,
         lineage=work.lineage,
         continues=work.continues,
+        rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
+        not_resumed=work.not_resumed,
+        ended_round=work.ended_round,
     )
 
 
@@ -209,6 +223,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         hangs=work.hangs,
+        ended_round=work.ended_round,
         trainings=remember((), work.trainings),
     )
 

@@ -267,6 +267,10 @@ class Pages:
         states = [page.words[Word.STATE] - 1 for page in self._pages if page.words[Word.STATE] > 0]
         return min(states, default=self.step())
 
+    def is_done(self) -> bool:
+        """Return whether a worker has reported the end of its training, and no step since."""
+        return any(page.words[Word.DONE] for page in self._pages)
+
     def began_after(self, round_uid: str) -> tuple[int, int] | None:
         """Return the step after which a worker began this round, and its local rank. None: it is not known yet."""
         began = ((page.words[Word.BEGAN] - 1, rank) for rank, page in enumerate(self._pages))

@@ -134,8 +134,9 @@ class WorkerWatcher:
     def end_round(self, round_uid: str) -> facts.WorkersGone:
         """Return the fact for a round whose workers no longer act."""
         self.read_start()
-        reached = self._pages.reached() if self._pages.round_uid == round_uid else None
-        return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached)
+        is_ours = self._pages.round_uid == round_uid
+        reached, is_done = self._pages.reached() if is_ours else None, is_ours and self._pages.is_done()
+        return facts.WorkersGone(round_uid=round_uid, step=self._pages.step(), reached=reached, is_done=is_done)
 
     def read_start(self) -> bool:
         """Report what the workers have written when they began: their first step, and the world sizes that they can
