@@ -81,7 +81,8 @@ class AgreedStops:
         if report.stop_promise.refusal or (report.HasField("drain") and report.work.rescue.state == pb.Rescue.HOLDS):
             self._stop(report.worker_group.assignment.round_uid).refused = True
         asked = self._stop(report.worker_group.assignment.round_uid).wanted_at is not None
-        if report.HasField("drain") and (asked or report.spec.rescue_wire) and report.node_uid in self.terminated:
+        asked = asked or self._checker.job.plan.wide.rescue > 0  # with --rescue, SIGTERM begins a drain
+        if report.HasField("drain") and asked and report.node_uid in self.terminated:
             self.requested.add(report.node_uid)
 
     def sent(self, daemon: Process, desired_state: Any) -> None:
