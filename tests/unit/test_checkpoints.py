@@ -342,3 +342,21 @@ def test_trainer_marks_its_save_on_sigterm(tmp_path):
     trainer(tmp_path, 5)
     (trainer(tmp_path, 7) / "checkpoint-is-incomplete.txt").touch()
     assert latest(tmp_path) == "checkpoint-5"
+
+
+@pytest.mark.parametrize("is_distributed", [False, True])
+def test_megatron_has_the_checkpoint_that_its_tracker_names(tmp_path, caplog, is_distributed):
+    def save(name):
+        if is_distributed:
+            return sharded(tmp_path / name)
+        (tmp_path / name / "mp_rank_00").mkdir(parents=True)
+        torch.save({"iteration": 1}, tmp_path / name / "mp_rank_00" / "model_optim_rng.pt")
+
+    for name, text in (("release", "release"), ("iter_0000005", "5"), ("iter_0000010", "10\n")):
+        save(name)
+        (tmp_path / "latest_checkpointed_iteration.txt").write_text(text)
+        assert latest(tmp_path) == latest(tmp_path / name) == name
+    assert not caplog.text
+    save("iter_0000015")
+    assert latest(tmp_path) == "iter_0000010"
+    assert "iter_0000015: latest_checkpointed_iteration.txt names iter_0000010" in caplog.text

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from rdzv.checkpoints import deepspeed, layouts, names, unknown
+from rdzv.checkpoints import deepspeed, layouts, megatron, names, unknown
 from rdzv.checkpoints.files import Incomplete
 from rdzv.checkpoints.layouts import Checkpoint, LostRandomState, Overwritten
 from rendezvousd.common.text import listed
@@ -25,9 +25,9 @@ _searched: set[str] = set()
 def latest_checkpoint(directory: str | os.PathLike[str]) -> str | None:
     """Return the path of the newest complete checkpoint in a directory, or None if there is none.
 
-    It knows the checkpoints of Transformers' Trainer, Lightning, Accelerate, DeepSpeed, torch.distributed.checkpoint
-    and torch.save. It logs a warning for each one that it skips, and for anything else that looks like a newer one. The
-    directory need not exist, and the path of one checkpoint is accepted too.
+    It knows the checkpoints of Transformers' Trainer, Lightning, Accelerate, DeepSpeed, Megatron-LM,
+    torch.distributed.checkpoint and torch.save. It logs a warning for each one that it skips, and for anything else
+    that looks like a newer one. The directory need not exist, and the path of one checkpoint is accepted too.
 
     Raises ValueError for a URL, and OSError if a file cannot be read, because ranks must not choose differently.
     Raises RuntimeError if the only checkpoint may be a mixture of two saves.
@@ -68,8 +68,10 @@ def _candidates(path: Path) -> list[Path]:
         return []
     except NotADirectoryError:
         return [path]
-    if deepspeed.model_file(path) is not None:
+    if deepspeed.model_file(path) is not None or megatron.tracked(path.parent) == path:
         return [path]
+    if (tracked := megatron.tracked(path)) is not None:  # the later ones are named as incomplete
+        return [tracked, *(it for it in entries if megatron.iteration(it) > megatron.iteration(tracked))]
     is_one = layouts.is_candidate(path) and any((path / name).is_file() for name in layouts.LAST_FILES)
     # With FSDP or DeepSpeed, a checkpoint has folders inside that look like checkpoints.
     has_inner = path.suffix == ".ckpt" or path.name.startswith("checkpoint-")

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from rdzv.checkpoints import deepspeed, files, names
+from rdzv.checkpoints import deepspeed, files, megatron, names
 from rdzv.checkpoints.files import Incomplete, attribute
 
 TRAINER_STATE = "trainer_state.json"
@@ -79,7 +79,7 @@ def identify(path: Path) -> Checkpoint:
     last_file, counters = _last_file(path), names.counters(path.name)
     position: dict[str, int] = {}
     content = None
-    if last_file.name not in LAST_FILES:
+    if last_file.name not in (*LAST_FILES, megatron.TRACKER):
         content = files.read_torch(last_file)
         for kind, keys in _POSITION.items():
             numbers = [it for key in keys if type(it := attribute(content, key)) is int]
@@ -102,6 +102,11 @@ def identify(path: Path) -> Checkpoint:
 def _last_file(path: Path) -> Path:
     if not path.is_dir():
         return path
+    if (tracked := megatron.tracked(path.parent)) is not None:
+        if megatron.iteration(path) > megatron.iteration(tracked):
+            raise Incomplete(f"{megatron.TRACKER} names {tracked.name}")
+        if path == tracked and any(path.iterdir()):
+            return path.parent / megatron.TRACKER
     if (model := deepspeed.model_file(path)) is not None:
         return path.parent / deepspeed.LATEST if deepspeed.latest_tag(path.parent) == path else model
     last: tuple[str, ...] = LAST_FILES
