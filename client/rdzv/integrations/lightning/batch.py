@@ -122,6 +122,10 @@ class GlobalBatch:
             micro_batch = accumulation = (
                 f"{type(trainer.strategy).__name__} uses its batch before it reads a checkpoint"
             )
+        if getattr(trainer.strategy, "strategy_name", "") == "deepspeed":
+            config = trainer.strategy.config or {}
+            if not config.get("checkpoint", {}).get("load_universal"):
+                workers = "DeepSpeed loads a checkpoint only with the number of workers that saved it"
         return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation)
 
     def begin_training(self) -> None:

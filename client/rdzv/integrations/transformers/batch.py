@@ -146,6 +146,9 @@ def _fixed(trainer: Any) -> Fixed:
         accumulation = "Transformers before version 5 cannot change its accumulation"
     if trainer.is_deepspeed_enabled:
         micro_batch = accumulation = "DeepSpeed has fixed its batch"
+        config = trainer.accelerator.state.deepspeed_plugin.deepspeed_config
+        if not config.get("checkpoint", {}).get("load_universal"):
+            workers = "DeepSpeed loads a checkpoint only with the number of workers that saved it"
     return Fixed(workers=workers, micro_batch=micro_batch, accumulation=accumulation)
 
 
