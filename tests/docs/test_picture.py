@@ -53,6 +53,7 @@ def test_the_page_of_a_job_that_loses_a_worker_and_a_node(jobs, browser, tmp_pat
     other.kill()
     trains_on(one, 3)
     assert not one.printed("went back")
+    page.locator("#round-table").get_by_text(re.compile(r"^step \d+ was rescued$")).nth(1).wait_for()
 
     page.get_by_role("button", name="rank 1 on node-a exited with code 1").click()
     output = page.locator("#evidence pre", has_text="OSError: cannot read shard-17.tar")

@@ -87,7 +87,8 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "node-name",
             "NAME",
-            "name of this node; a restarted node with this name keeps its ranks (host name)",
+            "name of this node; a restarted node with this name keeps its ranks, but rank 0 goes to a survivor "
+            "(host name)",
             as_name,
             ours=True,
         ),
@@ -175,7 +176,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "drain-grace",
             "SECONDS",
-            "how long workers may save their state in a drain (300); if given, SIGTERM starts a drain",
+            "how long workers may save their state in a drain (300); if given, or with --rescue, SIGTERM starts one",
             seconds(),
             ours=True,
         ),
