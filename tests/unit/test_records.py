@@ -86,6 +86,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
+    "tuple[str, ...]": st.lists(TEXT, max_size=2).map(tuple),
     "str": TEXT,
     "int": st.integers(0, 99),
     "bool": st.booleans(),

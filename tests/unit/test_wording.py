@@ -74,6 +74,7 @@ LINES: dict[str, list[str]] = {
     "no_master_port": [WARNINGS + messages.no_master_port(29500, "Address already in use")],
     "only_local": [WARNINGS + messages.only_local("localhost:29400")],
     "host_leaves": [messages.host_leaves(HEAD)],
+    "away_while_held": [WARNINGS + messages.away_while_held(AWAY)],
     "away_while_training": [WARNINGS + messages.away_while_training(AWAY, limit) for limit in (None, 600)],
     "cannot_store": [WARNINGS + messages.cannot_store("etcd is out of space")],
     "away_with_lease": [WARNINGS + messages.away_with_lease(AWAY, 15)],

@@ -1,4 +1,4 @@
-"""Note what was rescued of each round, and explain it to people. rules.rescue decides who writes."""
+"""Note what was rescued of each round, and explain it to people (Going back, History)."""
 
 from __future__ import annotations
 

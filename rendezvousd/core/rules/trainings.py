@@ -1,4 +1,7 @@
-"""Remember where the rescues of a job are (Trainings). rdzv.node.agent.trainings has the node's part."""
+"""Remember where the rescues of a job are (Trainings).
+
+rdzv.node.agent.trainings has the node's part.
+"""
 
 from __future__ import annotations
 
