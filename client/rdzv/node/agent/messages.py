@@ -188,7 +188,7 @@ def away_while_training(error: str, timeout_s: float | None) -> str:
 
 
 def away_while_held(error: str) -> str:
-    return f"no daemon, the workers wait for one before they save their step: {error}"
+    return f"no daemon, the workers wait to save their step: {error}"
 
 
 def cannot_store(trouble: str) -> str:
