@@ -205,6 +205,7 @@ def as_stored(job: Job) -> Job:
             causes=tuple(replace(it, at=NOW + shift_s + (it.at - earliest)) for it in round_.causes),
             outlived="",
             host_seat=0,
+            oldest_node="",
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:
@@ -260,6 +261,8 @@ def as_stored(job: Job) -> Job:
             due_at=None,
             submission="",
             entry="",
+            release="",
+            rescue_wire=0,
             command=None,
             host="",
             hosts_daemon=False,
