@@ -86,6 +86,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),
+    "tuple[str, ...]": st.lists(TEXT, max_size=2).map(tuple),
     "str": TEXT,
     "int": st.integers(0, 99),
     "bool": st.booleans(),
@@ -204,6 +205,7 @@ def as_stored(job: Job) -> Job:
             causes=tuple(replace(it, at=NOW + shift_s + (it.at - earliest)) for it in round_.causes),
             outlived="",
             host_seat=0,
+            oldest_node="",
             stop=round_.stop and rearmed_stop(round_.stop),
         )
     if ending is not None:
@@ -259,6 +261,8 @@ def as_stored(job: Job) -> Job:
             due_at=None,
             submission="",
             entry="",
+            release="",
+            rescue_wire=0,
             command=None,
             host="",
             hosts_daemon=False,

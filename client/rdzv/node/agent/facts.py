@@ -110,6 +110,7 @@ class WorkersGone(Struct, frozen=True, kw_only=True):
     round_uid: str
     step: int | None = None  # as in WorkerEnded
     reached: int | None = None  # the same, but by the workers' rdzv.State if they have one
+    is_done: bool = False  # a worker had reported the end of its training
 
 
 class WorkersSeen(Struct, frozen=True, kw_only=True):
@@ -157,7 +158,7 @@ class RescueWord(enum.Enum):
     HOLDS_NOTHING = "holds nothing"  # `text` says why; empty: nothing would be lost
     WRITES = "writes"  # it has written `number` bytes
     SAVED = "saved"
-    FAILED = "failed"
+    FAILED = "failed"  # `number` is 1 if the state itself is at fault, and 0 if another node may succeed
 
 
 class RescueNews(Struct, frozen=True, kw_only=True):
@@ -234,6 +235,13 @@ class DrainRequested(Struct, frozen=True, kw_only=True):
     reason: str
     grace_s: float
     by_daemon: bool = False  # an operator has asked the daemon
+    signal: int = 0  # this signal has stopped the node, and only --rescue makes that a drain; 0: none
+
+
+class StopMissed(Struct, frozen=True):
+    """The answer to CheckStop: no worker has reached the agreed stop."""
+
+    round_uid: str
 
 
 class StopPromised(Struct, frozen=True, kw_only=True):
@@ -294,6 +302,7 @@ RoundFact: TypeAlias = (
     | HangSuspected
     | EvidenceCollected
     | StopPromised
+    | StopMissed
     | WorkersSeen
     | WorkersBegan
     | SizesRequested

@@ -89,6 +89,8 @@ def leaving(asked: LeaveRequested, kill_s: float) -> str:
 
 
 def draining(asked: DrainRequested) -> str:
+    if asked.signal:
+        return f"{asked.reason}: the workers save their step first; a second signal stops them"
     return f"{asked.reason}: the workers save their state, SIGTERM in {asked.grace_s:g} s"
 
 
@@ -183,6 +185,10 @@ def host_leaves(endpoint: str) -> str:
 def away_while_training(error: str, timeout_s: float | None) -> str:
     bound = "" if timeout_s is None else f" for at most {timeout_s:g} s"
     return f"no daemon, training continues{bound}: {error}"
+
+
+def away_while_held(error: str) -> str:
+    return f"no daemon, the workers wait to save their step: {error}"
 
 
 def cannot_store(trouble: str) -> str:
@@ -394,7 +400,11 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
     return Exit(code=code, text=f"{text}\n{cause.text}", cause=cause)
 
 
+NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_ANSWER = "a worker did not answer"
+NO_NEW_STEP = "the workers had made no step since their last save"
+DROPPED = "the last rescue was dropped, because two rounds failed without a new step"
+LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
 STALLED = "the write has stalled"
 NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 

@@ -18,6 +18,7 @@ from rendezvousd.common.model import (
     JobWatermark,
     Outcome,
     Rescue,
+    Rescued,
     RescuePlan,
     StopPromise,
     WaitReason,
@@ -140,6 +141,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     can_rescue: bool = False  # the daemon will name a writer
     hangs: int = 0  # that have used a restart
     trainings: tuple[str, ...] = ()  # where the job's rescues are
+    ended_round: int = 0  # as in Work
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -204,6 +206,9 @@ class Work(Struct, frozen=True, kw_only=True):
     trainings: tuple[str, ...] = ()
     lineage: str = ""
     continues: bool = False
+    rescued: Rescued = Rescued()
+    not_resumed: str = ""
+    ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -226,6 +231,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     promise: StopPromise | None = None
     stop_call: int = 0  # the agreed call, which the workers know; 0: none
     stopped: bool = False  # a worker has ended because of it
+    stop_checked: bool = False  # CheckStop was ordered
+    stop_missed: bool = False  # its answer
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
     after_step: int | None = None  # that the job had reached before this round; None: unknown
     went_back: tuple[int, int] | None = None  # as in Work

@@ -293,6 +293,8 @@ def _apply_daemon_away(agent: Agent, fact: DaemonAway, now: float) -> Step:
         text = messages.away_after_success(fact.text, success_wait_s(agent))
     elif agent.worker_lease is not None:
         text = messages.away_with_lease(fact.text, agent.worker_lease.lease_s)
+    elif agent.rescue.goes_on or agreed_stop.gate_opens_at(replace(agent, away=away)) is not None:
+        text = messages.away_while_held(fact.text)
     else:
         text = messages.away_while_training(fact.text, agent.config.daemon_loss_timeout_s)
     return replace(agent, away=replace(away, reported=True)), [LogLine(Topic.WARN, text)]
@@ -315,6 +317,8 @@ def _asked_to_leave(agent: Agent, fact: LeaveRequested | DrainRequested | Signal
         return agreed_stop.drain(agent, fact, now)
     if agent.leaving is not None:
         return survivors.hurry(replace(agent, skips_grace=True), now)
+    if fact.signal and agent.drain is not None and agent.drain.signal:  # as a second signal does without --rescue
+        return survivors.hurry(replace(agent, leaving=fact, skips_grace=True), now)
     logged: list[Order] = []
     if not agent.no_processes:
         logged = [LogLine(Topic.NEWS, messages.leaving(fact, agent.config.stop_grace_s))]
