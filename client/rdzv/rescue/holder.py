@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from rdzv.state.snapshot import Snapshot
 
 ALWAYS_S = 10.0  # a rescue that takes less is never skipped: it also keeps the random numbers
 BYTES_A_S = 500e6  # of a file system, until a save was timed
+WRITERS_MAX = 3
 COPIES = 3  # of the trained weights in a checkpoint, with Adam
 
 
@@ -112,7 +114,8 @@ class Holder:
         self._safe_at, self._save_s = time.monotonic(), self._save_s if took_s is None else took_s
 
     def save_now(self, *, is_final: bool = False) -> bool:
-        """Let rank 0 write a rescue while all ranks wait, and return whether the job now loses nothing of worth.
+        """Let one rank write a rescue while all wait, and return whether the job now loses nothing of worth. If it
+        cannot write, the first rank of the next node does.
 
         `is_final`: the training has ended. A later failure would repeat all of it, so this rescue is never skipped.
         """
@@ -120,9 +123,15 @@ class Holder:
             return False
         rescue = self._rescue
         is_worth_it = rescue is not None and (is_final or not self._is_quicker_to_repeat(rescue))
-        is_due = exchange.rank() == 0 and is_worth_it and rescue is not None and not rescue.why_not()
         with phase(RESCUE):
-            return all(self._ranks.values(not is_due or self.write(is_quiet=is_final)))
+            firsts = self._ranks.values(os.environ.get("LOCAL_RANK", "0") == "0")
+            for writing in [rank for rank, is_first in enumerate(firsts) if is_first][:WRITERS_MAX]:
+                is_due = exchange.rank() == writing and is_worth_it and rescue is not None and not rescue.why_not()
+                error = self._write(is_quiet=is_final) if is_due else None
+                has_failed, is_hopeless = self._ranks.values((error is not None, isinstance(error, Hopeless)))[writing]
+                if not has_failed or is_hopeless:
+                    return not has_failed
+        return False
 
     def give_up(self, why: str) -> None:
         """Say why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
@@ -146,21 +155,24 @@ class Holder:
         else:
             launcher.send("holds nothing" if rescue is None else "holds", 0 if rescue is None else rescue.step)
 
-    def write(self, *, is_quiet: bool = False) -> bool:
+    def write(self) -> None:
         """Write the rescue, and report the result to the launcher."""
+        self._write(is_quiet=False)
+
+    def _write(self, *, is_quiet: bool) -> Exception | None:
         rescue = self._rescue
         with self._writing:
             if rescue is None or not self.is_armed:
-                return False  # the launcher is about to read that
+                return None  # the launcher is about to read that
             try:
                 with self._gpu.beside_training(rescue.on_gpu):
                     text = writer.write(self._folder, rescue.target, rescue)
             except Exception as error:  # noqa: BLE001  hooks of the script run too
-                text = f"{writer.who()} rescues nothing: {reason(error)}; the last checkpoint stands"
+                text = f"{writer.who()} rescues nothing: {reason(error)}"
                 launcher.send("failed", int(isinstance(error, Hopeless)), text)
-                return False
-            launcher.send("saved", text="" if is_quiet else text)
-            return True
+                return error
+            launcher.send("saved", rescue.step, "" if is_quiet else text)
+            return None
 
     def _freeze(self) -> Rescue | None:
         """Raises Refused if a write would be wrong, or not worth its time."""

@@ -158,6 +158,8 @@ def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Save
     if not match.is_same and match.known is not None:
         why = match.difference or "it has another place in its script"
         launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
+    if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
+        launcher.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
     if (unused := choice.unused(asked, saved)) is not None:
         edited = f"{match.difference}, and " if match.difference else ""
         rescue = f"the rescue of step {unused.step} in {unused.path}"

@@ -116,7 +116,8 @@ def keeping(trainer: Any, checkpoint: str | None) -> Iterator[GlobalBatch | None
     """Give the trainer the numbers that keep its global batch, and the script's own ones afterwards."""
     args = trainer.args
     if getattr(args.accelerator_config, "split_batches", False):  # its batch is global already
-        note_world_sizes(1, args.train_batch_size)
+        is_fixed = trainer.is_deepspeed_enabled and _fixed(trainer).workers
+        note_world_sizes(*((args.world_size, args.world_size) if is_fixed else (1, args.train_batch_size)))
         yield None
         return
     keeper = GlobalBatch(trainer, checkpoint)
