@@ -253,6 +253,14 @@ def test_a_later_state_of_an_earlier_job_is_replaced(worker):
     assert worker.ask("hold")[0] == "holds"
 
 
+def test_the_file_of_an_earlier_model_is_replaced(worker):
+    worker.train(9)
+    torch.save({"step": 9}, worker.path)
+    worker.__init__(worker.path, worker._channel)
+    worker.train(2)
+    assert worker.ask("hold")[:2] == ("holds", 2)
+
+
 def rescued(worker, steps):
     worker.train(steps)
     assert worker.ask("write")[0] == "saved"
@@ -307,12 +315,11 @@ def test_the_scripts_own_checkpoint_outlasts_all_rescues(worker, is_fault_of_scr
 
 
 def damage(path):
-    """Zero a part of its largest tensor. The file keeps its size and its time."""
-    before = path.stat()
+    """Zero a part of its largest tensor."""
     with zipfile.ZipFile(path) as archive, path.open("r+b") as file:
         file.seek(max(archive.infolist(), key=lambda it: it.file_size).header_offset + 1000)
         file.write(bytes(4096))
-    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    os.utime(path, ns=(1, 1))
 
 
 def test_a_loop_does_not_train_on_with_a_damaged_rescue(worker):

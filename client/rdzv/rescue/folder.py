@@ -81,7 +81,8 @@ class Folder:
 
     def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
         """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
-        self.write(".wrote", path=str(path), written_ns=(written or path).stat().st_mtime_ns, **facts)
+        found = (written or path).stat()
+        self.write(".wrote", **facts | {"path": str(path), "written_ns": found.st_mtime_ns, "size": found.st_size})
 
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""

@@ -21,10 +21,12 @@ GPU_S = 3.0  # for the kernels of the last update
 HIGH_PRIORITY = -1
 
 
-@ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)
 def _wait_for_ever(_: object) -> int:
     threading.Event().wait()
     return 0
+
+
+_WAIT_FOR_EVER = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p)(_wait_for_ever)
 
 
 class Gpu:
@@ -44,7 +46,7 @@ class Gpu:
             return
         self._wait_for(update)
         groups = [it for it in torch_private.all_groups() if torch_private.nccl_collectives(it)]
-        if groups and ctypes.pythonapi.Py_AddPendingCall(_wait_for_ever, None) == 0:
+        if groups and ctypes.pythonapi.Py_AddPendingCall(_WAIT_FOR_EVER, None) == 0:
             for group in groups:
                 nccl.begin_abort(group)
 

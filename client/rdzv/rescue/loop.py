@@ -38,7 +38,7 @@ MEET_S = 30.0  # for all ranks to reach their first rescue point
 class Loop:
     """The rescue points of one model. All ranks make the same calls."""
 
-    def __init__(self, target: Path, kind: Format) -> None:
+    def __init__(self, target: Path, kind: Format, *, follows: bool) -> None:
         self._ranks, self.kind = Exchange(), kind
         self._hook: RemovableHandle | None = None
         self._holder: Holder | None = None
@@ -51,7 +51,7 @@ class Loop:
             return
         launcher.send("uses", text=str(folder.stem))
         shapes = fingerprints.digest([tuple(it.shape) for it in kind.model.parameters.values()])
-        self._file = LoopFile(folder, target, shapes, self._ranks)
+        self._file = LoopFile(folder, target, shapes, self._ranks, follows=follows)
         self._holder = Holder(folder, kind.model, self._ranks)
 
         weights = {*map(id, kind.model.parameters.values()), *map(id, modules.optimized(kind.optimizers))}
@@ -160,11 +160,12 @@ def reach(path: str, state: Any, values: dict[str, Any], format_of: Callable[[An
     """See rdzv.rescue_point."""
     folder, name = os.path.split(path.rstrip("/"))
     target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
+    follows = bool(_loops)
     if _loops and not _loops[0].kind.take(state, values):
         _loops.pop().close()
     if not _loops:
         with _on_gpu_of(kind := format_of(state, values)):
-            _loops.append(Loop(target, kind))
+            _loops.append(Loop(target, kind, follows=follows))
     with _on_gpu_of(_loops[0].kind):
         _loops[0].reach(target, values)
 

@@ -22,13 +22,14 @@ LOOK_S = 5.0  # between two looks for a new checkpoint of the script
 class LoopFile:
     """All ranks make one at their first rescue point. Raises RuntimeError if the script has loaded a damaged rescue."""
 
-    def __init__(self, folder: Folder, target: Path, shapes: str, ranks: Exchange) -> None:
+    def __init__(self, folder: Folder, target: Path, shapes: str, ranks: Exchange, *, follows: bool) -> None:
+        """`follows`: this process has trained another model before, whose steps say nothing about this one."""
         self._folder, self._shapes = folder, shapes
         self._stamp, self._looked_at = stamp_of(target), time.monotonic()
         self._unchecked: list[tuple[Folder, dict[str, Any]]] = []
         self._last: Position | None = None
         self._facts: dict[str, Any] = {"shapes": shapes}
-        self._foreign, damage = ranks.values(self._begin(target) if exchange.rank() == 0 else None)[0]
+        self._foreign, damage = ranks.values(self._begin(target, follows=follows) if exchange.rank() == 0 else None)[0]
         if damage:
             raise RuntimeError(damage)
 
@@ -67,24 +68,27 @@ class LoopFile:
             return ""
         return f"{target} has step {saved.step} of this job, and the workers have step {position.step}"
 
-    def _begin(self, target: Path) -> tuple[object, str]:
-        """Return the stamp of the file that an earlier job has left, and a line if the last rescue is damaged."""
+    def _begin(self, target: Path, *, follows: bool) -> tuple[object, str]:
+        """Return the stamp of the file of an earlier job or model, and a line if the last rescue is damaged."""
         present, old = job.present(), self._folder.read()
-        foreign = old["foreign"] if present.has_written(old) and "foreign" in old else stamp_of(target)
+        is_known = present.has_written(old) and "foreign" in old and not follows
+        foreign = old["foreign"] if is_known else stamp_of(target)
         with suppress(OSError):
             self._folder.write(foreign=foreign, lineage=present.lineage)
         stems = {*present.trainings, *(it.with_suffix("") for it in self._folder.stem.parent.glob("*.wrote"))}
         for folder in map(Folder, sorted(stems)):
-            rescue = folder.last_rescue()
-            if rescue.get("shapes") != self._shapes:
+            if (wrote := folder.read(".wrote")).get("shapes") != self._shapes:
                 continue
-            try:
-                reading.verify(path := Path(rescue["path"]))
+            path, rescue = Path(wrote["path"]), folder.last_rescue()
+            try:  # damage may have changed its time
+                if rescue or (path.is_file() and path.stat().st_size == wrote["size"]):
+                    reading.verify(path)
             except Refused as why:
-                return (
-                    foreign,
-                    f"rdzv: the script may have loaded the rescue {path}, but {why}. It is now {folder.drop()}",
-                )
+                folder.note_rescue(path)
+                dropped = folder.drop()
+                return foreign, f"rdzv: the script may have loaded the rescue {path}, but {why}. It is now {dropped}"
+            if not rescue:
+                continue
             self._unchecked += [] if rescue.get("is_checked") else [(folder, rescue)]
             room.keep_free(folder, sum(it.stat().st_size for it in (path, *path.glob("*"))))
         return foreign, ""
