@@ -140,6 +140,7 @@ def test_the_round_waits_while_the_file_grows_and_the_progress_is_shown():
         assert only(says(sim, 1, "writes", minute, f"{minute} GB"), LogLine).text == f"{minute} GB"
         assert report(sim.agent).work.busy == f"{minute} GB"
     assert none(says(sim, 1, "writes", 30, "30 GB"), LogLine), "not five lines a second"
+    assert report(sim.agent).work.busy == "29 GB", "nor on the other nodes"
     assert none(sim.orders, Stop)
 
 

@@ -192,11 +192,12 @@ def _is_left_out(agent: Agent) -> bool:
 def _writes(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
     printed_at = now if agent.rescue.writing is None else agent.rescue.writing.printed_at
     prints = now >= printed_at + PRINT_S
+    shown = "" if agent.rescue.writing is None else agent.rescue.writing.text  # all nodes print each new one
     writing = Writing(
         local_rank=fact.local_rank,
         due_at=now + STALL_S + fact.number / FLUSH_BYTES_A_S,
         printed_at=now if prints else printed_at,
-        text=fact.text,
+        text=fact.text if prints or not shown else shown,
     )
     agent = replace(agent, rescue=replace(agent.rescue, writing=writing))
     return agent, [LogLine(Topic.NEWS, fact.text)] if prints else []
