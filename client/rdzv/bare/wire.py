@@ -39,6 +39,8 @@ READ_BYTES = 64 << 10
 CHANGED = b"changed"
 # DESCRIPTOR:INODE of the worker's end of its socket for --rescue. hooks.py adds :PID, because children inherit it.
 RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"
+# DESCRIPTOR:INODE,... of the memory in which the launcher holds the shards of a worker.
+RESCUE_SLOTS = "RENDEZVOUSD_RESCUE_SLOTS"
 _encode = json.JSONEncoder(separators=(",", ":")).encode  # a preloaded module may replace json.dumps
 
 

@@ -1,0 +1,153 @@
+"""The snapshots of one training in the shared folder. Workers and launchers write them.
+
+NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it
+NAME.shards/SNAPSHOT/*.tmp         a shard that is being written
+NAME.shards/*.promise              the heads of the slots that a launcher will write if it is left out of the next round
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from rdzv.publishing import flush
+from rdzv.rescue.shards import label
+from rdzv.rescue.shards.label import HEAD, Label, Name
+from rdzv.rescue.shards.slots import Slot
+from rdzv.state.errors import Refused
+
+ENDING = ".shards"
+CHUNK_BYTES = 4 << 20
+
+
+class Files:
+    """`training`: see `Folder.stem`."""
+
+    def __init__(self, training: str) -> None:
+        self.training, self.path = training, Path(training + ENDING)
+
+    def of(self, shard: Label) -> Path:
+        return self.path / str(shard.name) / f"{shard.ranks[0]}.shard"
+
+    def has(self, shard: Label) -> bool:
+        with suppress(OSError):  # unlike stat(), a listing makes NFS forget that the file was missing
+            return self.of(shard).name in os.listdir(self.of(shard).parent)
+        return False
+
+    def labels(self, on_problem: Callable[[Path, str], object] = lambda *_: None) -> list[Label]:
+        """Return the labels of all files. The folder may have been moved, so they get the present training."""
+        found = []
+        for path in self._glob("*/*.shard"):
+            try:
+                found.append(replace(self._label_in(path), training=self.training))
+            except FileNotFoundError:
+                continue
+            except (OSError, Refused) as error:
+                on_problem(path, str(error))
+        return found
+
+    def write(self, slot: Slot, shard: Label, on_progress: Callable[[], object] = lambda: None) -> None:
+        """Copy a slot to its file, unless that exists. Raises OSError, and Refused if the slot changes meanwhile."""
+        if self.has(shard):
+            return
+        target = self.of(shard)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        temporary = target.with_suffix(f".{secrets.token_hex(4)}.tmp")
+        try:
+            with temporary.open("wb") as file:
+                checksum = 0
+                file.seek(HEAD)
+                for chunk in _body(slot.fd, shard):
+                    checksum = zlib.crc32(chunk, checksum)
+                    file.write(chunk)
+                    on_progress()
+                if slot.label() != shard:
+                    raise Refused("its slot has been overwritten")
+                file.seek(0)
+                file.write(label.encode(replace(shard, checksum=checksum)))
+                file.flush()
+                os.fsync(file.fileno())
+            temporary.replace(target)
+            flush(target.parent)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+    def verify(self, shard: Label) -> None:
+        """Raises Refused if the file of this shard is not as it was written, and OSError."""
+        with self.of(shard).open("rb") as file:
+            found, checksum = label.decode(file.read(HEAD)), 0
+            for chunk in _body(file.fileno(), shard):
+                checksum = zlib.crc32(chunk, checksum)
+        if found is None or replace(found, training=shard.training) != replace(shard, checksum=checksum):
+            raise Refused(f"the checksum of {self.of(shard)} is wrong")
+
+    def written_bytes(self, name: Name) -> int:
+        """Return the size of a snapshot's files, with those that are being written."""
+        total = 0
+        for path in self._glob(f"{name}/*"):
+            with suppress(OSError):
+                total += path.stat().st_size
+        return total
+
+    def free_bytes(self) -> int:
+        return shutil.disk_usage(self.path.parent).free
+
+    def promise(self, node: str, shards: Iterable[Label]) -> None:
+        """Raises OSError."""
+        self.path.mkdir(exist_ok=True)
+        (self.path / f"{node}.promise").write_bytes(b"".join(label.encode(it).ljust(HEAD, b"\0") for it in shards))
+
+    def withdraw(self, node: str = "*") -> None:
+        """Remove the promise of a launcher, or all."""
+        for path in self._glob(f"{node}.promise"):
+            with suppress(OSError):
+                path.unlink()
+
+    def promised(self) -> list[Label]:
+        found: list[Label | None] = []
+        for path in self._glob("*.promise"):
+            with suppress(OSError, Refused):
+                heads = path.read_bytes()
+                found += [label.decode(heads[at : at + HEAD]) for at in range(0, len(heads), HEAD)]
+        return [it for it in found if it is not None and it.training == self.training]
+
+    def remove_before(self, name: Name) -> None:
+        """Remove older snapshots. A newer one belongs to a later round, if this host has been frozen."""
+        for path in self._glob("*-*-step-*"):
+            with suppress(ValueError):
+                if tuple(map(int, path.name.split("-")[:2])) < (name.generation, name.number):
+                    shutil.rmtree(path, ignore_errors=True)
+
+    def discard(self, name: Name) -> None:
+        shutil.rmtree(self.path / str(name), ignore_errors=True)
+
+    def clear(self) -> None:
+        shutil.rmtree(self.path, ignore_errors=True)
+
+    def _label_in(self, path: Path) -> Label:
+        """Raises Refused and OSError."""
+        with path.open("rb") as file:
+            if (found := label.decode(file.read(HEAD))) is None or self.of(found) != path:
+                raise Refused("its label is damaged")
+        return found
+
+    def _glob(self, pattern: str) -> list[Path]:
+        with suppress(OSError):
+            return sorted(self.path.glob(pattern))
+        return []
+
+
+def _body(fd: int, shard: Label) -> Iterator[memoryview]:
+    """Yield the parts of a body in one buffer. Raises Refused."""
+    buffer, at = memoryview(bytearray(min(CHUNK_BYTES, shard.end))), HEAD
+    while at < shard.end:
+        if not (count := os.preadv(fd, [buffer[: shard.end - at]], at)):
+            raise Refused(f"the shard of rank {shard.ranks[0]} is cut short")
+        at += count
+        yield buffer[:count]

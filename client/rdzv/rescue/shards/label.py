@@ -1,0 +1,68 @@
+"""What a shard is of, and its format. A slot and a file have the same bytes:
+
+head    MAGIC, the version, the length and the CRC-32 of the label, and the label as JSON; HEAD bytes in all
+body    see rdzv.rescue.shards.image. The launcher copies it, and never decodes it
+"""
+
+from __future__ import annotations
+
+import json
+import struct
+import zlib
+from dataclasses import dataclass
+
+from rdzv.state.errors import Refused
+
+MAGIC = b"rdzvshrd"
+VERSION = 1
+HEAD = 1 << 16
+_PREFIX = struct.Struct("<8sIII")
+
+
+@dataclass(frozen=True, kw_only=True, order=True)
+class Name:
+    """Names a snapshot. A greater one is newer, without any clock."""
+
+    generation: int  # greater than all that its round has found
+    number: int  # of the copy in this round
+    step: int
+    token: str  # random: a round that has not seen the snapshots of another one may take the same generation
+
+    def __str__(self) -> str:
+        return f"{self.generation}-{self.number}-step-{self.step}-{self.token}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Label:
+    """Describes one shard."""
+
+    name: Name
+    training: str  # see `Folder.stem`
+    ranks: tuple[int, ...]  # that have this shard; several are replicas, as under HSDP
+    world_size: int
+    is_portable: bool  # another number of ranks can load the snapshot
+    table_at: int = 0  # offsets from the beginning of the head
+    small_at: int = 0
+    end: int = 0
+    checksum: int | None = None  # CRC-32 of the body, in a file
+
+
+def encode(label: Label) -> bytes:
+    """Return the used part of a head. Raises Refused."""
+    text = json.dumps(vars(label) | {"name": vars(label.name)}, separators=(",", ":")).encode()
+    if _PREFIX.size + len(text) > HEAD:
+        raise Refused(f"{len(label.ranks)} replicas of a shard are too many")
+    return _PREFIX.pack(MAGIC, VERSION, len(text), zlib.crc32(text)) + text
+
+
+def decode(head: bytes) -> Label | None:
+    """Return the label of a head. None: it is empty or torn. Raises Refused for another version."""
+    if len(head) < _PREFIX.size or not head.startswith(MAGIC):
+        return None
+    _, version, length, checksum = _PREFIX.unpack_from(head)
+    if zlib.crc32(text := head[_PREFIX.size : _PREFIX.size + length]) != checksum or not text:
+        return None
+    if version != VERSION:
+        raise Refused(f"it has version {version} of the format, and this rendezvousd reads {VERSION}")
+    fields = json.loads(text)
+    return Label(**fields | {"name": Name(**fields["name"]), "ranks": tuple(fields["ranks"])})

@@ -1,0 +1,56 @@
+"""A slot is a file in memory (memfd) that the launcher holds, so it outlives a worker and needs no /dev/shm.
+
+Its label is erased before its body changes, and written after the body. So a copy that a kill interrupts has none.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from contextlib import suppress
+
+from rdzv.bare.wire import RESCUE_SLOTS
+from rdzv.rescue.shards import label
+from rdzv.rescue.shards.label import Label
+from rdzv.state.errors import Refused
+from rdzv.state.link import inherited
+
+
+class Slot:
+    """It does not own its descriptor."""
+
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    @property
+    def allocated_bytes(self) -> int:
+        return os.fstat(self.fd).st_blocks * 512
+
+    def label(self) -> Label | None:
+        """Return what the slot has. None: nothing that this release can read."""
+        with suppress(Refused):
+            return label.decode(os.pread(self.fd, label.HEAD, 0))
+        return None
+
+    def erase(self) -> None:
+        if os.fstat(self.fd).st_size:
+            os.pwrite(self.fd, bytes(len(label.MAGIC)), 0)
+
+    def free(self) -> None:
+        """Give the memory back. Unlike a truncation, this is safe while the slot is mapped."""
+        self.erase()
+        if os.fstat(self.fd).st_size:
+            with mmap.mmap(self.fd, 0) as mapped:
+                mapped.madvise(mmap.MADV_REMOVE)
+
+    def commit(self, it: Label) -> None:
+        os.pwrite(self.fd, label.encode(it), 0)
+
+
+def of_this_worker() -> list[Slot]:
+    """Return the slots that this process has inherited. Empty: its launcher is of an older release."""
+    found = [inherited(it) for it in os.environ.get(RESCUE_SLOTS, "").split(",")]
+    fds = [fd for fd in found if fd is not None]
+    for fd in fds:
+        os.set_inheritable(fd, False)
+    return list(map(Slot, fds)) if fds == found else []

@@ -1,0 +1,174 @@
+"""Random histories of a sharded training, with the real choice of snapshots and of slots (One snapshot).
+
+Invariants:
+
+- Whole state: all ranks resume from the state that one round had after one step, and each gets its own shard of it.
+- Two steps: if each shard is still on some node, the round resumes at most one step before the last finished one.
+- Few files: a shard goes through the folder only if a rank that needs it does not have it.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, field
+from itertools import count
+
+import pytest
+
+from rdzv.rescue.shards import choice
+from rdzv.rescue.shards.label import Label, Name
+from tests.sim.test_mutations import mutated
+from tests.slow import HUNT, SEED
+
+ROUNDS = 12
+
+
+@dataclass(frozen=True)
+class Shard:
+    label: Label
+    state: tuple[int, int]  # the round that has computed it, and its step
+    part: int
+
+
+@dataclass
+class Node:
+    """It has one worker."""
+
+    slots: list[Shard | None] = field(default_factory=lambda: [None] * 3)
+
+    def held(self) -> list[Shard]:
+        return [it for it in self.slots if it is not None]
+
+
+class History:
+    def __init__(self, seed: int) -> None:
+        self.chance = random.Random(seed)
+        self.parts, self.is_portable = self.chance.choice((2, 3)), self.chance.random() < 0.5
+        self.nodes = [Node() for _ in range(self.parts * self.chance.choice((1, 2)))]
+        self.left_out: list[Node] = []
+        self.folder: list[Shard] = []
+        self.step, self.floor = 0, 0
+
+    def run(self) -> None:
+        for number in range(1, ROUNDS):
+            self.train(number, *self.resume())
+            self.disturb()
+
+    def resume(self) -> tuple[int, list[int | None]]:
+        """Return the generation, and the slot from which each rank has resumed."""
+        promised = [it for node in self.left_out for it in node.held()]
+        held = [[it.label for it in node.held()] for node in self.nodes]
+        found = choice.Found(held=held, filed=[it.label for it in self.folder], promised=[it.label for it in promised])
+        plan, safe = choice.choose(found), [None] * len(self.nodes)
+        self.step = 0 if plan is None else plan.name.step
+        assert self.step >= self.floor, "Two steps"
+        if plan is not None:
+            assert not any(plan.in_memory.issuperset(it.ranks) for it in plan.writers.values()), "Few files"
+            self.folder += [
+                it for at, wanted in plan.writers.items() for it in self.nodes[at].held() if it.label == wanted
+            ]
+            self.folder += [it for it in promised if it.label in plan.awaited]
+            loaded = [self.load(plan, rank) for rank in range(len(self.nodes))]
+            assert len({it.state for row in loaded for it in row}) == 1, "Whole state"
+            safe = [node.slots.index(row[0]) if at in plan.in_memory else None
+                    for at, (node, row) in enumerate(zip(self.nodes, loaded, strict=True))]  # fmt: skip
+        self.left_out = []
+        return choice.next_generation(found), safe
+
+    def load(self, plan: choice.Plan, rank: int) -> list[Shard]:
+        if plan.shards[0].world_size != len(self.nodes):
+            assert self.is_portable, "Whole state"
+            loaded = [next((it for it in self.folder if it.label == wanted), None) for wanted in plan.shards]
+            assert None not in loaded, "Whole state"
+            assert {it.part for it in loaded} == set(range(len(loaded))), "Whole state"
+            return loaded
+        if rank in plan.in_memory:
+            own = next(it for it in self.nodes[rank].held() if it.label.name == plan.name)
+        else:
+            wanted = plan.shard_of(rank)
+            own = next((it for it in self.folder if it.label == wanted), None)
+        assert own is not None, "Whole state"
+        assert own.part == rank % self.parts, "Whole state"
+        return [own]
+
+    def train(self, number: int, generation: int, safe: list[int | None]) -> None:
+        """The round breaks during a copy. A write takes several steps."""
+        written, writing = None, []
+        for copies in count(1):
+            self.floor, self.step = self.step, self.step + 1
+            name = Name(generation=generation, number=copies, step=self.step, token=f"{self.chance.random()}")
+            breaks = self.chance.random() < 0.3
+            slots = [choice.free_slot(3, safe=it, written=None if written is None else writing[at])
+                     for at, it in enumerate(safe)]  # fmt: skip
+            for rank, slot in enumerate(slots):
+                self.copy(rank, slot, name, number, is_torn=breaks and self.chance.random() < 0.4)
+            if breaks:
+                return
+            safe = slots
+            if written is not None and self.chance.random() < 0.3:
+                shards = [node.slots[at] for node, at in zip(self.nodes, writing, strict=True)]
+                assert {it.label.name.step for it in shards} == {written}, "Whole state"
+                self.folder, written = shards[: self.parts], None
+            elif written is None and self.chance.random() < 0.5:
+                written, writing = self.step, slots
+
+    def copy(self, rank: int, slot: int, name: Name, number: int, *, is_torn: bool) -> None:
+        size, part = len(self.nodes), rank % self.parts
+        ranks = tuple(range(part, size, self.parts))
+        label = Label(name=name, training="it", ranks=ranks, world_size=size, is_portable=self.is_portable)
+        self.nodes[rank].slots[slot] = None if is_torn else Shard(label, (number, name.step), part)
+
+    def disturb(self) -> None:
+        kind, at = (
+            self.chance.choice(("worker", "host", "gpu", "ranks", "size")),
+            self.chance.randrange(len(self.nodes)),
+        )
+        if kind == "gpu":
+            self.left_out.append(self.nodes[at])
+        if kind in ("gpu", "host"):
+            self.nodes[at] = Node()
+        if kind == "host":  # it may have had the only copy
+            self.floor = 0
+        if kind == "ranks":
+            self.chance.shuffle(self.nodes)
+        if kind == "size":
+            self.parts, nodes = 5 - self.parts, [*self.nodes, *(Node() for _ in range(3))]
+            self.nodes, self.left_out = nodes[: self.parts], nodes[self.parts :]
+            self.floor *= self.is_portable
+
+
+def complaints(seeds: range) -> set[str]:
+    found = set()
+    for seed in seeds:
+        try:
+            History(seed).run()
+        except StopIteration:  # a rank has no shard
+            found.add("Whole state")
+        except AssertionError as error:
+            found.add(str(error).partition("\n")[0])
+    return found
+
+
+def test_one_snapshot():
+    assert complaints(range(SEED, SEED + (HUNT or 300))) == set()
+
+
+BUGS = {
+    "equal steps of two rounds are mixed": (
+        (choice._by_name, "found[it.name]", "found[next((n for n in found if n.step == it.name.step), it.name)]"),
+        "Whole state",
+    ),
+    "a survivor takes its shard to another rank": ((choice._plan, " if rank in it.ranks", ""), "Whole state"),
+    "a snapshot lacks a shard": ((choice.choose, " and is_complete(shards)", ""), "Whole state"),
+    "flat shards are loaded at another size": ((choice.choose, " and fits", ""), "Whole state"),
+    "a copy overwrites the newest snapshot": ((choice.free_slot, "(safe, written)", "(written,)"), "Two steps"),
+    "a copy overwrites what is being written": ((choice.free_slot, "(safe, written)", "(safe,)"), "Whole state"),
+    "all shards go through the folder": ((choice._plan, "not in_memory.issuperset(it.ranks) and ", ""), "Few files"),
+}
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_a_planted_bug_is_found(name):
+    mutation, invariant = BUGS[name]
+    with mutated(*mutation):
+        assert invariant in complaints(range(100))
