@@ -231,7 +231,8 @@ class InvariantChecker(ReportRecords):
                 late = last.suspended | {
                     uid for uid in last.members & set(before.nodes) if self._could_overstay(before, uid, now)
                 }
-                _ranks_kept(last, last.out, late, round_)
+                has_shards = any(it.work is not None and it.work.has_shards for it in after.nodes.values())
+                _ranks_kept(last, last.out, late, round_, has_shards=has_shards)
         assert round_.restart_count == after.watermark.restarts_used
         if before.spec.on_daemon_loss is OnDaemonLoss.STOP:
             gone_s = before.lease_s + before.spec.timing.kill_s
@@ -473,14 +474,14 @@ def _ranks_tile(round_: Round) -> None:
         assert ranks == list(range(seats[0].role_world_size)), "role ranks have no gap"
 
 
-def _ranks_kept(last: RoundRecord, out: set[NodeUid], late: set[NodeUid], round_: Round) -> None:
+def _ranks_kept(last: RoundRecord, out: set[NodeUid], late: set[NodeUid], round_: Round, *, has_shards: bool) -> None:
     """Check the ranks of survivors. Some of the `late` nodes may have lost their seats and count as newcomers."""
     old = {s.uid: s.group_rank for s in last.seats if s.uid not in out | late}
     new = {s.uid: s.group_rank for s in round_.seats}
     survivors = old.keys() & new.keys()
     if not survivors:
         return
-    assert round_.seats[0].uid in survivors | late, "rank 0 stays with a survivor"
+    assert has_shards or round_.seats[0].uid in survivors | late, "rank 0 stays with a survivor"
     moved = [u for u in survivors if old[u] < len(new) and old[u] != new[u]]
     assert len(moved) <= 1, "survivors keep their rank"
     if moved:

@@ -73,6 +73,9 @@ class Rescue(Struct, frozen=True, kw_only=True):
     is_local: bool = False  # its write has failed, and that of another node may succeed
 
 
+HAS_SNAPSHOTS = "its shards were copied into memory"  # as `why_not`: no worker has to write
+
+
 class Rescued(Struct, frozen=True, kw_only=True):
     """What has come of a node's part in a rescue, also in an agreed stop. Only for people."""
 
@@ -228,6 +231,13 @@ class Tally(Struct, frozen=True, kw_only=True):
         )
 
 
+class Snapshots(Struct, frozen=True, kw_only=True):
+    """The newest steps of which all shards of a model exist. 0: none."""
+
+    in_memory: int = 0
+    in_folder: int = 0
+
+
 class Progress(Struct, frozen=True, kw_only=True):
     """What the workers of one node have reported of their training. It decides nothing: people see it."""
 
@@ -240,6 +250,7 @@ class Progress(Struct, frozen=True, kw_only=True):
     phase: str = ""  # what a worker does instead of steps
     facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
     tally: Tally | None = None  # only as the daemon has read it
+    snapshots: Snapshots | None = None  # None: the model is not sharded
 
 
 class Finding(Struct, frozen=True):

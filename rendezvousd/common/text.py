@@ -50,3 +50,9 @@ def one_line(text: str) -> str:
     """Escape line breaks and control characters. A text from the network or from a user must not control a terminal,
     nor look like a line of its own."""
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def snapshots(in_memory: int, in_folder: int) -> str:
+    """Return the steps to which the death of a worker, and of a host, would take a sharded model back."""
+    memory, folder = (f"step {it}" if it else "none" for it in (in_memory, in_folder))
+    return f"{memory} in memory, {folder} in the folder"

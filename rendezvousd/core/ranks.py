@@ -23,7 +23,7 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
 
     Rule "Ranks are kept": Survivors keep their ranks as far as the numbering stays without gaps. A replacement takes
     the ranks of the node that went. Rank 0 stays with a survivor, unless the host of rank 0 also hosts the daemon and
-    returns.
+    returns, or the survivors have shards in their memory and a newcomer can take it.
     Why: Data loaders and checkpoints are often tied to a rank.
     Checked in tests/unit/test_rules_ranks.py.
     """
@@ -44,7 +44,8 @@ def order(last: Round | None, survivors: Sequence[Node], newcomers: Sequence[Nod
         displaced += [places[0]] if places[0] is not None else []
         places[0], newcomers = host, [node for node in newcomers if node is not host]
     host_returns = any(node.hosts_daemon and node.name == last.seats[0].name for node in newcomers)
-    if places[0] is None and survivors and not host_returns:
+    keeps_shards = bool(newcomers) and any(node.work is not None and node.work.has_shards for node in survivors)
+    if places[0] is None and survivors and not host_returns and not keeps_shards:
         places[0] = displaced.pop(0) if displaced else _take_first(places)
     others = _seat_successors(last, places, newcomers, attrgetter("name"))
     others = _seat_successors(last, places, others, attrgetter("domain"))

@@ -28,6 +28,7 @@ class Work(Struct, frozen=True, kw_only=True):
     # Its workers need a multiple of the first that divides the second. The flag: they refuse their present size.
     world_sizes: tuple[int, int, bool] | None = None
     rescue: Rescue = Rescue()
+    has_shards: bool = False  # of a model, in its memory
     trainings: tuple[str, ...] = ()  # see rules.trainings
     lineage: str = ""
     continues: bool = False  # the scheduler may have run its lineage before

@@ -126,6 +126,7 @@ class Metrics:
         unmeasured = sum(engine is not None and not engine.history.is_measured(job) for job in jobs if job.running)
         text = "Running jobs that have reported no steps, so that their time in training is an upper bound."
         yield _gauge("jobs_without_steps", text, unmeasured)
+        yield _steps_at_risk(engine, jobs)
 
     def _time_spent(self, engine: Engine | None) -> Metric:
         text = "Time that jobs have spent on each activity, by the kind of the cause that broke the round before."
@@ -209,6 +210,21 @@ def _nodes(jobs: Iterable[Job]) -> Count[str]:
         if job.running is not None:
             found["spare"] += states.pop(OfferState.READY, 0)
         found.update({state.value: count for state, count in states.items()})
+    return found
+
+
+def _steps_at_risk(engine: Engine | None, jobs: Iterable[Job]) -> Metric:
+    text = "Steps since the newest snapshot of a sharded model, in memory or in the folder; the most of all jobs."
+    found = GaugeMetricFamily(f"{PREFIX}_steps_since_snapshot", text, labels=["place"])
+    memory = folder = 0
+    for job in jobs:
+        seat = None if job.running is None else job.running.seats[0]
+        it = None if engine is None or seat is None else engine.last_report(job.run_id, seat.uid)[1]
+        if it is not None and it.snapshots is not None and it.step is not None:
+            memory = max(memory, it.step - it.snapshots.in_memory)
+            folder = max(folder, it.step - it.snapshots.in_folder)
+    found.add_metric(["memory"], memory)
+    found.add_metric(["folder"], folder)
     return found
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from rendezvousd.common.text import snapshots
 from rendezvousd.core.goodput import Spent
 from rendezvousd.engine.history import Recorded
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -83,10 +84,11 @@ def progress(view: pb.JobView) -> dict[str, str]:
     reports = [node.progress for node in view.nodes if node.HasField("progress")]
     steps = [it.step for it in reports if it.HasField("step")]
     step_us = max((it.step_us for it in reports), default=0)
-    slow = view.straggler
+    slow, kept = view.straggler, next((it.snapshots for it in reports if it.HasField("snapshots")), None)
     return {
         **({"Step": str(min(steps))} if steps else {}),
         **({"Time per step": f"{step_us / 1e6:.3g} s"} if step_us else {}),
+        **({"Snapshots": snapshots(kept.in_memory, kept.in_folder)} if kept is not None else {}),
         **(dict(sorted(reports[0].facts.items())) if reports else {}),
         **(
             {"Slowest": f"rank {slow.rank} on {slow.node_name}, {slow.ratio:.2f} times the median"}

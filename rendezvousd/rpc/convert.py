@@ -21,6 +21,7 @@ from rendezvousd.common.model import (
     Rescued,
     RescueState,
     RoundUid,
+    Snapshots,
     StopPromise,
     Tally,
     WorkerEvidence,
@@ -356,6 +357,7 @@ def _work(it: pb.Work) -> Work:
             text=cut(it.rescue.text, RESCUE_BYTES, one_line=True),
             is_local=it.rescue.is_local,
         ),
+        has_shards=it.has_shards,
         trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
         lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
         continues=it.continues,
@@ -407,7 +409,12 @@ def read_progress(it: pb.Progress) -> Progress:
             for name, value in islice(it.facts.items(), FACTS_MAX)
         },
         tally=read_tally(it.tally) if it.HasField("tally") else None,
+        snapshots=_snapshots(it.snapshots) if it.HasField("snapshots") else None,
     )
+
+
+def _snapshots(it: pb.Snapshots) -> Snapshots:
+    return Snapshots(in_memory=min(it.in_memory, NUMBER_MAX), in_folder=min(it.in_folder, NUMBER_MAX))
 
 
 def read_tally(it: pb.Tally) -> Tally:

@@ -682,6 +682,7 @@ class Progress(google.protobuf.message.Message):
     PHASE_FIELD_NUMBER: builtins.int
     FACTS_FIELD_NUMBER: builtins.int
     TALLY_FIELD_NUMBER: builtins.int
+    SNAPSHOTS_FIELD_NUMBER: builtins.int
     workers: builtins.int
     """that have reported anything"""
     step: builtins.int
@@ -704,6 +705,10 @@ class Progress(google.protobuf.message.Message):
     def tally(self) -> global___Tally:
         """only in a heartbeat"""
 
+    @property
+    def snapshots(self) -> global___Snapshots:
+        """unset: the model is not sharded, or the job has no --rescue"""
+
     def __init__(
         self,
         *,
@@ -716,12 +721,35 @@ class Progress(google.protobuf.message.Message):
         phase: builtins.str = ...,
         facts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         tally: global___Tally | None = ...,
+        snapshots: global___Snapshots | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "facts", b"facts", "idle_ms", b"idle_ms", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "facts", b"facts", "idle_ms", b"idle_ms", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
+
+@typing.final
+class Snapshots(google.protobuf.message.Message):
+    """The newest steps of which all shards exist. 0: none."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IN_MEMORY_FIELD_NUMBER: builtins.int
+    IN_FOLDER_FIELD_NUMBER: builtins.int
+    in_memory: builtins.int
+    """of the launchers; it outlives the workers"""
+    in_folder: builtins.int
+    """it outlives the hosts"""
+    def __init__(
+        self,
+        *,
+        in_memory: builtins.int = ...,
+        in_folder: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["in_folder", b"in_folder", "in_memory", b"in_memory"]) -> None: ...
+
+global___Snapshots = Snapshots
 
 @typing.final
 class Tally(google.protobuf.message.Message):
@@ -881,6 +909,7 @@ class Work(google.protobuf.message.Message):
     WENT_BACK_FIELD_NUMBER: builtins.int
     WORLD_SIZES_FIELD_NUMBER: builtins.int
     RESCUE_FIELD_NUMBER: builtins.int
+    HAS_SHARDS_FIELD_NUMBER: builtins.int
     TRAININGS_FIELD_NUMBER: builtins.int
     LINEAGE_FIELD_NUMBER: builtins.int
     CONTINUES_FIELD_NUMBER: builtins.int
@@ -897,6 +926,8 @@ class Work(google.protobuf.message.Message):
     """all workers ask should_stop() in a loop, so an agreed stop keeps their work"""
     holds_state: builtins.bool
     """a worker waits for the next round, and can give the others the whole state"""
+    has_shards: builtins.bool
+    """the node's memory has the shards of its ranks, so it should keep these"""
     lineage: builtins.str
     """Equal for a scheduler's job and its requeues, if they run the same command with --rescue. Empty: none."""
     continues: builtins.bool
@@ -940,6 +971,7 @@ class Work(google.protobuf.message.Message):
         went_back: global___WentBack | None = ...,
         world_sizes: global___WorldSizes | None = ...,
         rescue: global___Rescue | None = ...,
+        has_shards: builtins.bool = ...,
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
         lineage: builtins.str = ...,
         continues: builtins.bool = ...,
@@ -948,7 +980,7 @@ class Work(google.protobuf.message.Message):
         ended_round: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 

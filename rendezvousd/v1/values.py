@@ -35,6 +35,7 @@ OUTCOME_NAMES = {number: it.value for number, it in OUTCOMES.items()}  # as rdzv
 
 def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
     """Return the message for a progress that was received `age_s` ago."""
+    kept = it.snapshots
     return pb.Progress(
         workers=it.workers,
         step=it.step,
@@ -44,6 +45,7 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         slowest_step_us=round(it.slowest_s * 1e6),
         phase=it.phase,
         facts=it.facts,
+        snapshots=None if kept is None else pb.Snapshots(in_memory=kept.in_memory, in_folder=kept.in_folder),
     )
 
 

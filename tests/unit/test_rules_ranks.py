@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from rendezvousd.core.work import Work
 from tests.job_sim import JobSim
 
 
@@ -97,6 +98,17 @@ def test_ranks_rank_0_stays_with_a_survivor() -> None:
     kill(sim, "a")
     sim.exchange()
     assert sim.roster() == ["b", "x", "c"], "only rank 0 may have state that a newcomer would not have"
+
+
+def test_ranks_survivors_with_shards_keep_theirs_when_the_node_of_rank_0_is_replaced() -> None:
+    sim = group("a", "b", "c", min_nodes=3)
+    for node in sim.nodes:
+        node.work = Work(has_shards=True)
+    sim.join("x")
+    sim.exchange()
+    kill(sim, "a")
+    sim.exchange()
+    assert sim.roster() == ["x", "b", "c"]
 
 
 def test_ranks_a_successor_of_the_same_name_gets_the_rank_of_its_predecessor() -> None:

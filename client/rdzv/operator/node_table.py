@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from rdzv.operator.durations import duration
 from rdzv.operator.records import Job, Node
+from rendezvousd.common.text import snapshots
 
 
 def node_table(
@@ -48,6 +49,8 @@ def training(job: Job) -> list[str]:
         *(f"{name} {value}" for name, value in sorted(first.facts.items())),
     ]
     lines = [", ".join(parts)] if parts else []
+    if first.step_in_memory is not None:
+        lines.append(f"snapshots: {snapshots(first.step_in_memory, first.step_in_folder or 0)}")
     if (slow := job.straggler) is not None:
         lines.append(
             f"rank {slow.rank} on {slow.node} is the slowest: its steps take {slow.ratio:.2f} times the median"

@@ -38,6 +38,8 @@ class Progress(Struct, kw_only=True):
     step_s: float  # median time of the last steps; 0: unknown
     phase: str  # what a worker does instead of steps
     facts: dict[str, str]
+    step_in_memory: int | None = None  # of the newest snapshot of a sharded model; 0: there is none; null: not sharded
+    step_in_folder: int | None = None  # the same, for the shared folder
 
 
 class Node(Struct, kw_only=True):
@@ -297,6 +299,8 @@ def _progress(it: pb.Progress) -> Progress:
         step_s=it.step_us / 1e6,
         phase=it.phase,
         facts=dict(it.facts),
+        step_in_memory=it.snapshots.in_memory if it.HasField("snapshots") else None,
+        step_in_folder=it.snapshots.in_folder if it.HasField("snapshots") else None,
     )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.model import Rescued
+from rendezvousd.common.model import HAS_SNAPSHOTS, Rescued
 from rendezvousd.core.model import Job
 
 ROUNDS_MAX = 16  # a round that goes back asks for the last one with steps
@@ -31,8 +31,10 @@ def describe(job: Job, number: int) -> str:
     """Return what was rescued of this round, which is over. Empty: the job has no `--rescue`, or it is not known."""
     if (it := job.work.rescued.get(number)) is None:
         return ""
-    if not it.saved and not it.why_not and job.work.ended_round == number:
+    if not it.saved and it.why_not in ("", HAS_SNAPSHOTS) and job.work.ended_round == number:
         return "its training had ended"
+    if it.why_not == HAS_SNAPSHOTS:
+        return HAS_SNAPSHOTS
     if not it.saved:
         return f"nothing was rescued: {it.why_not or NO_SURVIVOR}"
     reached = job.work.reached  # all workers have finished the step of an agreed stop
