@@ -8,6 +8,7 @@ NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
 NAME.batch    the global batch of a trainer
+NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.draws-*  see rdzv.rescue.draws
 NAME.*.tmp    a rescue that is being written
 
@@ -33,7 +34,7 @@ from rdzv.state.errors import Hopeless
 HIDDEN = ".rescue"
 VERSION = 2  # of the records
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
-_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped", ".batch")
+_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped", ".batch", ".shards")
 
 Stamp: TypeAlias = list[int]
 

@@ -153,6 +153,8 @@ class RescueWord(enum.Enum):
     NOT_RESUMED = "not resumed"  # `text` says why this round does not continue from the last rescue
     ARMED = "armed"  # it is in this training, which can be rescued
     ADVANCED = "advanced"  # it has made a new step in it
+    SHARDED = "sharded"  # that training copies its shards in each step
+    COPIED = "copied"  # all ranks have copied a new step of it, for the first time in this round
     DISARMED = "disarmed"
     HOLDS = "holds"  # the step `number`
     HOLDS_NOTHING = "holds nothing"  # `text` says why; empty: nothing would be lost

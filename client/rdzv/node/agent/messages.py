@@ -406,11 +406,16 @@ NO_NEW_STEP = "the workers had made no step since their last save"
 DROPPED = "the last rescue was dropped, because two rounds failed without a new step"
 LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
 STALLED = "the write has stalled"
+SNAPSHOTS_DROPPED = "the snapshots are dropped: two rounds failed without a new step"
 NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 
 
 def not_rescued(why: str) -> str:
     return f"this node rescues nothing: {why}"
+
+
+def shards_not_written(why: str) -> str:
+    return f"cannot write this node's shards to the shared folder: {why}"
 
 
 def rescue_dropped(path: str) -> str:

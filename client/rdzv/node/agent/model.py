@@ -203,6 +203,7 @@ class Work(Struct, frozen=True, kw_only=True):
     went_back: tuple[int, int] | None = None  # from which step, and to which
     world_sizes: tuple[int, int, bool] | None = None  # the fields of WorldSizes
     rescue: Rescue = Rescue()
+    has_shards: bool = False
     trainings: tuple[str, ...] = ()
     lineage: str = ""
     continues: bool = False

@@ -15,12 +15,21 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages
 from rdzv.node.agent.facts import RescueNews, RescueWord
-from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, DesiredState
+from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Assignment, Cause, DesiredState
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
 from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
-from rendezvousd.common.model import NO_PROGRESS, NO_RETRY, Rescue, Rescued, RescuePlan, RescueState, WorkerGroupPhase
+from rendezvousd.common.model import (
+    HAS_SNAPSHOTS,
+    NO_PROGRESS,
+    NO_RETRY,
+    Rescue,
+    Rescued,
+    RescuePlan,
+    RescueState,
+    WorkerGroupPhase,
+)
 
 ANSWER_S = 10.0  # a worker first finishes the update that it is in
 HUNG_ANSWER_S = 2.0  # these have been idle for long, so only a halted one is silent
@@ -44,10 +53,16 @@ class _Wait(enum.Enum):
 
 def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
     """Return the agent after a message of a worker of its present round."""
+    if fact.word in (RescueWord.SHARDED, RescueWord.COPIED):
+        return _of_shards(agent, fact.word), []
+    return _of_holder(agent, fact, now)
+
+
+def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
     it, rank, failures = agent.rescue, fact.local_rank, agent.trials.failures
     match fact.word:
         case RescueWord.ARMED:
-            trials = replace(agent.trials, training=fact.text)
+            trials = replace(agent.trials, training=fact.text, has_shards=False)
             it = replace(it, is_between=it.is_between or (it.has_advanced and fact.text != agent.trials.training))
             is_late = it.asked_at is not None or it.is_over
             return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
@@ -71,6 +86,14 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
         case RescueWord.SAVED | RescueWord.FAILED if not it.is_over:
             return _has_written(agent, fact)
     return replace(agent, rescue=it), []
+
+
+def _of_shards(agent: Agent, word: RescueWord) -> Agent:
+    """Return the agent after SHARDED or COPIED. A new snapshot proves progress, as a new rescue does."""
+    if word is RescueWord.SHARDED:
+        return replace(agent, trials=replace(agent.trials, has_shards=True))
+    it = replace(agent.rescue, rescued=Rescued(why_not=HAS_SNAPSHOTS, was_tried=True))
+    return replace(agent, rescue=it, steps=_with_rescue(agent).steps)
 
 
 def forget(agent: Agent, local_rank: int) -> Agent:
@@ -282,6 +305,13 @@ def is_rescued(agent: Agent) -> bool:
     """Return whether a node has saved the last step of the broken round of this worker group."""
     plan, result = _plan(agent), agent.rescue.result
     return (plan is not None and plan.saved) or (result is not None and result.state is RescueState.SAVED)
+
+
+def sits_out(agent: Agent) -> bool:
+    """Return whether a round trains without this node, so its workers cannot bring their shards along."""
+    desired = agent.desired_state
+    is_later = desired is not None and bool(desired.active_round_uid) and not agent.is_current
+    return desired is not None and is_later and not isinstance(desired.status, Assignment)
 
 
 def is_fault_of_script(cause: Cause | None) -> bool:

@@ -64,5 +64,6 @@ class Trials(Struct, frozen=True, kw_only=True):
     """The rescues after which the job has made no step yet. Each training has a name, which its workers give."""
 
     training: str = ""  # the last one that a worker was in
+    has_shards: bool = False  # that one is sharded, and the launcher holds its snapshots
     failures: Mapping[str, int] = field(default_factory=dict)  # rounds that have failed since its rescue, by training
     dropped: frozenset[str] = frozenset()  # trainings that have lost a rescue for that reason

@@ -233,6 +233,7 @@ def _work(agent: Agent) -> Work:
         went_back=group.went_back,
         world_sizes=group.world_sizes,
         rescue=agent.rescue.report,
+        has_shards=agent.trials.has_shards,
         rescued=agent.rescue.rescued,
         not_resumed=agent.rescue.not_resumed,
         ended_round=agent.ended_round,

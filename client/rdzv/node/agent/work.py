@@ -37,7 +37,8 @@ def seen(worker_group: WorkerGroup, fact: WorkersSeen) -> WorkerGroup:
 def began(agent: Agent, worker_group: WorkerGroup, fact: WorkersBegan, now: float) -> WorkerGroup:
     """Return the worker group whose first step is known."""
     before = worker_group.after_step
-    if before is None or worker_group.went_back is not None or fact.after_step >= before - REPEATED_STEPS:
+    repeated = REPEATED_STEPS + agent.trials.has_shards  # the copy of the last step may not have ended
+    if before is None or worker_group.went_back is not None or fact.after_step >= before - repeated:
         return worker_group
     worker_group = replace(worker_group, went_back=(before, fact.after_step))
     if agent.config.on_step_loss != "fail":

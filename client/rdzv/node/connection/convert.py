@@ -202,6 +202,7 @@ def _work_pb(work: Work) -> pb.Work:
         )
         if rescue.state
         else None,
+        has_shards=work.has_shards,
         trainings=work.trainings,
         lineage=work.lineage,
         continues=work.continues,

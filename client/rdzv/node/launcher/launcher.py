@@ -211,7 +211,7 @@ class Launcher(NodeDriver):
             self._endpoints,
             identity(options, self._node_uid),
             began_at=self._began_at,
-            progress=self._workers.pages.progress,
+            progress=self._workers.progress,
             tally=self._workers.pages.tally,
             startup=partial(self._startup.report, self._workers.pages),
             local_addr=local_addr,
@@ -374,6 +374,8 @@ class Launcher(NodeDriver):
         self._signalled_at[number] = now
         path = self._options.drain_file
         if self._exit.done():
+            if self._workers is not None and number in SIGNALS:
+                self._workers.rescues.slots.hurry()
             if self._host is not None and number in SIGNALS:
                 self._host.hurry()  # the node has left, and only the daemon still runs
         elif path is not None and number == signal.SIGTERM and self._early is None:

@@ -13,13 +13,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from msgspec.structs import replace
+
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
-from rdzv.node.agent.rescue import is_fault_of_script
+from rdzv.node.agent.rescue import is_fault_of_script, sits_out
 from rdzv.node.launcher.lineage_file import LineageFile
+from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.folder import Folder
+from rendezvousd.common.model import Progress, Snapshots
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -41,6 +45,8 @@ class Rescues:
         self._options, self._node_uid = options, node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
+        self.slots = Slots(warn)
+        self._snapshots: Snapshots | None = None  # of the present round
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
         self._recorded: tuple[str, ...] = ()
@@ -63,6 +69,8 @@ class Rescues:
     def follow(self, agent: Agent) -> bool:
         """Note the job's trainings. Return whether `record` must be called."""
         self._of_job, group = agent.trainings, agent.worker_group
+        if sits_out(agent):
+            self.slots.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
         if not writes or agent.exited or self._recorded == self._of_job:
             return False
@@ -80,7 +88,12 @@ class Rescues:
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
         """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
         self.ended(local_rank)
-        return self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
+        self._snapshots = None
+        fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
+        return fds + self.slots.connect(local_rank, env, after=after + len(fds))
+
+    def with_snapshots(self, progress: Progress | None) -> Progress | None:
+        return progress if progress is None or self._snapshots is None else replace(progress, snapshots=self._snapshots)
 
     def connected(self) -> None:
         self._links.connected()
@@ -97,6 +110,8 @@ class Rescues:
 
     async def drop(self, order: orders.DropRescue) -> None:
         """Put back what the rescue has replaced. Each node tries this, and one succeeds."""
+        if await self.slots.drop(order.training):
+            self._warn(messages.SNAPSHOTS_DROPPED)
         try:
             if moved := await run_blocking(_folder(order.training).drop, within_s=FILES_S):
                 self._warn(messages.rescue_dropped(str(moved)))
@@ -105,12 +120,15 @@ class Rescues:
 
     async def repair(self) -> None:
         """Finish what a writer that was killed has left half done. The launcher calls this after each stop."""
+        await self.slots.promise()
         for training in sorted(self._trainings):
             with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
                 await run_blocking(_folder(training).repair, within_s=FILES_S)
 
     async def end(self, end: orders.Exit) -> list[str]:
         """Remove the rescues if the job has succeeded. If it has failed, return what the console must print of them."""
+        if end.code or not end.is_outcome:
+            await self.slots.leave()
         await asyncio.sleep(0)  # a last `record` may not have begun
         async with self._recording:
             if end.has_failed:
@@ -142,11 +160,14 @@ class Rescues:
 
     def close(self) -> None:
         self._links.close()
+        self.slots.close()
 
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
         if (word := body["is"]) == "uses":
             self._trainings.add(body["text"])
             self._on_fact(facts.TrainingUsed(body["text"]))
+        elif word == "snapshots":
+            self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
         elif word == "victim":
             self._on_fact(
                 facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from rdzv.bare.wire import RESCUE_SOCKET
+from rdzv.bare.wire import RESCUE_SLOTS, RESCUE_SOCKET
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli.nesting import marked
@@ -95,6 +95,7 @@ RESCUE_HOOKS = (
     "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher:enter_join",
     "torch.distributed.distributed_c10d:_new_process_group_helper=rdzv.rescue.watchdog:make_group",
     "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
+    "torchtitan.components.checkpoint:CheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
     "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
@@ -127,7 +128,7 @@ VARIES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
     *("MASTER_ADDR", "MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", _ERROR_FILE),
     *("RENDEZVOUSD_ROUND", "RENDEZVOUSD_ROUND_UID", "RENDEZVOUSD_STORE_GENERATION", PATH, RESCUE_SOCKET),
-    *(OLDEST_NODE, RESCUE_JOB),
+    *(OLDEST_NODE, RESCUE_JOB, RESCUE_SLOTS),
 )
 # The nodes of a job begin to learn within this time for each node, because they may read from one file server.
 STAGGER_S, STAGGER_MAX_S = 0.05, 20.0

@@ -44,7 +44,7 @@ from rdzv.node.processes.facts import WorkerCommand, WorkerExited
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
 from rdzv.worker import RESCUE_JOB
-from rendezvousd.common.model import NO_RETRY, OOM, SPAWN
+from rendezvousd.common.model import NO_RETRY, OOM, SPAWN, Progress
 from rendezvousd.common.text import exception_at
 
 _WAS_CUT = " bytes cut] ...\n"
@@ -254,6 +254,10 @@ class Workers:
             if found:
                 self._warn(messages.interface(found))
         return self._interface_of[1]
+
+    def progress(self) -> Progress | None:
+        """Return what the workers have reported in this round. None: nothing."""
+        return self.rescues.with_snapshots(self.pages.progress())
 
     def started(self) -> None:
         """Close this process's copies of the workers' files, after the start or its failure."""
