@@ -1,61 +1,293 @@
-"""Sharded tensors are filled from the parts that other workers have."""
+"""Slots, files, copies and their pace, in one process. tests/sim/test_shards.py has the choice of a snapshot."""
 
-from __future__ import annotations
-
-import itertools
+import asyncio
+import errno
+import logging
+import os
+import threading
+from dataclasses import replace
 
 import pytest
 import torch
 
-from rdzv.inprocess.shards import Part, Parts, _needed, incomplete
-from rdzv.state.shards import cut
-
-WHOLE = torch.arange(7 * 5).reshape(7, 5)
-NAME = ("weight",)
-
-
-def split(rows: int, columns: int) -> list[Parts]:
-    """Return the parts of the workers of a mesh, as torch splits a tensor: the last ones can be smaller, or empty."""
-
-    def ranges(length: int, number: int) -> list[tuple[int, int]]:
-        each = -(-length // number)
-        return [(min(at * each, length), min((at + 1) * each, length)) for at in range(number)]
-
-    size = tuple(WHOLE.shape)
-    regions = itertools.product(ranges(size[0], rows), ranges(size[1], columns))
-    return [{NAME: Part(size, WHOLE.dtype, region)} for region in regions]
+from rdzv.node.launcher.slots import Slots
+from rdzv.rescue.shards import copier, finding, image, label, memory, pace, slots
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.keeper import Keeper, Start
+from rdzv.rescue.shards.parts import Parts
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange
+from rdzv.state.modules import ModuleTensors
 
 
-def values(parts: Parts) -> torch.Tensor:
-    """Return the local tensor of a worker that has this part."""
-    return cut(WHOLE, ((0, 7), (0, 5)), parts[NAME].region)
+class Rank:
+    """A training of one worker, whose slots are those of a real launcher."""
+
+    def __init__(self, training, start=None):
+        torch.manual_seed(0)
+        self.model = torch.nn.Sequential(torch.nn.Linear(40, 300), torch.nn.Linear(300, 1))
+        self.optimizer, self.files = torch.optim.AdamW(self.model.parameters()), Files(training)
+        self.parts = Parts(ModuleTensors(self.model), self.optimizer)
+        self.keeper = Keeper(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
+        self.steps, self.states = 0, {}
+
+    def step(self, count=1):
+        for _ in range(count):
+            self.model(torch.randn(4, 40)).sum().backward()
+            self.keeper.before_update()
+            self.optimizer.step()
+            self.steps += 1
+            self.states[self.steps] = {key: it.detach().clone() for key, it in self.parts.read()[0].items()}
+            self.keeper.mark()
+            self.keeper.end_step(self.steps, lambda: {"ranks": {0: {}}})
+
+    def found(self):
+        """Return the step that the next round would resume from, whose tensors must be those of that step."""
+        self.keeper.wait()
+        if (newest := finding.Search(self.files.training, Exchange()).newest) is None:
+            return None
+        state = self.states[step := newest.plan.name.step]
+        assert newest.own.table.keys() == state.keys()
+        assert all(torch.equal(newest.own.tensor(key), it) for key, it in state.items())
+        return step
 
 
-@pytest.mark.parametrize("before", [(1, 1), (2, 1), (3, 1), (5, 1), (2, 3)])
-@pytest.mark.parametrize("after", [(1, 1), (2, 1), (4, 1), (1, 3), (3, 2)])
-def test_each_split_can_be_made_of_each_other_one(before: tuple[int, int], after: tuple[int, int]) -> None:
-    replicas = split(*before) * 2
-    replicas[0] = {}  # this worker is new
-    assert incomplete(replicas) == []
-    for rank, mine in enumerate(split(*after)):
-        made = torch.full_like(values(mine), -1)
-        for offer, regions in zip(replicas, _needed(mine, replicas, rank % len(replicas)), strict=True):
-            for path, region in regions:
-                cut(made, mine[path].region, region).copy_(cut(values(offer), offer[path].region, region))
-        assert torch.equal(made, values(mine))
+@pytest.fixture
+def launcher(monkeypatch):
+    warnings = []
+    it = Slots(warnings.append)
+    fds = it.connect(0, {}, after=0)
+    monkeypatch.setenv("RENDEZVOUSD_RESCUE_SLOTS", ",".join(f"{fd}:{os.fstat(fd).st_ino}" for fd in fds))
+    monkeypatch.setattr(pace, "FREE_S", 60.0)
+    it.warnings = warnings
+    yield it
+    it.close()
 
 
-def test_a_worker_takes_what_it_has_from_itself() -> None:
-    replicas = split(2, 1) * 2
-    for rank, mine in enumerate(replicas):
-        assert [source for source, regions in enumerate(_needed(mine, replicas, rank)) if regions] == [rank]
+@pytest.fixture
+def rank(launcher, tmp_path, caplog):
+    caplog.set_level(logging.WARNING)
+    (tmp_path / "it.json").write_text('{"version": 2}')
+    it = Rank(str(tmp_path / "it"))
+    yield it
+    it.keeper.file_now()
 
 
-def test_a_part_without_a_replica_is_missed() -> None:
-    assert incomplete(split(3, 1)[:2]) == [NAME]
+def lose_host():
+    for it in slots.of_this_worker():
+        it.free()
 
 
-def test_a_tensor_with_another_shape_is_refused() -> None:
-    other: Parts = {NAME: Part((7, 6), WHOLE.dtype, ((0, 7), (0, 6)))}
-    with pytest.raises(ValueError, match=r"weight was torch.int64 \(7, 5\), and is torch.int64 \(7, 6\) now"):
-        _needed(other, split(1, 1), 0)
+def test_each_step_is_in_memory_and_an_earlier_one_in_the_folder(rank):
+    rank.step(2)
+    rank.keeper._writes.wait()
+    rank.step(2)
+    assert rank.found() == 4
+    lose_host()
+    assert rank.found() == 1
+
+
+def test_the_slots_take_at_most_three_times_the_shard(rank):
+    rank.step(10)
+    shard = sum(it.nbytes for it in rank.states[1].values())
+    assert sum(it.allocated_bytes for it in slots.of_this_worker()) < 3 * (shard + 2 * copier.SPARE_BYTES)
+
+
+def test_a_folder_that_hangs_holds_no_step_up(rank, monkeypatch):
+    answers, write = threading.Event(), Files.write
+    monkeypatch.setattr(Files, "write", lambda *it: (answers.wait(), write(*it)))
+    rank.step(8)
+    assert rank.found() == 8
+    answers.set()
+    rank.keeper._writes.wait()
+    lose_host()
+    assert rank.found() == 1
+
+
+@pytest.mark.parametrize("through", ["data", "itself"])
+def test_weights_that_a_hook_swaps_and_puts_back_during_the_copy_are_not_kept(rank, monkeypatch, caplog, through):
+    rank.step(3)
+    rank.keeper.wait()
+    copy_all, weight = copier.torch_private.copy_all, rank.model[0].weight
+
+    def copy_while_swapped(targets, sources):
+        swapped = weight.data if through == "data" else weight[3:4, 5:6]  # no sample has this element
+        swapped.neg_()
+        copy_all(targets, sources)
+        swapped.neg_()
+
+    with monkeypatch.context() as patches:
+        patches.setattr(copier.torch_private, "copy_all", copy_while_swapped)
+        rank.step()
+        assert rank.found() == 3
+    rank.step()
+    assert rank.found() == 5
+    assert "each step waits for its copy" in caplog.text
+
+
+def test_a_state_that_is_not_finite_is_not_used_and_does_not_replace_the_folder(rank, caplog):
+    rank.step(2)
+    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert rank.keeper.file_now()
+    with torch.no_grad():
+        rank.model[0].weight[7, 7] = torch.nan
+    rank.step(3)
+    assert not rank.keeper.file_now()
+    assert rank.found() == 2
+    assert "the state of step 5 is not finite" in caplog.text
+
+
+@pytest.mark.parametrize("damage", ["zeros", "cut", "label", "version"])
+def test_a_damaged_file_is_not_used(rank, monkeypatch, caplog, damage):
+    rank.step(2)
+    assert rank.keeper.file_now()
+    lose_host()
+    (path,) = rank.files.path.glob("*/*.shard")
+    with path.open("r+b") as file:
+        if damage == "cut":
+            file.truncate(label.HEAD + 5000)
+        elif damage == "version":
+            monkeypatch.setattr(label, "VERSION", 0)
+        else:
+            file.seek(label.HEAD + 8192 if damage == "zeros" else 40)
+            file.write(bytes(4))
+    assert rank.found() is None
+    assert {"zeros": "checksum", "cut": "cut short", "label": "label", "version": "version 1"}[damage] in caplog.text
+
+
+def test_a_full_folder_is_named_once_and_the_slots_go_on(rank, monkeypatch, caplog):
+    monkeypatch.setattr(Files, "free_bytes", lambda _: 100_000)
+    monkeypatch.setattr(pace, "rest_s", lambda *_, **__: 0)
+    for _ in range(9):
+        rank.step()
+        rank.keeper._writes.wait()
+    assert caplog.text.count("If a host dies, the job repeats") == 1
+    assert (rank.found(), rank.files.labels()) == (9, [])
+
+
+def test_without_memory_no_slot_is_filled(rank, monkeypatch):
+    monkeypatch.setattr(memory, "free_bytes", lambda: 500_000)
+    with pytest.raises(Refused, match="more than half of the"):
+        rank.step()
+    assert not any(it.allocated_bytes for it in slots.of_this_worker())
+
+
+def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch):
+    monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 2)
+    rank.step(2)
+    rank.keeper._writes.wait()
+    rank.step(3)
+    assert rank.found() == 5
+    assert not slots.of_this_worker()[2].allocated_bytes
+
+
+def test_a_slot_that_cannot_be_allocated_is_an_obstacle_and_no_crash(rank, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+
+    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    with pytest.raises(Refused, match="Cannot allocate memory"):
+        rank.step(2)
+
+
+def test_a_launcher_that_is_left_out_delivers_what_it_has_promised(rank, launcher, monkeypatch):
+    rank.step(4)
+    rank.keeper.wait()
+    asyncio.run(launcher.promise())
+    monkeypatch.setattr(slots, "of_this_worker", list)  # the next round runs on a spare
+    delivery = threading.Timer(0.1, asyncio.run, [launcher.leave()])
+    delivery.start()
+    assert rank.found() == 4
+    delivery.join()
+    assert (launcher.warnings, rank.files.promised()) == ([], [])
+
+
+def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monkeypatch, caplog):
+    rank.step(2)
+    rank.keeper._writes.wait()
+    rank.step(2)
+    rank.keeper.wait()
+    asyncio.run(launcher.promise())
+    lose_host()
+    monkeypatch.setattr(finding, "STALL_S", 0.05)
+    assert rank.found() == 1
+    assert "has not written it" in caplog.text
+
+
+def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
+    rank.step()
+    rank.keeper.wait()
+    slot = slots.of_this_worker()[0]
+    with pytest.raises(Refused, match="overwritten"):
+        rank.files.write(slot, slot.label(), slot.erase)
+    assert not list(rank.files.path.glob("*/*"))
+
+
+def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
+    rank.step(2)
+    rank.keeper.file_now()
+    (shard,) = rank.files.labels()
+    rank.files.remove_before(replace(shard.name, generation=0, number=99))
+    assert rank.files.labels() == [shard]
+
+
+def test_missing_moments_are_made_and_extra_ones_removed(rank):
+    rank.step(2)
+    rank.keeper.wait()
+    own, other = finding.Search(rank.files.training, Exchange()).newest.own, Rank(rank.files.training)
+    other.optimizer.state[other.model[0].weight]["extra"] = torch.ones(())
+    examples = {key: torch.empty((0,) * own.tensor(key).ndim) for key in own.table if key[1]}
+    image.fill(other.parts.allot(examples, {}) | {(name, ""): it for name, it in other.parts.weights.items()}, [own])
+    torch.testing.assert_close(other.parts.read()[0], rank.states[2], rtol=0, atol=0)
+
+
+def test_another_shape_is_refused(rank):
+    rank.step()
+    rank.keeper.wait()
+    own = finding.Search(rank.files.training, Exchange()).newest.own
+    with pytest.raises(Refused, match="another shape"):
+        image.fill({("0.weight", ""): torch.empty(300, 41)}, [own])
+
+
+@pytest.mark.parametrize(
+    ("present", "wait_s", "step_s", "wanted"),
+    [
+        (1, 0.005, 0.01, 1),
+        (1, 0.02, 1.0, 1),
+        (1, 0.1, 1.0, 5),
+        (5, 0.08, 1.0, 5),
+        (5, 0.04, 1.0, 2),
+        (5, 0.001, 1.0, 1),
+    ],
+)
+def test_steps_wait_for_two_percent_of_their_time(present, wait_s, step_s, wanted):
+    assert pace.interval(present, wait_s, step_s) == wanted
+
+
+def test_a_slow_copy_is_made_less_often(rank, monkeypatch, caplog):
+    monkeypatch.setattr(pace, "interval", lambda *_: 4)
+    rank.step(20)
+    assert 16 < rank.found() <= 20
+    assert rank.keeper._copies < 15
+    assert caplog.text.count("one step in 4 is copied") == 1
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "written", "free"),
+    [
+        (
+            "0::/job/task",
+            {"job/memory.max": 900, "job/memory.current": 700, "job/memory.stat": "inactive_file 50"},
+            250,
+        ),
+        ("0::/of/the/host", {"memory.max": 500, "memory.current": 100}, 400),
+        ("0::/", {"memory.max": "max", "memory.current": 100}, 2048),
+        ("4:memory:/job", {"memory/job/memory.limit_in_bytes": 900, "memory/job/memory.usage_in_bytes": 300}, 600),
+    ],
+)
+def test_the_free_memory_is_the_least_of_the_host_and_its_cgroups(tmp_path, cgroup, written, free):
+    texts = {f"sys/fs/cgroup/{name}": it for name, it in written.items()}
+    for name, text in (texts | {"proc/self/cgroup": cgroup, "proc/meminfo": "MemAvailable:   2 kB"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert memory.free_bytes(tmp_path) == free

@@ -31,6 +31,8 @@ NAMES = {
     "torch:_utils._flatten_dense_tensors": (2, 4),
     "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": (2, 4),
     "batches._dataset": (2, 4),
+    "torch:_foreach_copy_": (2, 4),
+    "torch.distributed.tensor:DTensor._local_tensor": (2, 5),
     "tensor._version": (2, 4),
     "tensor._backward_hooks": (2, 4),
     "tensor._post_accumulate_grad_hooks": (2, 4),

@@ -29,4 +29,6 @@ draws.py           the random numbers of a stream
 recognition.py     which earlier training such a call continues; pure
 choice.py          which state of that training it gets; pure
 resuming.py        finds the facts for both
+
+shards/            the snapshots of a sharded model
 """

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
-from rdzv.state import modules, tensors, values
+from rdzv.state import modules, shards, tensors, values
 from rdzv.state.attributes import outline
 
 SETTINGS_MAX = 200
@@ -77,7 +77,8 @@ def shapes_of(model: Module) -> list[tuple[tuple[int, ...], bool]]:
 
 def of_weights(parameters: Iterable[Tensor]) -> str:
     """Return a digest of some elements of each tensor."""
-    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_plain(it)])
+    found = map(shards.local_of, parameters)
+    return digest([tensors.bytes_of(tensors.sample(it)) for it in found if tensors.is_plain(it)])
 
 
 def of_optimizer(optimizer: Any) -> str:

@@ -97,6 +97,12 @@ class Holder:
         self._rescue = rescue
         self.guard.finish_step()
 
+    def end_step(self) -> None:
+        """All hooks of the step have run. Only shards are copied now."""
+
+    def wait_for_copy(self, *, is_update: bool) -> None:
+        """Return when the weights may change without `begin_update`. Only shards are being copied."""
+
     def swap(self, swap: Callable[[], None]) -> None:
         """Call a function that exchanges the weights for others. A second call takes that back."""
         self.guard.begin_update()

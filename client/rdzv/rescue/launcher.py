@@ -1,7 +1,7 @@
 """What a worker and its launcher send each other under `rdzvrun --rescue`.
 
-The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`
-and `victim`. rdzv.node.launcher.rescues is the other end.
+The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`,
+`snapshots` and `victim`. rdzv.node.launcher.rescues is the other end.
 """
 
 from __future__ import annotations
@@ -89,6 +89,12 @@ def not_resumed(why: str) -> None:
     """Say why this round does not continue from the last state. Rank 0 calls this."""
     log_on_rank_0(why)
     send("not resumed", text=why)
+
+
+def report_snapshots(steps: tuple[int, int] | None) -> None:
+    """Report the newest steps of which all shards are in slots, and in the folder; 0: none. None: the copies end."""
+    if os.environ.get("LOCAL_RANK", "0") == "0":
+        send("snapshots", *(() if steps is None else (steps[0], str(steps[1]))))
 
 
 def name_obstacle(why: str) -> None:

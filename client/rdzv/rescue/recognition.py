@@ -16,6 +16,7 @@ from typing import Any
 
 from rendezvousd.common.text import listed
 
+SHARDED = "sharded"  # stands for final weights that no rank has
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
 
 
@@ -89,6 +90,8 @@ def _other_than_ended(new: Identity, known: Known) -> str:
         return _details(new, old)
     if new.weights == old.weights:
         return ""
+    if SHARDED in known.final_weights:
+        return "it begins with other weights"
     if new.weights in known.final_weights:
         return "it begins with the weights with which that one has ended"
     return "" if new.output == old.output else "it has another folder, and begins with other weights"

@@ -7,6 +7,8 @@ origin       the checkpoint that its script first asked for
 checkpoints  its last regular ones, each with its stamp, whether it is finite, and the batch of the step after it
 begun        the paths and steps of the last saves that it has begun
 at_begin     fingerprints of the frozen weights and of the optimizer
+has_shards   it may have snapshots; see rdzv.rescue.shards
+loaded       the checkpoint from which a sharded training has taken its final weights, and its time
 has_ended, final_weights
 """
 

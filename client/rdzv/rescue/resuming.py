@@ -21,6 +21,7 @@ from rdzv.rescue.choice import Asked, Saved
 from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.recognition import Identity, Known, Match
 from rdzv.rescue.record import checkpoints_in
+from rdzv.rescue.shards.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
@@ -48,6 +49,8 @@ class Chosen:
     checkpoint: str | None = None  # a regular one
     has_rescue: bool = False
     is_exact: bool = True  # False: the script is another one, and has asked for this state
+    is_void: bool = False  # the script has gone back on purpose
+    search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +68,8 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     launchers = sorted(set(ranks.values(job.present().launcher)))
     found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
-    known, name = ranks.values(None if found is None else (found.stem, secrets.token_hex(6)))[0]
+    facts = None if found is None else (found.stem, secrets.token_hex(6), "has_shards" in found.fields)
+    known, name, has_shards = ranks.values(facts)[0]
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
     if known is not None:  # another node may have mounted its place elsewhere
@@ -77,10 +81,14 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
     launcher.send("uses", text=str(folder.stem))
-    chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers))[0]
+    search = Search(str(folder.stem), ranks) if has_shards else None
+    snapshot = None if search is None else search.newest
+    chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
+    if search is not None and chosen.is_void:
+        search.void()
     if chosen.has_rescue:
         launcher.send("resumes", text=str(folder.stem))
-    return replace(chosen, folder=folder)
+    return replace(chosen, folder=folder, search=search)
 
 
 def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:
@@ -122,38 +130,52 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
             has_ended=fields.get("has_ended", False),
             final_weights=fields.get("final_weights", ()),
-            has_state=Folder(stem).file(".pt").exists() or bool(checkpoints_in(fields)),
+            has_state=Folder(stem).file(".pt").exists() or "has_shards" in fields or bool(checkpoints_in(fields)),
         )
     except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
         return None
 
 
-def _decide(folder: Folder, request: Request, found: _Found, launchers: Sequence[str]) -> Chosen:
+def _decide(
+    folder: Folder, request: Request, found: _Found, launchers: Sequence[str], snapshot: Resumed | None
+) -> Chosen:
     """Choose a state, say so, and begin this round's record."""
     _used.append(folder.stem)
     old, is_own = found.fields, found.match.is_own and found.stem is not None
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
-    saved = [*_rescue(folder, owner), *_checkpoints(old, is_own=is_own)]
+    saved = [
+        *(_rescue(folder, owner) if snapshot is None else _snapshot(snapshot, owner, old)),
+        *_checkpoints(old, is_own=is_own),
+    ]
     chosen = choice.choose(asked, saved)
     if chosen is not None and chosen.is_rescue and not _is_whole(folder):
         chosen = choice.choose(asked, saved := saved[1:])
-    _explain(request, found, asked, saved, chosen)
+    _explain(request, found, asked, saved, chosen, snapshot)
     goes_on = chosen is not None or any(it.path == asked.path for it in saved)
     fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
     fields |= {"job": job.present().uid, "lineage": job.present().lineage}
+    fields |= {"has_shards": True} if "has_shards" in old else {}
     with suppress(OSError):
         has_ended = chosen is not None and chosen.is_final
         folder.write(**(old if goes_on else {}) | fields | {"has_ended": has_ended})
-        if chosen is not None and chosen.is_rescue:  # so that it can be dropped, also if the folder is a copy
+        if chosen is not None and chosen.is_rescue and snapshot is None:  # so that it can be dropped, also from a copy
             folder.note_rescue(Path(chosen.path), step=chosen.step)
     if chosen is not None and chosen.is_rescue:
         return Chosen(folder=None, owner=owner, has_rescue=True, is_exact=is_own or not found.match.difference)
-    return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path)
+    is_void = (unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job
+    return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
 
 
-def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Saved], chosen: Saved | None) -> None:
+def _explain(
+    request: Request,
+    found: _Found,
+    asked: Asked,
+    saved: Sequence[Saved],
+    chosen: Saved | None,
+    snapshot: Resumed | None,
+) -> None:
     match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
     if not match.is_same and match.known is not None:
         why = match.difference or "it has another place in its script"
@@ -164,7 +186,7 @@ def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Save
         edited = f"{match.difference}, and " if match.difference else ""
         rescue = f"the rescue of step {unused.step} in {unused.path}"
         launcher.not_resumed(f"{edited}the script {does}, so {rescue} is not used; {request.advice}")
-        if unused.is_of_this_job:  # it has gone back on purpose, and those steps are void
+        if unused.is_of_this_job and snapshot is None:  # it has gone back on purpose, and those steps are void
             Path(unused.path).unlink(missing_ok=True)
     if (bad := choice.not_finite(asked, saved, chosen)) is not None:
         launcher.not_resumed(
@@ -178,7 +200,8 @@ def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Save
     elif chosen is not None:
         end = ", at which this training had ended" * chosen.is_final
         differs = f". The rescue's values count where the script's differ: {match.difference}" * bool(match.difference)
-        launcher.log_on_rank_0(f"resuming from the rescue of step {chosen.step}{end}{differs}")
+        kind, source = ("rescue", "") if snapshot is None else ("snapshot", f" {snapshot.source}")
+        launcher.log_on_rank_0(f"resuming from the {kind} of step {chosen.step}{source}{end}{differs}")
 
 
 def _asked(request: Request, *, is_needed: bool) -> Asked:
@@ -191,7 +214,7 @@ def _asked(request: Request, *, is_needed: bool) -> Asked:
     if not is_newest and Path(path).resolve().is_relative_to(output.resolve()):
         newest = latest.latest_checkpoint(output) if step >= 0 else None
         is_newest = newest is None or step >= _step(newest)
-    return Asked(path=path, step=step, written_ns=_written_ns(path), is_newest=is_newest, place=place)
+    return Asked(path=path, step=step, written_ns=written_ns_of(path), is_newest=is_newest, place=place)
 
 
 def _step(path: str) -> int:
@@ -204,7 +227,7 @@ def _step(path: str) -> int:
     return found.position.get("step", max(found.counters.values(), default=0))
 
 
-def _written_ns(path: str) -> int:
+def written_ns_of(path: str) -> int:
     """The time of a folder changes when it is copied, and that of its files need not."""
     try:
         return layouts.identify(Path(path)).written_ns
@@ -222,7 +245,7 @@ def _checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
             place = os.path.dirname(path)
             known = {"is_of_this_job": is_own, "is_finite": it["is_finite"]}
             found.append(
-                Saved(path=path, step=step, written_ns=_written_ns(path), is_rescue=False, place=place, **known)
+                Saved(path=path, step=step, written_ns=written_ns_of(path), is_rescue=False, place=place, **known)
             )
             if it["is_finite"]:
                 break
@@ -241,6 +264,17 @@ def _rescue(folder: Folder, owner: str) -> list[Saved]:
         return []
     known = {"is_of_this_job": is_own, "is_final": is_final, "place": saved.get("place", "")}
     return [Saved(path=str(path), step=step, written_ns=written_ns, is_rescue=True, **known)]
+
+
+def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]:
+    saved, (loaded, written_ns) = found.saved, fields.get("loaded") or ("", 0)
+    if saved["is_final"] and loaded and written_ns_of(loaded) != written_ns:
+        launcher.not_resumed(f"this training had ended with the weights in {loaded}, which have been replaced since")
+        return []
+    known = {"is_of_this_job": saved["job"] == owner, "is_final": saved["is_final"], "place": saved["place"]}
+    return [
+        Saved(path=str(found.files.path), step=saved["step"], written_ns=found.written_ns(), is_rescue=True, **known)
+    ]
 
 
 def _is_whole(folder: Folder) -> bool:

@@ -20,7 +20,7 @@ _ENDINGS = (".dropped", ".before", ".end", ".pt")
 
 @dataclass(frozen=True)
 class _Kept:
-    stamp: Stamp  # a later file of this name is a new rescue, which the next round needs
+    stamp: Stamp | None  # a later file of this name is a new rescue, which the next round needs. None: any
     needed: int
 
 
@@ -48,10 +48,22 @@ def keep_free(folder: Folder, needed: int) -> None:
         for path in map(folder.file, _ENDINGS):
             if (stamp := stamp_of(path)) is not None:
                 _files.kept[path] = _Kept(stamp, needed + SPARE_BYTES)
+    _begin_watch()
+    give_way()
+
+
+def keep_free_of(path: Path, needed: int) -> None:
+    """The same for a folder, with whatever it has by then. This does not wait for the file system."""
+    with _files.lock:
+        _files.kept[path] = _Kept(None, needed + SPARE_BYTES)
+    _begin_watch()
+
+
+def _begin_watch() -> None:
+    with _files.lock:
         if _files.kept and not _files.is_watched:
             _files.is_watched = True
             threading.Thread(target=_watch, name="rdzv-room", daemon=True).start()
-    give_way()
 
 
 def give_way() -> None:
@@ -61,7 +73,7 @@ def give_way() -> None:
             with suppress(OSError):
                 if shutil.disk_usage(path.parent).free >= kept.needed:
                     continue
-                if stamp_of(path) == kept.stamp:
+                if (stamp := stamp_of(path)) is not None and kept.stamp in (None, stamp):
                     remove(path)
                     launcher.log_on_rank_0(f"{path} is removed, so that the disk has room for the script's own files")
             del _files.kept[path]

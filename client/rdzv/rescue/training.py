@@ -33,8 +33,15 @@ from rdzv.rescue.batch_marks import BatchMarks
 from rdzv.rescue.checks import EARLY_STEPS, obstacle_of
 from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
 from rdzv.rescue.holder import Holder, Rescue
-from rdzv.rescue.recognition import Identity
+from rdzv.rescue.recognition import SHARDED, Identity
 from rdzv.rescue.record import Record
+from rdzv.rescue.shards import slots
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.finding import Resumed
+from rdzv.rescue.shards.holder import ShardHolder
+from rdzv.rescue.shards.keeper import Keeper, Start
+from rdzv.rescue.shards.parts import Parts, parts_of, reshard
+from rdzv.rescue.shards.state import ShardedState
 from rdzv.rescue.training_state import Framework, SmallState, TrainingState
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange
@@ -127,6 +134,19 @@ class Training:
         """Whether an earlier round has finished this training. Its step would look as if the job went back."""
         return self.saved is not None and self.saved["is_final"]
 
+    @property
+    def _snapshot(self) -> Resumed | None:
+        """The shards that it resumes from."""
+        return None if self.saved is None or self._chosen.search is None else self._chosen.search.newest
+
+    @property
+    def _sharded(self) -> ShardedState | None:
+        return state if isinstance(state := vars(self).get("state"), ShardedState) else None
+
+    @property
+    def _source(self) -> Path:
+        return self.folder.file(".shards" if self._sharded or self._snapshot else ".pt")
+
     def choose(
         self, model: Module, description: Description, asked: str | None, *, asks_newest: bool, advice: str
     ) -> str | None:
@@ -163,8 +183,13 @@ class Training:
             Record(chosen.folder),
         )
         if chosen.has_rescue:
-            self.saved, self.phase = reading.load(self.folder.file(".pt")), Phase.REPLAYING
-            self._earlier_batch = [it.get("batch") for it in self.saved["ranks"]] if self.record.is_kept else []
+            snapshot = None if chosen.search is None else chosen.search.newest
+            self.saved = reading.load(self.folder.file(".pt")) if snapshot is None else snapshot.saved
+            self.phase = Phase.REPLAYING
+            marks = [it.get("batch") for it in self.saved["ranks"]]
+            if snapshot is not None and len(marks) == exchange.size():  # a shard has only those of its own ranks
+                marks = self._ranks.values(marks[exchange.rank()])
+            self._earlier_batch = marks if self.record.is_kept else []
         elif chosen.checkpoint is not None:
             self._earlier_batch = self.record.batch_after(os.path.abspath(chosen.checkpoint))
         if chosen.has_rescue or chosen.checkpoint is not None:
@@ -183,25 +208,48 @@ class Training:
         self, framework: Framework, model: Module, optimizer: Any, holders: Iterable[tuple[str, object]], obstacle: str
     ) -> None:
         """Call this after all hooks for the beginning. `obstacle`: why the training cannot be rescued; empty: none."""
+        reshard(model)
         self._framework, self._model = framework, ModuleTensors(model)
-        obstacle = obstacle or obstacle_of(self._model, [optimizer]) or ("" if self.is_shared else NOT_SHARED)
+        parts = None if obstacle else parts_of(self._model, optimizer)
+        obstacle = obstacle or ("" if parts else obstacle_of(self._model, [optimizer]))
+        obstacle = obstacle or ("" if self.is_shared else NOT_SHARED)
+        try:
+            keeper = None if obstacle else self._keeper_of(parts)
+        except Refused as why:
+            obstacle = str(why)
         if obstacle and self.saved is not None:
-            raise RuntimeError(f"rdzv: cannot resume from {self.folder.file('.pt')}: {obstacle}. Remove that file")
+            raise RuntimeError(f"rdzv: cannot resume from {self._source}: {obstacle}. Remove that file")
         if obstacle:
             launcher.name_obstacle(obstacle)
             return
-        self.state = TrainingState(framework, self._model, optimizer, holders)
+        self.state: TrainingState
+        if parts is None or keeper is None:
+            self.state = TrainingState(framework, self._model, optimizer, holders)
+        else:
+            self.state = ShardedState(
+                framework, self._model, parts, holders, replicas=keeper.replicas, resumed=self._snapshot
+            )
+            self.record.update(
+                has_shards=True, loaded=self.record.fields.get("loaded") if self.has_ended_before else None
+            )
         if self.saved is not None:
             self.state.put_weights({"": self.saved["modules"][""]})  # for the loss that the replayed step logs
         if self.record.is_kept:
             self._compare_beginnings(optimizer)
             if self.saved is None:
                 room.keep_free(self.folder, self.state.state_bytes())
-        self._holder = Holder(self.folder, self._model, self._ranks)
+        held = self.folder, self._model, self._ranks
+        self._holder = Holder(*held) if keeper is None else ShardHolder(*held, keeper)
 
     def gather(self, mine: Any) -> list[Any]:
-        """Return this value of all ranks, for what changes too rarely to be exchanged in each step."""
-        return self._ranks.values(mine) if self.is_armed else []
+        """Return this value of all ranks, for what changes too rarely to be exchanged in each step. A shard is
+        copied in each step, so it has None for the ranks of other shards."""
+        found = self._ranks.values(mine) if self.is_armed else []
+        return (
+            found
+            if self._sharded is None
+            else [it if at in self._sharded.replicas else None for at, it in enumerate(found)]
+        )
 
     def begin_step(self, loop_position: Any) -> None:
         self.finalize_snapshot()
@@ -257,6 +305,14 @@ class Training:
             self._restore_large(is_last=True)
         if self.phase is Phase.REFRESHING:
             self.phase = Phase.STEPPING
+            if self._holder is not None:
+                self._holder.end_step()
+
+    def wait_for_copy(self, *, is_update: bool = False) -> None:
+        """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
+        `begin_update`. The shards of the last step are then in their slots."""
+        if self._holder is not None:
+            self._holder.wait_for_copy(is_update=is_update)
 
     def swap(self, swap: Callable[[], None]) -> None:
         """See `Holder.swap`."""
@@ -269,14 +325,17 @@ class Training:
     def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
         """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
         path, began_at = os.path.abspath(path), time.monotonic()
+        self.wait_for_copy()
         if self.record.is_kept:
             room.give_way()
             self.record.begin_checkpoint(path, step)
         yield
         if can_resume and self._holder is not None:
             self._holder.note_checkpoint(time.monotonic() - began_at)
+        is_finite = all(self._ranks.values(sharded.are_weights_finite())) if (sharded := self._sharded) else None
         if can_resume and self.record.is_kept:
-            self.record.add_checkpoint(path, is_finite=self._model is None or _are_finite(self._model))
+            is_finite = self._model is None or _are_finite(self._model) if is_finite is None else is_finite
+            self.record.add_checkpoint(path, is_finite=is_finite)
             self._saves = [*self._saves, path] if self.is_armed else []
 
     def save_now(self) -> bool:
@@ -302,14 +361,19 @@ class Training:
                 room.keep_free(self.folder, self.state.state_bytes())
         self.close()
 
-    def keep_end(self, values: dict[str, Any], *, has_new_weights: bool) -> None:
-        """Save what the trainer has done after `finish`. A later training may replace the files that it has used."""
+    def keep_end(self, values: dict[str, Any], *, loaded: str | None) -> None:
+        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken its weights.
+        A later training may replace that."""
+        has_new_weights = loaded is not None
+        if loaded is not None and self._sharded:  # a repetition loads it again, if it is still the same
+            self.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
+            return
         if self.record.is_kept and has_new_weights:
             self._record_end()
         if self.phase is Phase.ENDED_AND_SAVED and self.end is None and self.record.is_kept:
             try:
                 end = {"values": values, "weights": self.state.weights() if has_new_weights else {}}
-                if self.folder.is_of_this_round() and self.folder.file(".pt").exists():
+                if self.folder.is_of_this_round() and self._source.exists():
                     torch.save(end, new := self.folder.file(".end.new"))
                     flush(new)
                     new.replace(self.folder.file(".end"))
@@ -340,22 +404,31 @@ class Training:
     def _require_replay(self) -> None:
         """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""
         if self.is_replaying:
-            raise RuntimeError(
-                f"rdzv: the training ends before the step of its rescue: remove {self.folder.file('.pt')}"
-            )
+            raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self._source}")
+
+    def _keeper_of(self, parts: Parts | None) -> Keeper | None:
+        """Raises Refused on all ranks."""
+        if self.saved is not None and (parts is None) != (self._snapshot is None):
+            raise Refused("its model is sharded in only one of the two rounds")
+        if parts is None:
+            return None
+        search = self._chosen.search
+        start = Start() if search is None else search.start(resumes=self.saved is not None)
+        return Keeper(Files(str(self.folder.stem)), slots.of_this_worker(), parts, self._ranks, start)
 
     def _restore_large(self, *, is_last: bool) -> None:
         assert self.saved is not None
         self.state.put_large(self.saved, is_last=is_last)
         if is_last:
-            self.saved, self.phase = None, Phase.REFRESHING
+            self.saved, self.phase, self._chosen = None, Phase.REFRESHING, replace(self._chosen, search=None)
             if exchange.size() > 1:
                 self._ranks.values(None)  # all ranks have read the file
             if self.record.is_kept:
                 room.keep_free(self.folder, self.state.state_bytes())
 
     def _record_end(self) -> None:
-        self.record.end("" if self._model is None else fingerprints.of_weights(self._model.parameters.values()))
+        weights = "" if self._model is None else fingerprints.of_weights(self._model.parameters.values())
+        self.record.end(SHARDED if self._sharded else weights)
 
     def _compare_beginnings(self, optimizer: Any) -> None:
         """Name what the script has made differently from the last round, and no saved state replaces."""

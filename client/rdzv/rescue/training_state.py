@@ -82,7 +82,7 @@ class TrainingState:
         self._lost: set[str] = set()
         self._uneven: set[str] = set()  # large state that differs between the ranks
         others = {name: it for name, it in self._large()[0].items() if name.startswith(f"{TRAINER}.")}
-        self._unchanged = {name: checks.probe_of([it], (), ()) for name, it in others.items()}  # like a reference model
+        self._unchanged = {name: self._probe_of(it) for name, it in others.items()}  # like a reference model
         self._left_out = self._below_adapters()
         self._frozen = {name: changes.Samples([it]) for name, it in self._left_out.items() if tensors.is_plain(it)}
 
@@ -190,6 +190,9 @@ class TrainingState:
         """Return whether a weight that was frozen is trained by now, or has got its adapter merged into it."""
         weight = self._left_out[name]
         return weight.requires_grad or (name in self._frozen and not self._frozen[name].are_those_of([weight]))
+
+    def _probe_of(self, module: ModuleTensors) -> Probe:
+        return checks.probe_of([module], (), ())
 
     def _is_unchanged(self, name: str) -> bool:
         return name in self._unchanged and self._unchanged[name].holds()

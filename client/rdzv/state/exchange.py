@@ -158,6 +158,15 @@ class Exchange:
             raise Refused(f"a state of its {size()} ranks has more than {TABLE_BYTES_MAX >> 20} MB")
         return list(states)
 
+    def greatest(self, numbers: Sequence[int]) -> list[int]:
+        """Return the greatest of each number on all ranks. Unlike `values`, this is cheap at any size."""
+        if size() == 1:
+            return list(numbers)
+        found = torch.tensor(list(numbers), dtype=torch.int64).to(group_device())
+        dist.all_reduce(found, dist.ReduceOp.MAX)
+        self.collectives.confirm()
+        return list(found.tolist())
+
     def _exchange(self, read: Callable[[], Any], limit: int, *, is_step: bool) -> RankStates | None:
         """None: the table would have more than `limit` bytes."""
         wait_for_gpu()

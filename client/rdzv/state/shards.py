@@ -9,6 +9,8 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
+from rdzv.state import torch_private
+
 Region: TypeAlias = tuple[tuple[int, int], ...]  # begin and end in each dimension of the whole tensor
 
 # Frameworks that show only a rank's elements, and not where they belong, by an attribute of their parameters.
@@ -39,6 +41,14 @@ def shard_of(key: str, tensor: Tensor) -> Shard:
         return Shard(key, shape, region, tensor.to_local())
     is_private = any(hasattr(tensor, name) for name in _PRIVATE_MARKS)
     return Shard(key, shape, None if is_private else tuple((0, size) for size in shape), tensor)
+
+
+def local_of(tensor: Tensor) -> Tensor:
+    """Return the elements that this worker has of a DTensor, of a parameter of ZeRO-3, or of a replica."""
+    if type(tensor) is Tensor:
+        return tensor
+    local: Tensor | None = getattr(tensor, "ds_tensor", None)
+    return torch_private.local(tensor) if local is None else local
 
 
 def shards_of(tensors: Mapping[str, Tensor]) -> list[Shard]:

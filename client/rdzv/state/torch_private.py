@@ -31,7 +31,7 @@ def stamp(tensor: torch.Tensor) -> tuple[int, int]:
         return tensor.data_ptr(), 0
 
 
-# These six run in each step, where the public functions take up to ten times as long.
+# These run in each step, where the public functions take up to ten times as long.
 
 
 def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
@@ -47,6 +47,17 @@ def flat_copy(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """Return the elements of plain tensors of one type and device in one new tensor."""
     flat: torch.Tensor = torch._utils._flatten_dense_tensors(tensors)
     return flat.clone() if len(tensors) == 1 else flat
+
+
+def local(tensor: torch.Tensor) -> torch.Tensor:
+    """Return the local tensor of a DTensor, or any other tensor itself."""
+    found: torch.Tensor = getattr(tensor, "_local_tensor", tensor)
+    return found
+
+
+def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Overwrite plain tensors of one type, without the GIL. This does not wait for a GPU."""
+    torch._foreach_copy_(targets, sources, non_blocking=True)
 
 
 def modules(model: torch.nn.Module) -> list[torch.nn.Module]:

@@ -242,6 +242,11 @@ cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyK
   return kind == cudaMemcpyDeviceToDevice ? status() : wait_for(stream, ticket);
 }
 
+// It "page-locks the memory range". All host memory is the same to the stand-in.
+cudaError_t cudaHostRegister(void *, size_t, unsigned) { return status(); }
+
+cudaError_t cudaHostUnregister(void *) { return status(); }
+
 cudaError_t cudaMemcpy(void *to, const void *from, size_t size, cudaMemcpyKind kind) {
   return cudaMemcpyAsync(to, from, size, kind, nullptr);
 }

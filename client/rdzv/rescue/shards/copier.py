@@ -1,0 +1,154 @@
+"""Copy a rank's tensors into a slot, beside the next forward and backward pass.
+
+Only the optimizer should change these tensors, and it waits for the copy. A hook may change them too, and even put
+them back. So the copy counts only if their stamps are the same afterwards, and if samples from before the copy are
+equal to those in the slot and to those of the tensors afterwards. That includes changes through `.data`.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv.rescue.gpu import HIGH_PRIORITY
+from rdzv.rescue.shards import image
+from rdzv.rescue.shards.label import Label
+from rdzv.rescue.shards.parts import Key, Parts, locals_of
+from rdzv.rescue.shards.samples import Views, by_kind
+from rdzv.rescue.shards.slots import Slot
+from rdzv.state import torch_private
+
+SPARE_BYTES = 1 << 20  # behind the tensors, so that a small state that grows seldom makes a slot be mapped again
+
+
+class Layout:
+    """The views of one set of tensors. Making them takes much longer than a step can wait."""
+
+    def __init__(self, found: Mapping[Key, Tensor]) -> None:
+        self.table, self.table_at = image.table_of(found)
+        self.encoded = json.dumps(self.table).encode()
+        self.sources = [it.detach() for it in locals_of(found.values())]  # these keep their addresses from reuse
+        self._signs = _signs(found)
+        self.kinds = by_kind(self.sources, range(len(self.sources)))
+        weights = [at for at, it in enumerate(self.table) if not it.key]
+        self.samples = Views(self.sources, by_kind(self.sources, weights))
+
+    def is_of(self, found: Mapping[Key, Tensor]) -> bool:
+        return self._signs == _signs(found)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mark:
+    """The tensors at the end of a step."""
+
+    layout: Layout
+    others: dict[Key, Any]  # see `Parts.read`
+    found: list[Tensor]
+    stamps: object
+    samples: list[Tensor]
+    on_gpu: torch.cuda.Event | None
+
+    def holds(self) -> bool:
+        return self.stamps == _stamps(self.found) and self.layout.samples.have(self.samples)
+
+
+class _Mapped:
+    """A slot in the address space of this process. For a GPU it is pinned once."""
+
+    def __init__(self, slot: Slot, layout: Layout, size: int, *, pins: bool) -> None:
+        size = -(-(size + SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
+        os.posix_fallocate(slot.fd, 0, size)  # a lack of memory is then an error, and not a SIGBUS
+        self.bytes = mmap.mmap(slot.fd, size, flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
+        self.bytes.madvise(mmap.MADV_DONTFORK)
+        self.layout, self._memory = layout, torch.frombuffer(self.bytes, dtype=torch.uint8)
+        views = [it.view(self._memory) for it in layout.table]
+        self.kinds = [([views[at] for at in kind], [layout.sources[at] for at in kind]) for kind in layout.kinds]
+        self.samples = Views(views, layout.samples.kinds)
+        # If the driver refuses, the copy is only slower.
+        self._is_pinned = pins and not int(torch.cuda.cudart().cudaHostRegister(self._memory.data_ptr(), size, 0))
+
+    def unpin(self) -> None:
+        if self._is_pinned:
+            self._is_pinned = False
+            torch.cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
+
+
+class Copier:
+    """The training thread calls `mark`, and another one `copy`."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._layout: Layout | None = None
+        self._mapped: dict[int, _Mapped] = {}
+        device = next((it.device for it in locals_of(parts.weights.values()) if it.is_cuda), None)
+        self._stream = None if device is None else torch.cuda.Stream(device, priority=HIGH_PRIORITY)
+
+    def mark(self) -> Mark:
+        """Raises Refused."""
+        found, others = self._parts.read()
+        if self._layout is None or not self._layout.is_of(found):
+            self._parts.check(found)
+            self._layout = Layout(found)
+        listed, samples = list(found.values()), self._layout.samples.copy()
+        event = None if self._stream is None else torch.cuda.current_stream(self._stream.device).record_event()
+        stamps = _stamps(listed)
+        return Mark(layout=self._layout, others=others, found=listed, stamps=stamps, samples=samples, on_gpu=event)
+
+    def copy(self, mark: Mark, small: bytes, slot: Slot, label: Label) -> Label | None:
+        """Fill a slot, and return its label. None: the tensors have changed. Raises Refused and OSError."""
+        layout = mark.layout
+        small_at = layout.table_at + len(layout.encoded)
+        label = replace(label, table_at=layout.table_at, small_at=small_at, end=small_at + len(small))
+        slot.erase()
+        with self._beside_training(mark), torch.no_grad():
+            mapped = self._map(slot, layout, label.end)
+            for targets, sources in mapped.kinds:
+                torch_private.copy_all(targets, sources)
+            mapped.bytes[label.table_at : label.end] = layout.encoded + small
+            if self._stream is not None:
+                self._stream.synchronize()
+            if not (mapped.samples.have(mark.samples) and mark.holds()):
+                return None
+        slot.commit(label)
+        return label
+
+    def release(self, slots: Sequence[Slot] = ()) -> None:
+        """Let go of the tensors, and give the memory of these slots back to the node."""
+        for mapped in self._mapped.values():
+            mapped.unpin()
+        self._layout, self._mapped = None, {}
+        for slot in slots:
+            slot.free()
+
+    def _map(self, slot: Slot, layout: Layout, size: int) -> _Mapped:
+        old = self._mapped.get(slot.fd)
+        if old is None or old.layout is not layout or len(old.bytes) < size:
+            if old is not None:
+                old.unpin()
+            self._mapped[slot.fd] = _Mapped(slot, layout, size, pins=self._stream is not None)
+        return self._mapped[slot.fd]
+
+    def _beside_training(self, mark: Mark) -> AbstractContextManager[object]:
+        if self._stream is None:
+            return nullcontext()
+        torch.cuda.set_device(self._stream.device)  # of this thread
+        self._stream.wait_event(mark.on_gpu)
+        context: AbstractContextManager[object] = torch.cuda.stream(self._stream)
+        return context
+
+
+def _signs(found: Mapping[Key, Tensor]) -> object:
+    return list(found), list(map(Tensor.data_ptr, locals_of(found.values())))
+
+
+def _stamps(found: Sequence[Tensor]) -> object:
+    """An operation on a DTensor counts in its version, and one on its local tensor in that one's."""
+    return list(map(torch_private.version, found)), torch_private.stamps(locals_of(found))

@@ -1,0 +1,169 @@
+"""Find the snapshot that a round can resume from, bring its shards to their ranks, and check them."""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from rdzv.rescue import launcher, reading
+from rdzv.rescue.folder import stamp_of
+from rdzv.rescue.shards import choice, slots
+from rdzv.rescue.shards.choice import Found, Plan
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.image import Image
+from rdzv.rescue.shards.keeper import Start
+from rdzv.rescue.shards.label import Label, Name
+from rdzv.state import exchange
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import Exchange
+
+STALL_S = 15.0  # without progress of a launcher that has promised a shard
+AWAIT_S = 300.0  # in all; the other ranks wait in a collective
+POLL_S = 0.05
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resumed:
+    """A checked snapshot, as one rank sees it."""
+
+    plan: Plan
+    files: Files
+    own: Image  # at another size, any shard
+    slot: int | None  # that has it
+    saved: dict[str, Any]  # the keys of a rescue
+
+    @property
+    def source(self) -> str:
+        """Return where the shards come from, for people."""
+        held, size = len(self.plan.in_memory), exchange.size()
+        if held == size:
+            return "in memory"
+        return f"in memory on {held} of {size} ranks, and in the folder" if held else "in the folder"
+
+    def written_ns(self) -> int:
+        """Return the time of its first file. Without one, only this job can have made it."""
+        stamps = (stamp_of(self.files.of(it)) for it in self.plan.shards)
+        return next((it[0] for it in stamps if it is not None), 0)
+
+    def images(self) -> Iterator[Image]:
+        """Yield the shards that have this rank's elements."""
+        if self.own.label.world_size == exchange.size():
+            yield self.own
+        else:
+            yield from (_open(self.files, it) for it in self.plan.shards)
+
+
+class Search:
+    """All ranks make this at the beginning of a training. `newest` is None if no snapshot can be used."""
+
+    def __init__(self, training: str, ranks: Exchange) -> None:
+        self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
+        found = self._look()
+        self._generation = choice.next_generation(found)
+        self.newest: Resumed | None = None
+        self._filed = choice.newest_complete(found.filed)
+        rejected: set[Name] = set()
+        while self.newest is None and (plan := choice.choose(found, rejected)) is not None:
+            rejected.add(plan.name)
+            self.newest = self._fetch(plan)
+        other = None if rejected else choice.newest_complete(found.all())
+        if other is not None:
+            _not_used(
+                f"the snapshot of step {other.name.step} is not used: only {other.world_size} workers can load it"
+            )
+        if exchange.rank() == 0:
+            self._files.withdraw()
+            if self.newest is not None and len(rejected) == 1:  # the launcher prints this if steps are lost
+                step = self.newest.plan.name.step
+                launcher.send("not resumed", text=f"no snapshot after that of step {step} has all its shards")
+            elif not rejected and other is None:
+                launcher.send("not resumed", text="no snapshot has all its shards")
+
+    def start(self, *, resumes: bool) -> Start:
+        if self.newest is None or not resumes:
+            return Start(generation=self._generation)
+        is_filed = self._filed is not None and self._filed.name <= self.newest.plan.name
+        filed_step = self._filed.name.step if self._filed is not None and is_filed else 0
+        return Start(generation=self._generation, safe=self.newest.slot, filed_step=filed_step)
+
+    def void(self) -> None:
+        """Remove all snapshots of this training."""
+        for slot in self._slots:
+            if (it := slot.label()) is not None and it.training == self._files.training:
+                slot.erase()
+        if exchange.rank() == 0:
+            self._files.clear()
+
+    def _look(self) -> Found:
+        held = [it for slot in self._slots if (it := slot.label()) is not None and it.training == self._files.training]
+        shared = None
+        if exchange.rank() == 0:  # the promises first: a launcher withdraws its own after it has written
+            promised = self._files.promised()
+            shared = promised, self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
+        rows = self._ranks.values((held, shared))
+        return Found(held=[row[0] for row in rows], promised=rows[0][1][0], filed=rows[0][1][1])
+
+    def _fetch(self, plan: Plan) -> Resumed | None:
+        """Return None on all ranks if a shard is missing or wrong on any."""
+        problem, resumed = "", None
+        for does in (self._deliver, self._load):
+            try:
+                resumed = does(plan)
+            except Exception as error:  # noqa: BLE001  a damaged file raises many kinds
+                problem = reason(error)
+            if problem := next(filter(None, self._ranks.values(problem)), ""):
+                _not_used(f"the snapshot of step {plan.name.step} is not used: {problem}")
+                return None
+        return resumed
+
+    def _deliver(self, plan: Plan) -> None:
+        if (shard := plan.writers.get(exchange.rank())) is not None:
+            self._files.write(self._slots[self._slot_of(shard.name)], shard)
+        if exchange.rank() == 0:
+            self._await(plan)
+
+    def _await(self, plan: Plan) -> None:
+        """Raises Refused."""
+        began_at = grown_at = time.monotonic()
+        written, missing = -1, list(plan.awaited)
+        while missing := [it for it in missing if not self._files.has(it)]:
+            if (now := self._files.written_bytes(plan.name)) != written:
+                written, grown_at = now, time.monotonic()
+            if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
+                raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
+            time.sleep(POLL_S)
+
+    def _load(self, plan: Plan) -> Resumed:
+        rank, shard, slot = exchange.rank(), plan.shard_of(exchange.rank()), None
+        is_resized = shard.world_size != exchange.size()
+        if rank in plan.in_memory:
+            own = Image(self._slots[slot := self._slot_of(plan.name)].fd, shard)
+            own.require_finite()
+        else:
+            for it in plan.shards[rank :: exchange.size()] if is_resized else [shard]:
+                self._files.has(it)  # NFS may remember that it was missing
+                self._files.verify(it)
+                _open(self._files, it).require_finite()
+            own = _open(self._files, shard)
+        saved = reading.read(io.BytesIO(own.small))
+        saved["ranks"] = [
+            saved["ranks"].get(at, {}) for at in range(shard.world_size)
+        ]  # a shard has those of its ranks
+        return Resumed(plan=plan, files=self._files, own=own, slot=slot, saved=saved)
+
+    def _slot_of(self, name: Name) -> int:
+        return next(at for at, slot in enumerate(self._slots) if (it := slot.label()) is not None and it.name == name)
+
+
+def _not_used(why: str) -> None:
+    if exchange.rank() == 0:
+        launcher.not_resumed(why)
+
+
+def _open(files: Files, shard: Label) -> Image:
+    files.has(shard)  # NFS may remember that it was missing
+    with files.of(shard).open("rb") as file:
+        return Image(file.fileno(), shard)

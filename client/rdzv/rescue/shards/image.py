@@ -1,0 +1,96 @@
+"""The body of a shard:
+
+tensors   the elements of each, at a multiple of ALIGN
+table     JSON: a list of `Entry`
+small     `torch.save` of all other state, which is read with `weights_only=True`
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import mmap
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from rdzv.rescue.shards.label import HEAD, Label
+from rdzv.rescue.shards.parts import Key, locals_of
+from rdzv.state import shards, tensors
+from rdzv.state.errors import Refused
+
+ALIGN = 64
+
+
+class Entry(NamedTuple):
+    name: str
+    key: str
+    dtype: str
+    is_on_cpu: bool
+    whole: Sequence[int]  # the shape of the tensor of all ranks
+    begin: Sequence[int]  # of this part in it
+    shape: Sequence[int]
+    at: int
+
+    @property
+    def region(self) -> shards.Region:
+        return tuple((begin, begin + size) for begin, size in zip(self.begin, self.shape, strict=True))
+
+    def view(self, memory: Tensor) -> Tensor:
+        """Return this tensor in the bytes of a slot or a file."""
+        dtype = getattr(torch, self.dtype)
+        return memory[self.at : self.at + math.prod(self.shape) * dtype.itemsize].view(dtype).view(tuple(self.shape))
+
+
+def table_of(found: Mapping[Key, Tensor]) -> tuple[list[Entry], int]:
+    """Return the places of these tensors, and the end of the last one."""
+    table, at = [], HEAD
+    for (key, it), local in zip(found.items(), locals_of(found.values()), strict=True):
+        dtype = str(local.dtype).removeprefix("torch.")
+        table.append(Entry(*key, dtype, local.is_cpu, tuple(it.shape), _begin(it), tuple(local.shape), at))
+        at += -(-local.nbytes // ALIGN) * ALIGN
+    return table, at
+
+
+def _begin(tensor: Tensor) -> tuple[int, ...]:
+    region = shards.shard_of("", tensor).region if shards.is_distributed(tensor) else None
+    return (0,) * tensor.ndim if region is None else tuple(begin for begin, _ in region)
+
+
+class Image:
+    """A shard that is read. The descriptor may be closed afterwards."""
+
+    def __init__(self, fd: int, label: Label) -> None:
+        mapped = mmap.mmap(fd, label.end, access=mmap.ACCESS_COPY)  # torch wants to be able to write
+        self.label, self._memory = label, torch.frombuffer(mapped, dtype=torch.uint8)
+        entries = map(Entry._make, json.loads(mapped[label.table_at : label.small_at]))
+        self.table = {(it.name, it.key): it for it in entries}
+        self.small = mapped[label.small_at : label.end]
+
+    def tensor(self, key: Key) -> Tensor:
+        return self.table[key].view(self._memory)
+
+    def require_finite(self) -> None:
+        """Raises Refused."""
+        if not all(tensors.is_finite(self.tensor(key)) for key in self.table):
+            raise Refused(f"the state of step {self.label.name.step} is not finite")
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def fill(targets: Mapping[Key, Tensor], images: Iterable[Image]) -> None:
+    """Overwrite these tensors. At the same size one image has all their elements. Raises Refused."""
+    places = {(it.name, it.key): it for it in table_of(targets)[0]}
+    filled: dict[Key, set[shards.Region]] = {key: set() for key in targets}
+    for image in images:
+        for (key, place), local in zip(places.items(), locals_of(targets.values()), strict=True):
+            entry = image.table.get(key)
+            if entry is None or (entry.dtype, tuple(entry.whole)) != (place.dtype, place.whole):
+                raise Refused(f"its {'.'.join(filter(None, key))} has another shape or type")
+            if (region := shards.overlap(entry.region, place.region)) is not None and region not in filled[key]:
+                shards.cut(local, place.region, region).copy_(shards.cut(image.tensor(key), entry.region, region))
+                filled[key].add(region)
+    for key, place in places.items():
+        if sum(map(shards.volume, filled[key])) != math.prod(place.shape):
+            raise Refused(f"its {key[0]} is sharded in another way")
