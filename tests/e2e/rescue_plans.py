@@ -22,7 +22,13 @@ from pathlib import Path
 from tests.e2e.harness import JobHarness, until
 
 KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
-PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
+PRELOADED = {
+    "sharded": "transformers.trainer",
+    "titan": "torch._dynamo",
+    "trainer": "transformers.trainer",
+    "lightning": "pytorch_lightning",
+    "loop": "torch._dynamo",
+}
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
@@ -135,7 +141,7 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
     for plan in plans:
         seed, wanted, got = str(plan["seed"]), _result(plain, plan), _result(faulty, plan)
         before, after = events(plain / seed), events(faulty / seed)
-        problems = [*_unequal(wanted, got), *_repeats(after)]
+        problems = [*_unequal(wanted, got), *_repeats(after, plan)]
         if not _evaluations(after) <= _evaluations(before):
             problems.append("other evaluations")
         found += [f"seed {seed}: {it}" for it in problems]
@@ -181,14 +187,15 @@ def _unequal(wanted, got, path: str = "") -> list[str]:
     return [] if wanted == got else [f"{path} differs"]
 
 
-def _repeats(of: list[dict]) -> list[str]:
-    """Return where a round began more than one step before the end of an earlier one, on any rank."""
+def _repeats(of: list[dict], plan: dict) -> list[str]:
+    """Return where a round began too many steps before the end of an earlier one, on any rank."""
+    faults = {it["round"]: it["fault"] for it in of if "fault" in it}
     steps = sorted((it["call"], it["round"], it["step"]) for it in of if "step" in it)
     rounds = [(key, [it[2] for it in group]) for key, group in groupby(steps, key=lambda it: it[:2])]
     return [
         f"round {number} of call {call} repeated steps {now[0]} to {last[-1]}"
-        for ((earlier, _), last), ((call, number), now) in pairwise(rounds)
-        if call == earlier and now[0] < last[-1]
+        for ((earlier, broken), last), ((call, number), now) in pairwise(rounds)
+        if call == earlier and last[-1] - now[0] >= plan.get("repeats", {}).get(faults.get(broken, "kill"), 1)
     ]
 
 

@@ -3,6 +3,8 @@
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
 accelerate/       hand-written loops with an Accelerator
+deepspeed/        the shards of its engine
+torchtitan/       its Trainer
 
 In each folder, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
 rescue.py has all that `--rescue` must know of the framework.

@@ -35,6 +35,9 @@ def describe(trainer: Any) -> Description:
     }
     settings = {"the trainer": type(trainer).__name__, **kinds, **fingerprints.settings_of(found)}
     settings |= fingerprints.settings_of(getattr(trainer.optimizer, "defaults", {}), "optimizer.")
+    settings |= fingerprints.settings_of(
+        getattr(getattr(args, "hf_deepspeed_config", None), "config", {}), "deepspeed."
+    )
     return Description(output=args.output_dir, settings=settings, data=trainer.train_dataset, samples=samples)
 
 

@@ -1,6 +1,7 @@
 """All names of Transformers that this folder replaces, and the private ones that it reads.
 
 `trainer` is a new Trainer. `training` is one during `train()`, and `loader` its loader: only a test looks there.
+`module` is transformers.trainer.
 """
 
 from __future__ import annotations
@@ -22,12 +23,14 @@ NAMES = PrivateNames(
         "trainer._init_training_state",
         "trainer._load_callback_state",
         "trainer._load_from_checkpoint",
+        "trainer._load_optimizer_and_scheduler",
         "trainer._save_checkpoint",
         "trainer.args.eval_on_start",
         "trainer.callback_handler.on_optimizer_step",
         "trainer.callback_handler.on_train_end",
         "trainer.get_batch_samples",
         "loader.collate_fn",
+        "module.deepspeed_load_checkpoint",
     ),
     read=(
         "trainer._get_train_sampler",

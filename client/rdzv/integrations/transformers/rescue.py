@@ -9,6 +9,7 @@ import os
 import tempfile
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ import transformers
 from transformers import TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
+from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
 from rdzv.integrations.transformers.batch import recording_in
 from rdzv.integrations.transformers.description import describe, saved_embeddings
@@ -28,7 +30,7 @@ from rdzv.rescue.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.training import Training, outermost, start_workers
 from rdzv.rescue.training_state import TRAINER
-from rdzv.state import generators, torch_private
+from rdzv.state import generators, shards, torch_private
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
 
@@ -85,10 +87,10 @@ def _keep_from_hub() -> None:
 
 
 def _obstacle(trainer: Any) -> str:
-    if trainer.is_deepspeed_enabled:
-        return "DeepSpeed keeps the state of its optimizer"
-    if trainer.is_fsdp_enabled:
-        return "its model is sharded"
+    if trainer.is_deepspeed_enabled and (why := deepspeed.obstacle(trainer.model_wrapped)):
+        return why
+    if trainer.is_fsdp_enabled and not any(map(shards.is_distributed, trainer.model.parameters())):
+        return "FSDP1 is not covered"
     return "with ignore_data_skip it would repeat samples" if trainer.args.ignore_data_skip else ""
 
 
@@ -136,9 +138,14 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         if saved is None:
             return chosen
         # The trainer gets only its position. The replayed step restores all else.
-        for name in ("_load_from_checkpoint", "_load_callback_state"):
+        for name in ("_load_from_checkpoint", "_load_callback_state", "_load_optimizer_and_scheduler"):
             NAMES.replace(self._stack, trainer, name, lambda *_, **__: None)
         folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="rdzv-rescue-"))
+
+        def load(stock: Callable[..., Any], engine: Any, path: str, **named: Any) -> Any:
+            return None if path == folder else stock(engine, path, **named)  # the best checkpoint, at the end
+
+        NAMES.wrap(self._stack, transformers.trainer, "deepspeed_load_checkpoint", load)
         Path(folder, "trainer_state.json").write_text(saved["more"]["state"])
         return folder
 
@@ -152,7 +159,11 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
                     vars(callback).update(saved.get("attributes", {}))
         others = [it for it in trainer.callback_handler.callbacks if it is not self]
         holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
-        training.begin(self, trainer.model, trainer.optimizer, holders, _obstacle(trainer))
+        optimizer, obstacle = trainer.optimizer, _obstacle(trainer)
+        if trainer.is_deepspeed_enabled and not obstacle:
+            wait = partial(training.wait_for_copy, is_update=True)
+            optimizer = deepspeed.follow(trainer.model_wrapped, self._stack, wait)
+        training.begin(self, trainer.model, optimizer, holders, obstacle)
         own = training.saved_rank_state()["framework"] if training.saved is not None else {}
         self._arguments = _settings(args)
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
@@ -206,7 +217,8 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
             self._epoch_random = self.training.gather((generators.read(), draws_seed))
             return
         self._epoch_random = saved["more"]["epoch_random"]
-        states, draws_seed = self._epoch_random[args.process_index % len(self._epoch_random)]
+        own = self._epoch_random[args.process_index % len(self._epoch_random)]
+        states, draws_seed = own or next(filter(None, self._epoch_random))
         generators.put(states)
         if is_persistent and loader.generator is None:  # only the start of its processes draws one
             loader.generator = torch.Generator().manual_seed(args.seed)
@@ -225,10 +237,12 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.training.begin_update()
 
-    def on_step_end(self, *_: Any, **__: Any) -> None:
+    def on_step_end(self, _: Any, __: Any, control: Any, **___: Any) -> None:
         self._epoch_steps += 1
         self.training.refresh_snapshot()
         self.training.finalize_snapshot()
+        if control.should_evaluate:
+            self.training.wait_for_copy()
         if has_stopped() and self.training.save_now() and self._leaves:
             leave()
 
@@ -238,6 +252,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
+        self.training.wait_for_copy()
 
     def rank_state(self) -> dict[str, Any]:
         sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
@@ -252,8 +267,8 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
 
     def extra_state(self, loop_position: Any) -> dict[str, Any]:
         state, logged, position, epoch_random = loop_position
-        state = dataclasses.replace(state, log_history=state.log_history[:logged])
-        text = json.dumps(dataclasses.asdict(state), default=float)
+        fields = dataclasses.asdict(dataclasses.replace(state, log_history=[]))  # it would copy each entry
+        text = json.dumps(fields | {"log_history": state.log_history[:logged]}, default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
         more = {"position": position, "epoch_random": epoch_random, "arguments": changed}
         return {"state": text, "was_skipped": self._was_skipped, **more}
@@ -266,7 +281,9 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         return saved_embeddings(self._trainer.model)
 
     def stateful(self) -> Sequence[Any]:
-        return [it for it in (self._trainer.lr_scheduler, self._trainer.accelerator.scaler) if it is not None]
+        trainer = self._trainer
+        counters = deepspeed.Counters(trainer.model_wrapped) if trainer.is_deepspeed_enabled else None
+        return [it for it in (trainer.lr_scheduler, trainer.accelerator.scaler, counters) if it is not None]
 
     def _exportable(self) -> dict[str, list[Any]]:
         found: dict[str, list[Any]] = {}
@@ -320,5 +337,5 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         if self.training.end is not None:
             state.best_model_checkpoint = self.training.put_end()["best"]
         best = state.best_model_checkpoint
-        self.training.keep_end({"best": best}, has_new_weights=args.load_best_model_at_end and best is not None)
+        self.training.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

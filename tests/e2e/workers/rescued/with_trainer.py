@@ -21,11 +21,14 @@ class Model(torch.nn.Module):
     def __init__(self, case):
         super().__init__()
         self.body, self.half_precision = network(case), case["precision"] == "fp16"
+        self.is_cast = (case["sharding"] or "").startswith("zero")  # DeepSpeed casts the weights instead
+        self.half_precision &= not self.is_cast
 
     def forward(self, inputs, labels):
+        inputs = inputs.to(self.body[-1].weight.dtype) if self.is_cast else inputs
         with torch.autocast("cpu", torch.float16, enabled=self.half_precision or torch.is_autocast_enabled("cpu")):
             outputs = self.body(inputs)
-        return {"loss": torch.nn.functional.mse_loss(outputs.float(), labels)}
+        return {"loss": torch.nn.functional.mse_loss(outputs.float(), labels.float())}
 
 
 class Faults(TrainerCallback):
@@ -96,7 +99,17 @@ class Saving(Trainer):
         super()._save_optimizer_and_scheduler(output_dir)
 
 
-def train(case):
+def _whole(model):
+    """Return the state of a model, which may be sharded."""
+    if any(hasattr(it, "ds_id") for it in model.parameters()):
+        import deepspeed
+
+        with deepspeed.zero.GatheredParameters(list(model.parameters())):
+            return copy.deepcopy(model.state_dict())
+    return {name: it.full_tensor() if hasattr(it, "full_tensor") else it for name, it in model.state_dict().items()}
+
+
+def train(case, **sharding):
     model = Model(case)
     if case["lora"]:
         import peft
@@ -108,7 +121,6 @@ def train(case):
         every = {"eval_strategy": "steps", "eval_steps": 3, "save_steps": 6}
     arguments = TrainingArguments(
         case.output,
-        use_cpu=True,
         ddp_backend="gloo",
         per_device_train_batch_size=4,
         gradient_accumulation_steps=case["accumulation"],
@@ -117,7 +129,6 @@ def train(case):
         learning_rate=0.03,
         lr_scheduler_type="reduce_lr_on_plateau" if case["plateau"] else "cosine",
         lr_scheduler_kwargs={"patience": 0, "factor": 0.7, "threshold": 0.2} if case["plateau"] else {},
-        bf16=case["precision"] == "bf16",
         torch_compile=case["compile"],
         torch_compile_backend="eager" if case["compile"] else None,
         dataloader_num_workers=case["loaders"],
@@ -132,7 +143,7 @@ def train(case):
         disable_tqdm=True,
         report_to=[],
         seed=case["seed"],
-        **every,
+        **{"use_cpu": True, "bf16": case["precision"] == "bf16"} | every | sharding,
     )
     average = Average(model, case["seed"] % 2) if case["average"] else None
     callbacks = [Faults(case), *([average] if average else []), *([EarlyStoppingCallback(2, 0.3)] * case["early"])]
@@ -146,7 +157,9 @@ def train(case):
     trainer = Saving(model, arguments, callbacks=callbacks, **data)
     trainer.case = case
     trainer.remove_callback(transformers.PrinterCallback)
-    if case["precision"] == "fp16":  # Accelerate makes a scaler only for a GPU. The first steps overflow
+    if (
+        case["precision"] == "fp16" and "deepspeed" not in sharding
+    ):  # Accelerate makes a scaler only for a GPU. The first steps overflow
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**17, growth_interval=3)
         trainer.accelerator.native_amp, trainer.accelerator.state._mixed_precision = True, "fp16"
     torch.manual_seed(case["seed"] + rank())
@@ -158,7 +171,7 @@ def train(case):
         logs = [
             {key: it for key, it in log.items() if "loss" in key or "rate" in key} for log in trainer.state.log_history
         ]
-        results.append({"weights": digest(model.state_dict()), "logs": repr(logs), "best": trainer.state.best_metric})
+        results.append({"weights": digest(_whole(model)), "logs": repr(logs), "best": trainer.state.best_metric})
         case.at("after", 10**6)
     trainer.accelerator.state._mixed_precision = "no"
     torch.distributed.barrier()

@@ -1,0 +1,1 @@
+"""DeepSpeed under `rdzvrun --rescue`. The integration of a trainer uses it."""

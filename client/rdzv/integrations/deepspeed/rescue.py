@@ -1,0 +1,141 @@
+"""The shards of a DeepSpeed engine. They are flat, so only the same number of ranks can load them."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv.integrations.deepspeed.private import COUNTERS, NAMES, OF_LAYERS, SCALERS
+from rdzv.rescue.shards.parts import Key, Parts
+from rdzv.state import exchange, shards, tensors
+from rdzv.state.errors import Refused
+from rdzv.state.modules import ModuleTensors
+
+COMPARED = 4096  # elements of a partition, with those of its master
+
+
+class _Stage0(Parts):
+    """Each rank has all. With 16 bits the optimizer has masters, and the model's own weights count as frozen ones."""
+
+    def identity(self) -> bytes:
+        return b"replica"
+
+
+class _Zero(Parts):
+    """The weights of the forward pass are made from the masters, so only these are copied."""
+
+    def __init__(self, model: ModuleTensors, zero: Any) -> None:
+        self._zero = zero
+        super().__init__(model, zero.optimizer)
+
+    def _partitions(self) -> list[tuple[Tensor, Tensor]]:
+        """Return each master of this rank, with the weights that are made from it."""
+        raise NotImplementedError
+
+    def read(self) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
+        for master, low in self._partitions():
+            if not tensors.same_bits(tensors.sample(master, COMPARED).to(low), tensors.sample(low, COMPARED).clone()):
+                raise Refused("a hook changes the weights, and not their masters in the optimizer")
+        return super().read()
+
+    def _trained(self) -> dict[str, Tensor]:
+        return {f"partition {at}": master for at, (master, _) in enumerate(self._partitions())}
+
+    def _frozen(self) -> dict[str, Tensor]:
+        return {name: shards.local_of(it) for name, it in self._model.parameters.items() if not it.requires_grad}
+
+
+class _Stage2(_Zero):
+    """Also stage 1."""
+
+    def refresh(self) -> None:
+        self._zero.update_lp_params()
+
+    def _partitions(self) -> list[tuple[Tensor, Tensor]]:
+        lows = [it[exchange.rank()] for it in self._zero.parallel_partitioned_bit16_groups]
+        return list(zip(self._zero.single_partition_of_fp32_groups, lows, strict=True))
+
+
+class _Stage3(_Zero):
+    own_attributes = OF_LAYERS
+
+    def refresh(self) -> None:
+        self._zero.checkpoint_event_prologue()  # drops the gathered copies of persistent parameters
+        for master, low in self._partitions():
+            low.data.copy_(master.data)
+        self._zero.checkpoint_event_epilogue()
+
+    def _partitions(self) -> list[tuple[Tensor, Tensor]]:
+        zero = self._zero
+        return list(zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True))
+
+
+# By the name of the engine's optimizer: its root in NAMES, and its parts.
+_ZERO: dict[str, tuple[str, type[_Zero]]] = {
+    "DeepSpeedZeroOptimizer": ("zero2", _Stage2),
+    "DeepSpeedZeroOptimizer_Stage3": ("zero3", _Stage3),
+}
+_MIXED = "FP16_UnfusedOptimizer"
+
+
+class Counters:
+    """The small state of an engine, with the methods of a scheduler."""
+
+    def __init__(self, engine: Any) -> None:
+        self._engine, self._optimizer = engine, engine.optimizer
+
+    def state_dict(self) -> dict[str, Any]:
+        scalers = {name: vars(it) for name in SCALERS if (it := vars(self._optimizer).get(name)) is not None}
+        return {
+            "counters": {name: getattr(self._engine, name) for name in COUNTERS},
+            "scalers": {
+                name: {key: it for key, it in found.items() if type(it) in (bool, int, float)}
+                for name, found in scalers.items()
+            },
+            "overflow": bool(getattr(self._optimizer, "overflow", False)),
+        }
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        vars(self._engine).update(saved["counters"])
+        for name, state in saved["scalers"].items():
+            vars(getattr(self._optimizer, name)).update(state)
+        if hasattr(self._optimizer, "overflow"):
+            self._optimizer.overflow = saved["overflow"]  # a trainer asks this before it steps its scheduler
+
+
+def obstacle(engine: Any) -> str:
+    """Return why the state of this engine cannot be followed. Empty: it can."""
+    optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
+    root = _ZERO[kind][0] if kind in _ZERO else "mixed" if kind == _MIXED else ""
+    if why := NAMES.obstacle("DeepSpeed", sys.modules["deepspeed"].__version__, {"engine": engine, root: optimizer}):
+        return why
+    offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
+    uncovered = {
+        "offload": any(it is not None and it.device != "none" for it in offloads),
+        "pipeline parallelism": engine.pipeline_parallelism,
+        "tensor or sequence parallelism": engine.mpu is not None,
+        "a mixture of experts": engine.has_moe_layers,
+        "torch_autocast": engine.torch_autocast_enabled(),
+        kind: kind not in (*_ZERO, _MIXED) and not isinstance(optimizer, torch.optim.Optimizer),
+    }
+    return next((f"DeepSpeed with {name} is not covered" for name, is_used in uncovered.items() if is_used), "")
+
+
+def follow(engine: Any, stack: ExitStack, before_update: Callable[[], None]) -> Parts:
+    """Return the parts of an engine without an obstacle. Its update is in `engine.step()`, which Accelerate calls in
+    the backward pass, before any hook of a trainer."""
+
+    def step(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        before_update()
+        return stock(*more, **named)
+
+    NAMES.wrap(stack, engine, "step", step)
+    model, optimizer, kind = ModuleTensors(engine.module), engine.optimizer, type(engine.optimizer).__name__
+    if kind in _ZERO:
+        return _ZERO[kind][1](model, optimizer)
+    return _Stage0(model, optimizer.optimizer if kind == _MIXED else optimizer)

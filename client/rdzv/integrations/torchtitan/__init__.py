@@ -1,0 +1,1 @@
+"""torchtitan under `rdzvrun --rescue`. It has no callback, and nothing here is public."""

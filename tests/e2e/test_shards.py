@@ -1,0 +1,198 @@
+"""`rdzvrun --rescue` with sharded models: a failure costs at most two steps, and changes nothing."""
+
+import re
+import signal
+import subprocess
+import sys
+from importlib.util import find_spec
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.rescue_plans import differences
+from tests.e2e.shard_plans import SHARDINGS, plan_of
+from tests.e2e.test_frameworks import workers
+from tests.slow import SEED
+
+SCRIPT = "tests.e2e.workers.sharded_user"
+SLOW = pytest.mark.slow
+DEEPSPEED = pytest.mark.skipif(not find_spec("deepspeed"), reason="needs deepspeed: make test-packages")
+
+
+def test_seeded_faults_change_no_sharded_training(jobs):
+    jobs.daemon()
+    plan = plan_of(5, "fsdp2", (1, 2), lora=False)
+    plan["faults"] = [
+        {"kind": "kill", "call": 0, "step": 5, "place": "copy", "rank": 1},
+        {"kind": "kill", "call": 0, "step": 5, "place": "resume", "rank": 0},
+        {"kind": "kill", "call": 0, "step": 9, "place": "write", "rank": 0},
+    ]
+    assert differences(jobs, [plan]) == []
+
+
+@SLOW
+@DEEPSPEED
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("shape", [(1, 2), (3, 1), (2, 2)])
+def test_seeded_faults_change_no_training_with_any_sharding(jobs, shape):
+    jobs.daemon()
+    shardings = SHARDINGS[: 5 + (shape == (2, 2))]
+    assert differences(jobs, [plan_of(SEED + at, it, shape) for at, it in enumerate(shardings)]) == []
+
+
+@SLOW
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(not find_spec("torchtitan"), reason="needs build/packages and the newest torch on PYTHONPATH")
+def test_seeded_faults_change_no_training_of_torchtitan(jobs):
+    jobs.daemon()
+    plans = [plan_of(SEED + at, it, (1, 2)) for at, it in enumerate(("titan:fsdp2", "titan:ddp", "titan:fsdp2"))]
+    assert differences(jobs, plans) == []
+
+
+@SLOW
+@DEEPSPEED
+def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
+    jobs.daemon()
+    faults = [{"kind": "kill", "call": 0, "step": 9, "place": "copy", "rank": 2}]
+    assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
+
+
+def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):
+    worker = ("-m", SCRIPT, sharding, str(jobs.directory / "out"), *words)
+    options = ("--rescue", "--start-method=zygote", "--preload=transformers.trainer", *options)
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}} | more
+    return [jobs.launch(it, nnodes, options=options, worker=worker, **more) for it in names]
+
+
+def starts(jobs):
+    """Return the finished steps and the digest before each step, for each round."""
+    path, rounds = jobs.directory / "steps", []
+    for _, step, digest in map(str.split, path.read_text().splitlines() if path.exists() else ()):
+        if not rounds or int(step) <= max(rounds[-1]):
+            rounds.append({})
+        rounds[-1][int(step)] = digest
+    return rounds
+
+
+def reach(jobs, step):
+    jobs.until(lambda: any(step in it for it in starts(jobs)), f"step {step}")
+
+
+def assert_continued(jobs, nodes, *, repeated):
+    """The state after the replayed step is the one that the round before had there."""
+    assert [it.ends() for it in nodes] == [0] * len(nodes)
+    ((last, now),) = pairwise(starts(jobs))
+    assert 1 <= max(last) - min(now) <= repeated
+    assert now[min(now) + 1] == last[min(now) + 1]
+    assert not list(jobs.directory.rglob("*.rescue"))
+
+
+def assert_replayed(jobs, step):
+    first, second = re.findall(rf"^\d+ {step} (.*)", (jobs.directory / "ends").read_text(), re.MULTILINE)
+    assert first == second
+
+
+def text_of(nodes):
+    return "".join(it.text() for it in nodes)
+
+
+@SLOW
+def test_a_node_that_sits_out_gives_its_shard_to_a_spare_and_the_survivor_keeps_its_rank(jobs):
+    jobs.daemon()
+    check = f"--health-command=test ! -e {jobs.directory}/broken-$HARNESS_NODE"
+    a, b = (launch(jobs, it, "at=7", options=(check, f"--node-rank={at}"))[0] for at, it in enumerate("ab"))
+    reach(jobs, 7)
+    (c,) = launch(jobs, "c", "at=7", options=(check,))
+    c.prints("spare")
+    jobs.until(lambda: any(it.progress.snapshots.in_memory == 6 for it in jobs.job().nodes), "the status has the step")
+    ctl = [Path(sys.executable).with_name("rdzvctl"), "status", "job", f"--endpoint={jobs.daemons[-1].endpoint}"]
+    assert "step 6 in memory, step 1 in the folder" in subprocess.check_output(ctl, text=True)
+    (jobs.directory / "broken-a").touch()
+    workers(jobs, "a", SCRIPT)[0].kill()
+    jobs.order("go")
+    assert_continued(jobs, [b, c], repeated=2)
+    assert b.printed("round 2: .* rank 1")
+    assert "in memory on 1 of 2 ranks" in c.text()
+    assert "went back" not in text_of([a, b, c])
+
+
+@SLOW
+def test_a_dead_host_costs_the_steps_since_the_last_write(jobs):
+    jobs.daemon()
+    a, b = launch(jobs, "ab", "at=7")
+    reach(jobs, 7)
+    b.kill()
+    (c,) = launch(jobs, "c")
+    jobs.order("go")
+    assert_continued(jobs, [a, c], repeated=7)
+    assert "no snapshot after that of step 1 has all its shards" in a.text()
+
+
+@SLOW
+def test_a_hang_costs_at_most_two_steps(jobs):
+    jobs.daemon()
+    nodes = launch(jobs, "a", "at=7", nnodes="1", nproc=2, options=("--hang-timeout=5",))
+    reach(jobs, 7)
+    workers(jobs, "a", SCRIPT)[0].send_signal(signal.SIGSTOP)
+    jobs.order("go")
+    assert_continued(jobs, nodes, repeated=2)
+
+
+@SLOW
+@pytest.mark.parametrize("change", ["join", "drain"])
+def test_fsdp2_resumes_at_another_size(jobs, change):
+    jobs.daemon()
+    words = ("pause=0.1", "at=4")
+    more = {"nnodes": "2:3", "conf": {"last_call_timeout": "1" if change == "join" else "60"}}
+    if change == "join":
+        nodes = launch(jobs, "ab", *words, **more)
+        reach(jobs, 4)
+        nodes += launch(jobs, "c", *words, **more)
+    else:
+        *nodes, drained = launch(jobs, "abc", *words, options=("--drain-signals=SIGUSR1",), **more)
+        reach(jobs, 4)
+        drained.send(signal.SIGUSR1)
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0] * len(nodes)
+    assert re.search(r"resuming from the snapshot of step 5 in the folder", text_of(nodes))
+    assert len(set(re.findall(r"round \d: (\d) nodes", nodes[0].text()))) == 2
+    assert_replayed(jobs, 5)
+
+
+@SLOW
+def test_a_later_job_continues_after_sigterm(jobs):
+    jobs.daemon()
+    (first,) = launch(jobs, "a", "at=7", "newest", nnodes="1", nproc=2)
+    reach(jobs, 7)
+    first.send(signal.SIGTERM)
+    first.prints("save their step")
+    jobs.order("go")
+    assert first.ends() == 128 + signal.SIGTERM
+    (later,) = launch(jobs, "b", "newest", nnodes="1", nproc=2, run_id="later")
+    assert later.ends() == 0
+    assert "resuming from the snapshot of step 8 in the folder" in later.text()
+    assert_replayed(jobs, 8)
+
+
+@SLOW
+def test_snapshots_after_which_two_rounds_fail_are_dropped(jobs):
+    jobs.daemon()
+    (node,) = launch(jobs, "a", "poison", nnodes="1", nproc=2)
+    assert node.ends() == 0
+    assert "the snapshots are dropped" in node.text()
+    assert [min(it) for it in starts(jobs)] == [0, 5, 5, 0]
+
+
+@SLOW
+@DEEPSPEED
+@pytest.mark.parametrize(
+    ("sharding", "word", "why"),
+    [("fsdp2", "average", "it changes Average.module"), ("zero2", "clamp", "their masters")],
+)
+def test_what_a_snapshot_would_lack_is_named_in_round_1(jobs, sharding, word, why):
+    jobs.daemon()
+    (node,) = launch(jobs, "a", word, sharding=sharding, nnodes="1", nproc=2)
+    assert node.ends() == 0
+    assert node.printed(f"--rescue cannot save this training: .*{why}")

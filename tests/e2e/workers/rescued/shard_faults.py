@@ -1,0 +1,41 @@
+"""Faults that hit the copy of a shard, its write, and the resuming."""
+
+import time
+from contextlib import ExitStack
+from unittest.mock import patch
+
+from rdzv.rescue.shards import copier, files, image, pace
+
+pace.FREE_S = 60.0  # each step is copied, also on a busy machine
+pace.REST_S = pace.REST_FACTOR = 0
+
+
+def faults_in_shards(case) -> ExitStack:
+    """Each one comes when half of the work is done."""
+    copy, body, fill, copy_all = copier.Copier.copy, files._body, image.fill, copier.torch_private.copy_all
+    copied = [0]
+
+    def copy_at_step(self, mark, small, slot, label):
+        copied[0] = label.name.step
+        return copy(self, mark, small, slot, label)
+
+    def copy_in_halves(targets, sources):
+        copy_all(targets[:1], sources[:1])
+        time.sleep(0.002)  # so that other faults hit it too
+        case.at("copy", copied[0])
+        copy_all(targets, sources)
+
+    def cut_body(fd, shard):
+        yield from body(fd, shard)
+        case.at("write", shard.name.step)
+
+    def fill_and_fail(targets, images):
+        fill(targets, images)
+        case.at("resume", 10**3)
+
+    stack = ExitStack()
+    stack.enter_context(patch.object(copier.Copier, "copy", copy_at_step))
+    stack.enter_context(patch.object(copier.torch_private, "copy_all", copy_in_halves))
+    stack.enter_context(patch.object(files, "_body", cut_body))
+    stack.enter_context(patch.object(image, "fill", fill_and_fail))
+    return stack

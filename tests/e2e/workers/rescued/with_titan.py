@@ -1,0 +1,80 @@
+"""torchtitan's own Trainer with its debug model. It needs build/packages and the newest torch: make test-packages."""
+
+import json
+import random
+import sys
+import types
+
+import tokenizers
+import torch
+import torchtitan.models.llama3
+import torchtitan.train
+from torch.distributed.fsdp import FSDPModule
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torchtitan.config import ConfigManager
+
+from tests.e2e.workers.rescued.common import digest, rank
+from tests.e2e.workers.rescued.shard_faults import faults_in_shards
+
+CPU = types.SimpleNamespace(
+    set_device=lambda _: None,
+    current_device=lambda: 0,
+    synchronize=lambda: None,
+    empty_cache=lambda: None,
+    reset_peak_memory_stats=lambda: None,
+    memory_stats=lambda _: {},
+    get_device_name=lambda _: "CPU",
+    get_device_properties=lambda _: types.SimpleNamespace(total_memory=1 << 34),
+)
+for name, module in list(sys.modules.items()):
+    if name.startswith("torchtitan."):
+        vars(module).update(
+            {key: it for key, it in (("device_type", "cpu"), ("device_module", CPU)) if key in vars(module)}
+        )
+torchtitan.train.time = types.SimpleNamespace(**vars(torchtitan.train.time) | {"sleep": lambda _: None})
+# gloo has no sum with a factor.
+_divide = FSDPModule.set_gradient_divide_factor
+FSDPModule.set_gradient_divide_factor = lambda it, by: (_divide(it, by), it.set_force_sum_reduction_for_comms(True))
+WORDS = [f"w{it}" for it in range(500)]
+
+
+def write_inputs(folder):
+    (folder / "texts").mkdir(parents=True, exist_ok=True)
+    chance = random.Random(0)
+    rows = ({"text": " ".join(chance.choices(WORDS, k=chance.randint(5, 40)))} for _ in range(60))  # several epochs
+    (folder / "texts/train.jsonl").write_text("".join(json.dumps(it) + "\n" for it in rows))
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({it: at for at, it in enumerate(WORDS)}, "w0"))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def train(case):
+    inputs, size = case.folder / "inputs", torch.distributed.get_world_size()
+    if rank() == 0 and not (inputs / "tokenizer.json").exists():
+        write_inputs(inputs)
+    torch.distributed.barrier()
+    replicas = size if case["sharding"] == "ddp" else 1
+    words = f"""--model.name llama3 --model.flavor debugmodel --job.dump_folder {case.output}
+        --model.hf_assets_path {inputs}
+        --training.dataset c4_test --training.dataset_path {inputs}/texts --training.local_batch_size 1
+        --training.global_batch_size {size * case["accumulation"]} --training.seq_len 32 --training.steps 14
+        --training.mixed_precision_param {"bfloat16" if case["precision"] == "bf16" else "float32"}
+        --lr_scheduler.warmup_steps 3 --metrics.log_freq 100 --debug.seed {case["seed"]} --checkpoint.interval 6
+        --parallelism.data_parallel_replicate_degree {replicas}"""
+    trainer = torchtitan.train.Trainer(
+        ConfigManager().parse_args(words.split() + ["--checkpoint.enable"] * case["by_epoch"])
+    )
+    step, save = trainer.train_step, trainer.checkpointer.dcp_save
+    trainer.train_step = lambda it: (case.at("begin", trainer.step), step(it), case.at("end", trainer.step))
+    trainer.checkpointer.dcp_save = lambda *it, **named: (case.at("save", trainer.step), save(*it, **named))[1]
+    with (
+        faults_in_shards(case),
+        register_optimizer_step_pre_hook(lambda *_: case.at("gradients", trainer.step)),
+        register_optimizer_step_post_hook(lambda *_: case.at("update", trainer.step)),
+    ):
+        trainer.train()
+    case.at("after", 10**6)
+    trainer.close()
+    state = trainer.model_parts[0].state_dict()
+    whole = {name: it.full_tensor() if hasattr(it, "full_tensor") else it for name, it in state.items()}
+    return {"weights": digest(whole), "tokens": trainer.ntokens_seen}
