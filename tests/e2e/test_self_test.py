@@ -27,6 +27,7 @@ def test_two_nodes_pass(jobs):
     for node in nodes:
         found = results(node)
         assert found.pop("all-reduce").startswith("ok gloo, 2 ranks")
+        assert found.pop("shards").startswith("ok 32 MiB copied in")
         assert found == {
             "health": "ok 2 nodes with nothing to check",
             "ports": "ok 2 connections",

@@ -13,8 +13,8 @@ FILE_NAMES = ("node", "rows", "killed", "folder")
 FOUND_FAULT = 86  # the exit code of a worker after a failed step, which ends the job
 STEP_S = 20.0  # the limit for one step
 
-STEPS = ("health", "ports", "all-reduce", "rescue", "restart", "in-process")
-HEALTH, PORTS, ALL_REDUCE, RESCUE, RESTART, IN_PROCESS = STEPS
+STEPS = ("health", "ports", "all-reduce", "shards", "rescue", "restart", "in-process")
+HEALTH, PORTS, ALL_REDUCE, SHARDS, RESCUE, RESTART, IN_PROCESS = STEPS
 OK, FAILED, SKIPPED = "ok", "FAILED", "skipped"
 VERSIONS = "versions"
 TESTED = "tested"  # the nodes of the test, if the job may have more

@@ -1,6 +1,6 @@
 """The script of a self-test. Its workers share their results through the job's store, which outlives the kills.
 
-before the first kill   health, ports, an all-reduce, some steps with a rescue point
+before the first kill   health, ports, an all-reduce, the copy of a shard, some steps with a rescue point
 after it                the rescue has the last of these steps
 after the second kill   all workers are new; an all-reduce inside rdzv.rounds()
 after the third kill    the survivors have kept their processes; another all-reduce
@@ -30,6 +30,7 @@ import torch
 import torch.distributed as dist
 
 import rdzv
+from rdzv.node.launcher.self_test import copying
 from rdzv.node.launcher.self_test.report import (
     ALL_REDUCE,
     FAILED,
@@ -41,6 +42,7 @@ from rdzv.node.launcher.self_test.report import (
     PORTS,
     RESCUE,
     RESTART,
+    SHARDS,
     SKIPPED,
     STEP_S,
     TESTED,
@@ -48,6 +50,7 @@ from rdzv.node.launcher.self_test.report import (
     Row,
     versions,
 )
+from rdzv.publishing import wait_for_gpu
 from rdzv.rescue.folder import Folder
 from rendezvousd.common.text import listed
 
@@ -80,6 +83,8 @@ class Test:
                 with _limit("the first all-reduce"):
                     dist.init_process_group(self._backend)
                     self._time_all_reduce()
+                with _limit("the copy of a shard"):
+                    self._time_copy()
                 if why := self._why_no_rescue():
                     self._record(Row(RESCUE, SKIPPED, None, why))
                 else:
@@ -139,6 +144,18 @@ class Test:
         text = f"{self._backend}, {self._size} ranks; {4 * ELEMENTS >> 20} MiB in "
         text += f"{1000 * (time.monotonic() - began_at):.0f} ms"
         self._record(Row(ALL_REDUCE, OK, first_s, text))
+
+    def _time_copy(self) -> None:
+        numbers = torch.zeros(ELEMENTS, dtype=torch.int32).to(self._device)
+
+        def all_reduce() -> None:
+            dist.all_reduce(numbers)
+            wait_for_gpu()
+
+        workers = self._share(SHARDS, vars(copying.measure(self._device, all_reduce)))
+        copy, collective, both = (1000 * max(it[name] for it in workers) for name in ("copy", "collective", "both"))
+        text = f"{copying.SHARD_BYTES >> 20} MiB copied in {copy:.1f} ms, an all-reduce in {collective:.1f} ms"
+        self._record(Row(SHARDS, OK, None, f"{text}, both at once in {both:.1f} ms"))
 
     def _all_reduce(self, elements: int, *, checks: bool = True) -> None:
         numbers = torch.full((elements,), self._rank % 8 + 1, dtype=torch.int32).to(self._device)

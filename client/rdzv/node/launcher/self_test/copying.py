@@ -1,0 +1,82 @@
+"""Measure the copy of a shard into a slot, alone and beside all-reduces. It runs in a worker of the self-test."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import torch
+from torch import Tensor
+
+from rdzv.rescue.shards.copier import Copier
+from rdzv.rescue.shards.image import Image
+from rdzv.rescue.shards.label import Label, Name
+from rdzv.rescue.shards.parts import Key, Parts
+from rdzv.rescue.shards.slots import Slot
+from rdzv.state.errors import Refused
+from rdzv.state.modules import ModuleTensors
+
+SHARD_BYTES = 32 << 20
+_LABEL = Label(
+    name=Name(generation=1, number=1, step=1, token=""), training="", ranks=(0,), world_size=1, is_portable=False
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Times:
+    """In seconds."""
+
+    copy: float
+    collective: float
+    both: float
+
+
+class _OneShard(Parts):
+    """A tiny weight with a large state."""
+
+    def __init__(self, weight: Tensor, state: Tensor) -> None:
+        model = torch.nn.ParameterDict({"weight": weight})
+        self._state = state
+        super().__init__(ModuleTensors(model), SimpleNamespace(param_groups=[]))
+
+    def read(self) -> tuple[dict[Key, Tensor], dict[Key, object]]:
+        return {("weight", ""): self.weights["weight"], ("weight", "state"): self._state}, {}
+
+    def check(self, found: Mapping[Key, Tensor]) -> None:
+        """Nothing is restored."""
+
+
+def measure(device: torch.device, all_reduce: Callable[[], None]) -> Times:
+    """All ranks call this. Raises Refused if the copy is wrong, and OSError."""
+    state = torch.arange(SHARD_BYTES // 4, dtype=torch.int32)
+    copier = Copier(_OneShard(torch.ones(4).to(device), state.to(device, copy=True)))
+    slot = Slot(os.memfd_create("rdzv-slot"))
+
+    def timed(*, copies: bool, reduces: bool) -> float:
+        all_reduce()  # the ranks begin together
+        began_at = time.monotonic()
+        copy = thread.submit(copier.copy, copier.mark(), b"", slot, _LABEL) if copies else None
+        if reduces:
+            all_reduce()
+        if copy is not None:
+            copy.result()
+        return time.monotonic() - began_at
+
+    try:
+        with ThreadPoolExecutor(1) as thread:
+            timed(copies=True, reduces=False)  # it allocates and pins the slot
+            times = Times(
+                copy=timed(copies=True, reduces=False),
+                collective=timed(copies=False, reduces=True),
+                both=timed(copies=True, reduces=True),
+            )
+        if (label := slot.label()) is None or not torch.equal(Image(slot.fd, label).tensor(("weight", "state")), state):
+            raise Refused("the copy has other values than its source")
+        return times
+    finally:
+        copier.release([slot])
+        os.close(slot.fd)
