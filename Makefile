@@ -148,7 +148,8 @@ $(VENV)/.installed-packages: $(VENV)/.installed
 WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 
 test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned packages in forked workers and in new Pythons
-	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py
+	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py \
+	  tests/e2e/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed
@@ -191,10 +192,10 @@ picture: $(VENV)/.installed  ## take docs/page.png again, from a real job with -
 
 ##@ Measure
 
-bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (an hour)
+bench: bench-programs  ## compare the speed with torchrun and an echo server, and draw the README's plot (100 minutes)
 	$(BIN)/python -m tests.bench all
 
-bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (25 minutes)
+bench-programs: $(VENV)/.installed-packages newest-torch  ## only the public programs: their restarts, the cost of a failure, and its plot (an hour)
 	$(WITH_PACKAGES) $(BIN)/python -m tests.bench failure sft torchtitan deepspeed --repeat 2 --plot docs/failure.svg
 
 ##@ Maintain

@@ -42,7 +42,7 @@ OTHERS = {
 PUBLIC = rescue.PUBLIC_BENCHES | public_programs.BENCHES
 HELP = """\
 benchmarks:
-  failure     a worker or a node dies -> back at the same step, with --rescue and under torchrun (15 minutes)
+  failure     a worker or a node dies -> back at the same step, with --rescue and under torchrun (50 minutes)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
@@ -71,6 +71,7 @@ benchmarks:
   state_transfer   this state to a new worker, against one tensor of its size; time and memory
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
   rescue      what --rescue adds to a step and to the memory of GPT-2 124M; a rescue against Trainer's own checkpoint
+  shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
   all         each of them except the first four, which need the newest torch (make bench-programs)
 

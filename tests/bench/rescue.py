@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import re
 import subprocess
 import sys
@@ -14,42 +15,65 @@ from tests.bench.harness import BenchFailed, scenario, sigkill, wait_for
 from tests.bench.public_programs import PROGRAMS, environment, write_inputs
 from tests.bench.real_scripts import new_case, settle
 from tests.bench.sides import Ours, Torchrun
+from tests.paths import ROOT
 
-HALF_INTERVAL_S = 150.0  # from a checkpoint to the fault
-TIMED_S = 60.0  # the end of that time, in which steps are counted
+HALF_INTERVAL_S = float(os.environ.get("HALF_INTERVAL_S", "150"))  # from a checkpoint to the fault
+TIMED_S = 0.4 * HALF_INTERVAL_S  # the end of that time, in which steps are counted
 BOUND_S = 600.0
 FAULTS = ("a worker is killed", "a node is killed, with a spare")
 PARTS = ("noticing", "saving", "restarting", "repeating")
-STEP = b"{'loss': "
+SAVED_STEP = 2
+STEP = re.compile(rb"\{'loss': |step: +\d+ .*loss: ")
 GPT2 = Path(__file__).with_name("workloads") / "gpt2_costs.py"
 
 
-def failure_cost(_repeat):
-    """Train TRL's SFT script on two nodes. Each side meets both faults once, in one job.
+def failure_cost(_repeat, names=tuple(PROGRAMS)):
+    """Train each public program on two nodes. Each side meets both faults once, in one job.
 
-    The first checkpoint is due after five minutes. A side that is back at the step of the first fault has again
-    trained for half of that since its last checkpoint, so the second fault follows at once. The spare comes after the
-    first fault, because torchrun's three nodes would compete for the two seats.
+    The job begins at a regular checkpoint, and the next one is due after five minutes. A side that is back at the step
+    of the first fault has again trained for half of that since its last checkpoint, so the second fault follows at
+    once. The spare comes after the first fault, because torchrun's three nodes would compete for the two seats.
     """
     cases = []
-    totals = [new_case(cases, f"cost of a failure, sft: {it}") for it in FAULTS]
-    parts = {name: [new_case(cases, f"cost of a failure, {name}: {it}") for it in FAULTS] for name in PARTS}
-    step = new_case(cases, "cost of a failure, sft: a step before it", "ms")
     with scenario() as inputs:
         write_inputs(inputs.folder)
-        words = PROGRAMS["sft"].replace("--logging_steps 1000000", "--logging_steps 1").split()
         env = environment(inputs.folder) | {"OMP_NUM_THREADS": "1"}  # the nodes share one machine
-        common = {"worker": tuple(it.format(inputs.folder) for it in words), "env": env}
-        for side in (Ours(options=("--rescue",), has_events=False, **common), Torchrun(has_events=False, **common)):
-            with scenario() as scene:
-                job = _Job(scene, side)
-                step.add(side.name, job.step_ms)
-                for at, fault in enumerate((job.kill_worker, job.kill_node)):
-                    times = job.recover_from(fault)
-                    totals[at].add(side.name, sum(times))
-                    for name, seconds in zip(PARTS, times, strict=True):
-                        parts[name][at].add(side.name, seconds)
+        for name in names:
+            totals = [new_case(cases, title_of(name, it)) for it in FAULTS]
+            parts = {part: [new_case(cases, title_of(name, it, part)) for it in FAULTS] for part in PARTS}
+            step = new_case(cases, title_of(name, "a step before it"), "ms")
+            common = {"worker": _after_checkpoint(name, inputs.folder, env), "env": env, "has_events": False}
+            for side in (Ours(options=("--rescue",), **common), Torchrun(**common)):
+                with scenario() as scene:
+                    job = _Job(scene, side)
+                    step.add(side.name, job.step_ms)
+                    for at, fault in enumerate((job.kill_worker, job.kill_node)):
+                        times = job.recover_from(fault)
+                        totals[at].add(side.name, sum(times))
+                        for part, seconds in zip(PARTS, times, strict=True):
+                            parts[part][at].add(side.name, seconds)
     return cases
+
+
+def title_of(program, fault, part=""):
+    return f"cost of a failure, {program}: {fault}" + f"; {part}" * bool(part)
+
+
+def _after_checkpoint(name, folder, env):
+    """Let a program write a checkpoint at SAVED_STEP. Return the command that resumes there, and logs each step."""
+    text, output = PROGRAMS[name].replace("{0}/out", f"{{0}}/out-{name}"), folder / f"out-{name}"
+    text = re.sub(r"(--logging_steps|--metrics.log_freq) 1000000", r"\1 1", text)
+    words = [it.format(folder, GPT2.parent) for it in text.split()]
+    if name == "torchtitan":  # its last save has the whole state only with this option
+        words = [*words[:-2], "--checkpoint.enable", "--checkpoint.interval=1000000"]  # FSDP2, and not DDP
+        saves, resumes = [f"--training.steps={SAVED_STEP}", "--checkpoint.no-last-save-model-only"], []
+    else:
+        saves = [f"--max_steps={SAVED_STEP}", "--save_strategy=steps", f"--save_steps={SAVED_STEP}"]
+        resumes = [f"--resume_from_checkpoint={output}/checkpoint-{SAVED_STEP}"]
+    with scenario() as scene:
+        if Ours(worker=(*words, *saves), env=env, has_events=False).standalone(scene, 2).wait(BOUND_S):
+            raise BenchFailed(f"{name} has written no checkpoint\n{scene.log_tails(30)}")
+    return (*words, *resumes)
 
 
 class _Job:
@@ -57,7 +81,7 @@ class _Job:
 
     def __init__(self, scene, side):
         self._scene, self._side = scene, side
-        self._offsets, self._step = {}, 0
+        self._offsets, self._step = {}, SAVED_STEP
         side.prepare(scene)
         for index in range(2):
             side.node(scene, index, "2")
@@ -94,7 +118,9 @@ class _Job:
             self._side.node(self._scene, 2, "2")
         logs = b"".join(self._scene.log_of(it).read_bytes() for it in self._scene.launchers)
         rescued = sorted(re.findall(rb"has rescued step (\d+): .* in ([\d.]+) s", logs), key=lambda it: int(it[0]))
-        self._step, saving_s = (int(rescued[-1][0]) - 1, float(rescued[-1][1])) if rescued else (0, 0.0)
+        resumed = re.findall(rb"resuming from the (?:rescue|snapshot) of step (\d+)", logs)
+        self._step = max((int(it) - 1 for it in resumed), default=SAVED_STEP)
+        saving_s = float(rescued[-1][1]) if rescued else 0.0
         self._wait(lambda: self._step + self._steps() >= reached or None, pause_s=0.2)
         print(f"    {self._side.name} had reached step {reached}, and repeated {reached - self._step}")
         return stopped_at - fault_at - saving_s, saving_s, first_at - stopped_at, time.time() - first_at
@@ -114,7 +140,7 @@ class _Job:
     def _steps(self):
         """Return the steps since the last fault."""
         logs = ((self._scene.log_of(it), self._offsets.get(it.pid, 0)) for it in self._scene.launchers)
-        return max(log.read_bytes().count(STEP, offset) for log, offset in logs)
+        return max(len(STEP.findall(log.read_bytes(), offset)) for log, offset in logs)
 
     def _wait(self, look, pause_s=0.0):
         def slowly():  # reading the logs must not take a core from the job
@@ -153,6 +179,26 @@ def overhead(_repeat):
     return cases
 
 
+def shards(_repeat):
+    """Run GPT-2 124M in Trainer on two workers with --rescue, under FSDP2 and ZeRO-3."""
+    cases = []
+    for sharding in ("fsdp2", "zero3"):
+        with scenario() as scene:
+            worker, env = (str(GPT2.with_name("shard_costs.py")), sharding), {"PYTHONPATH": str(ROOT)}
+            if (
+                Ours(worker=worker, options=("--rescue", "--no-learn-imports"), env=env)
+                .standalone(scene, 2)
+                .wait(BOUND_S)
+            ):
+                raise BenchFailed(scene.log_tails(30))
+            for title, unit, sides in json.loads(scene.events_file.with_name("costs.json").read_text()):
+                case = new_case(cases, f"shards, GPT-2 124M, {sharding}: {title}", unit, peer=list(sides)[-1])
+                for side, values in sides.items():
+                    for value in values:
+                        case.add(side, value)
+    return cases
+
+
 def exchange(repeat):
     """Measure what a rank computes for the exchange of one step, in jobs of three sizes."""
     cases = []
@@ -165,4 +211,4 @@ def exchange(repeat):
 
 
 PUBLIC_BENCHES = {"failure": failure_cost}
-BENCHES = {"rescue": overhead, "exchange": exchange}
+BENCHES = {"rescue": overhead, "shards": shards, "exchange": exchange}

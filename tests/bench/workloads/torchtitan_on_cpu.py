@@ -5,6 +5,7 @@ import types
 
 import torchtitan.models.llama3
 import torchtitan.train
+from torch.distributed.fsdp import FSDPModule
 
 CPU = types.SimpleNamespace(
     set_device=lambda _: None,
@@ -21,4 +22,7 @@ for name, module in list(sys.modules.items()):
         vars(module).update(
             {key: it for key, it in (("device_type", "cpu"), ("device_module", CPU)) if key in vars(module)}
         )
+# gloo has no sum with a factor.
+_divide = FSDPModule.set_gradient_divide_factor
+FSDPModule.set_gradient_divide_factor = lambda it, by: (_divide(it, by), it.set_force_sum_reduction_for_comms(True))
 torchtitan.train.main(torchtitan.train.Trainer)

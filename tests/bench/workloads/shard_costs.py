@@ -1,0 +1,109 @@
+"""What the copy of shards costs with GPT-2 124M: SHARDING EVENTS. It writes costs.json beside that file.
+
+All steps are real ones. The first two copies also allocate their slots, and are left out.
+"""
+
+import json
+import sys
+import time
+from collections import Counter
+from pathlib import Path
+
+import torch
+import torch.distributed.checkpoint as dcp
+import transformers
+
+from rdzv.rescue.shards import copier, holder, keeper, slots
+from tests.e2e.workers import sharding_on_cpu
+
+SHARDING, FOLDER = sys.argv[1], Path(sys.argv[2]).parent
+WARM, STEPS, SAVES = 4, 13, 3
+waits, cpu, steps, saves, plain = Counter(), Counter(), [], [], []
+
+
+def timed(owner, name, clock, add):
+    stock = getattr(owner, name)
+
+    def stand_in(*more, **named):
+        began = clock()
+        try:
+            return stock(*more, **named)
+        finally:
+            add(1000 * (clock() - began))
+
+    setattr(owner, name, stand_in)
+
+
+def add_wait(ms):
+    waits[trainer.state.global_step] += ms
+
+
+# Not the all-reduce of the agreement, in which a rank waits for the backward pass of its peer.
+timed(holder.ShardHolder, "end_step", time.perf_counter, add_wait)
+timed(keeper.Keeper, "wait", time.perf_counter, add_wait)
+timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.state.global_step: ms}))
+
+
+class Costs(transformers.TrainerCallback):
+    def on_step_begin(self, args, state, control, **_):
+        steps.append(time.perf_counter())
+        if state.global_step == STEPS:
+            self.compare(trainer.callback_handler.callbacks[-1].training)
+
+    def compare(self, training):
+        training.wait_for_copy()
+        found = {".".join(key): it for key, it in training.state._parts.read()[0].items()}
+        sources = copier.locals_of(found.values())
+        self.shard_mb = sum(it.nbytes for it in sources) / 1e6
+        self.slots_mb = sum(it.allocated_bytes for it in slots.of_this_worker()) / 1e6
+        source = torch.ones(int(1e6 * self.shard_mb), dtype=torch.uint8)
+        target = source.clone()
+        for _ in range(SAVES):
+            began = time.thread_time()
+            target.copy_(source)
+            plain.append(1000 * (time.thread_time() - began))
+        del source, target
+        if SHARDING == "zero3":  # dcp would take the partitions for replicas
+            found = {f"{torch.distributed.get_rank()}.{key}": it for key, it in found.items()}
+        for _ in range(SAVES):
+            torch.distributed.barrier()
+            began = time.perf_counter()
+            saving = dcp.async_save(found, checkpoint_id=FOLDER / "dcp")
+            saves.append(1000 * (time.perf_counter() - began))
+            saving.result()
+
+
+torch.set_num_threads(1)
+torch.distributed.init_process_group("gloo")
+sharding = sharding_on_cpu.arguments(SHARDING)
+if SHARDING == "fsdp2":
+    sharding["fsdp_config"] |= {"auto_wrap_policy": "TRANSFORMER_BASED_WRAP", "min_num_params": 0}
+arguments = transformers.TrainingArguments(
+    FOLDER / "out",
+    max_steps=STEPS + 1,
+    per_device_train_batch_size=1,
+    save_strategy="no",
+    logging_strategy="no",
+    ddp_backend="gloo",
+    disable_tqdm=True,
+    report_to=[],
+    **sharding,
+)
+rows, costs = [{"input_ids": [1] * 128, "labels": [1] * 128}] * 100, Costs()
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
+trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[costs])
+trainer.train()
+if arguments.should_save:
+    counted = range(WARM, STEPS)
+    waited = [waits[it] for it in counted]
+    results = [
+        (
+            "the wait for a copy, and the step",
+            "ms",
+            {"ours": waited, "a step": [1000 * (steps[it + 1] - steps[it]) for it in counted]},
+        ),
+        ("the training thread waits", "ms", {"ours": waited, "dcp.async_save": saves}),
+        ("CPU time of a copy", "ms", {"ours": [cpu[it] for it in counted if it in cpu], "a plain copy": plain}),
+        ("memory of a rank's slots", "MB", {"ours": [costs.slots_mb], "its shard": [costs.shard_mb]}),
+    ]
+    (FOLDER / "costs.json").write_text(json.dumps(results))
