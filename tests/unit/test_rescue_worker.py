@@ -77,6 +77,7 @@ def worker(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(launcher, "_worker", launcher._Worker())
     monkeypatch.setattr(resuming, "_used", [])
+    monkeypatch.setattr(resuming, "_trained", [])
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while loop._loops:
@@ -496,6 +497,20 @@ def test_a_rescue_that_is_newer_damaged_or_has_code_is_named_and_left_alone(work
     training = resume(worker, content)
     assert (training.saved, training.folder.file(".pt").exists(), why in caplog.text) == (None, True, True)
     assert why in next(text for word, _, text in worker.messages() if word == "not resumed")
+
+
+def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(worker, monkeypatch):
+    def begin(name):
+        description = Description(output=str(worker.path.parent), settings={"rate": name.partition("-")[0]})
+        (training := Training()).choose(worker.model, description, None, asks_newest=False, advice="")
+        return training
+
+    (ended := begin("low-relu")).record.end("")
+    interrupted = begin("high")
+    monkeypatch.setattr(resuming, "_used", [])
+    monkeypatch.setattr(resuming, "_trained", [])
+    assert begin("high").folder.stem == interrupted.folder.stem
+    assert begin("low-tanh").folder.stem != ended.folder.stem
 
 
 def test_a_whole_rescue_is_used(worker):

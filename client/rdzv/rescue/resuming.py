@@ -26,6 +26,7 @@ from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
 
 _used: list[Path] = []  # the stems of this process's trainings, on rank 0
+_trained: list[Path] = []  # those of them that no earlier round had finished
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -93,6 +94,8 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
     is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
     asked = _asked(request, is_needed=bool(records or is_old))
     known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
+    if _trained:  # the script is past all that it had finished, so it has skipped these
+        known = [it for it in known if not (it.has_ended and it.is_of_this_job)]
     match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
@@ -132,6 +135,8 @@ def _decide(folder: Folder, request: Request, found: _Found, launchers: Sequence
     """Choose a state, say so, and begin this round's record."""
     _used.append(folder.stem)
     old, is_own = found.fields, found.match.is_own and found.stem is not None
+    if not (is_own and old.get("has_ended")):
+        _trained.append(folder.stem)
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
