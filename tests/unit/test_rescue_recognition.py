@@ -63,6 +63,7 @@ def test_a_script_that_repeats_its_stages_gets_each_one():
     [
         ({"settings": {"rate": "0.1"}}, "rate is 0.1 and not 0.3"),
         ({"details": {"data": "next fold"}}, "it has other data"),
+        ({"layers": "more dropout"}, "its layers have other classes or settings"),
         ({"weights": "w1"}, "it begins with the weights with which that one has ended"),
         ({"weights": "other", "output": "member-2"}, "it has another folder, and begins with other weights"),
     ],
@@ -92,6 +93,15 @@ def test_a_later_job_gets_other_settings_only_if_it_asks_for_the_newest():
 def test_names_paths_and_times_are_no_settings():
     given = {"lr": 0.1, "run_name": "a", "stamp": 1.8e9, "local_rank": 3, "lora_rank": 8, "net": {"betas": (0.9, 0.99)}}
     assert fingerprints.settings_of(given) == {"lr": "0.1", "lora_rank": "8", "net.betas": "(0.9, 0.99)"}
+
+
+def test_layers_differ_by_their_classes_and_numbers():
+    def net(rate=0.1, activation=torch.nn.ReLU):
+        return torch.nn.Sequential(torch.nn.Linear(2, 2), activation(), torch.nn.Dropout(rate))
+
+    nets = [net(), net().eval(), net(rate=0.2), net(activation=torch.nn.Tanh)]
+    first, same, *others = map(fingerprints.of_layers, nets)
+    assert (first == same, first in others) == (True, False)
 
 
 class Files(Dataset):

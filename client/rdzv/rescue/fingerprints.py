@@ -31,6 +31,7 @@ _OF_PROCESS = re.compile(
     r"(^|_)((local|global|node)_rank|world|nodes?|gpus?|devices?|workers|proc|port|pid|time|timestamp|timeout|resume"
     r"|id|version|restart|round|attempt)($|_)|^rank$"
 )
+_NOT_OF_LAYER = re.compile("^_|^training$|hparams|batch|accumul|cache")
 
 
 def digest(value: Any) -> str:
@@ -73,6 +74,15 @@ def of_script() -> str:
 
 def shapes_of(model: Module) -> list[tuple[tuple[int, ...], bool]]:
     return [(tuple(it.shape), it.requires_grad) for it in model.parameters() if not torch.nn.parameter.is_lazy(it)]
+
+
+def of_layers(model: Module) -> str:
+    """Return a digest of the classes of the layers and of their numbers, such as a rate of dropout."""
+
+    def numbers(layer: Module) -> dict[str, str]:
+        return settings_of({name: it for name, it in vars(layer).items() if not _NOT_OF_LAYER.search(name)})
+
+    return digest([(type(it).__name__, sorted(numbers(it).items())) for it in model.modules()])
 
 
 def of_weights(parameters: Iterable[Tensor]) -> str:

@@ -31,6 +31,7 @@ class Identity:
     # Its data, and values that may differ in a restart too, like a seed.
     details: Mapping[str, str] = field(default_factory=dict)
     weights: str = ""  # a script without a seed has other ones in each round
+    layers: str = ""  # their classes and numbers, which an earlier training may have changed
     script: str = ""  # its text
 
     def to_json(self) -> dict[str, Any]:
@@ -87,6 +88,8 @@ def _other_than_ended(new: Identity, known: Known) -> str:
     old = known.identity
     if _differing(new.details, old.details):
         return _details(new, old)
+    if new.layers != old.layers:
+        return "its layers have other classes or settings"
     if new.weights == old.weights:
         return ""
     if new.weights in known.final_weights:

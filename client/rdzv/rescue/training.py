@@ -153,6 +153,7 @@ class Training:
                 settings=dict(description.settings),
                 details={**description.details, **fingerprints.of_seed(), **fingerprints.of_data(description.data)},
                 weights=fingerprints.of_weights(model.parameters()),
+                layers=fingerprints.of_layers(model),
                 script=fingerprints.of_script(),
             )
 
