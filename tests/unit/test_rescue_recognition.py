@@ -73,6 +73,10 @@ def test_another_training_does_not_get_the_end_of_this_one(change, difference):
     assert (match.is_same, match.difference) == (False, difference)
 
 
+def test_the_next_run_of_a_sweep_does_not_get_the_end_of_the_last_at_another_size():
+    assert found(replace(FIRST, output="out-0.1", world_size=1, settings={"rate": "0.1"}), ENDED) is None
+
+
 def test_a_fold_whose_end_was_not_recorded_does_not_get_the_next_fold():
     assert found(FIRST, known(replace(FIRST, order=2, details={"data": "b"}))) is None
 

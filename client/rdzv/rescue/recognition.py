@@ -80,7 +80,8 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     if not known.has_ended and not is_in_order and _differing(new.details, old.details):
         other = _details(new, old)
     # At another size, a script may also scale its learning rate or its steps.
-    is_same = not other and (not settings or (is_resized and is_in_order))
+    may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
+    is_same = not other and (not settings or may_scale)
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
 
 
