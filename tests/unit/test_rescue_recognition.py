@@ -94,6 +94,12 @@ def test_a_later_job_gets_other_settings_only_if_it_asks_for_the_newest():
     assert found(replace(FIRST, output="other"), old, asks_newest=True) is None
 
 
+def test_a_later_job_that_skips_the_finished_stage_gets_the_rescue_of_the_next():
+    records = replace(ENDED, is_of_this_job=False), known(SECOND, "second", is_of_this_job=False)
+    assert found(replace(SECOND, order=1), *records, asks_newest=True) == "second"
+    assert found(FIRST, *records, asks_newest=True) == "ended"
+
+
 def test_names_paths_and_times_are_no_settings():
     given = {"lr": 0.1, "run_name": "a", "stamp": 1.8e9, "local_rank": 3, "lora_rank": 8, "net": {"betas": (0.9, 0.99)}}
     assert fingerprints.settings_of(given) == {"lr": "0.1", "lora_rank": "8", "net.betas": "(0.9, 0.99)"}

@@ -74,7 +74,9 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
     settings = listed([f"{it} is {new.settings[it]} and not {old.settings[it]}" for it in names]) if names else ""
     if is_edited or not known.is_of_this_job:
-        is_same = old.output == new.output and is_in_order and (asks_newest or not settings)
+        # The script may skip the trainings that it had finished, so the interrupted one comes earlier.
+        is_moved = not (known.has_ended or settings or _differing(new.details, old.details))
+        is_same = old.output == new.output and ((asks_newest or not settings) if is_in_order else is_moved)
         return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
     other = _other_than_ended(new, known) if known.has_ended else ""
     if not known.has_ended and not is_in_order and _differing(new.details, old.details):
