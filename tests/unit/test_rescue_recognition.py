@@ -1,5 +1,6 @@
 """A training is recognised by its fingerprints, and neither by its folder nor by its order."""
 
+from collections import UserDict
 from dataclasses import replace
 
 import numpy as np
@@ -103,6 +104,16 @@ def test_a_later_job_that_skips_the_finished_stage_gets_the_rescue_of_the_next()
 def test_names_paths_and_times_are_no_settings():
     given = {"lr": 0.1, "run_name": "a", "stamp": 1.8e9, "local_rank": 3, "lora_rank": 8, "net": {"betas": (0.9, 0.99)}}
     assert fingerprints.settings_of(given) == {"lr": "0.1", "lora_rank": "8", "net.betas": "(0.9, 0.99)"}
+
+
+def test_a_value_that_cannot_be_resolved_is_no_setting():
+    class Configuration(UserDict):
+        def __getitem__(self, name):
+            return 1 / self.data[name]
+
+    given = Configuration(missing=0, lr=10)
+    assert fingerprints.settings_of(given) == {"lr": "0.1"}
+    assert fingerprints.settings_of({"net": given}) == {"net.lr": "0.1"}
 
 
 def test_layers_differ_by_their_classes_and_numbers():

@@ -41,11 +41,14 @@ def digest(value: Any) -> str:
 def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
     """Return the numbers, flags and members of enumerations. A text may be a path or the name of a run."""
     settings: dict[str, str] = {}
-    for name, value in found.items():
+    for name in list(found):
         if not isinstance(name, str) or _OF_PROCESS.search(name.lower()) or len(settings) > SETTINGS_MAX:
             continue
+        value: Any = None
+        with suppress(Exception):  # a configuration resolves its values when they are read, and some may be missing
+            value = found[name]
         if isinstance(value, Mapping) and prefix.count(".") < DEPTH:
-            with suppress(Exception):  # a configuration resolves its values when they are read
+            with suppress(Exception):  # it may be any mapping of the script
                 settings |= settings_of(value, f"{prefix}{name}.")
         elif isinstance(value, Enum):
             settings[prefix + name] = str(value.value)
