@@ -54,6 +54,13 @@ def test_a_line_tells_other_samples_from_other_random_numbers(again, text):
     assert line == "" if text is None else line.startswith("step 7 on rank 1 ") and text in line
 
 
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested")
+def test_a_nested_tensor_is_left_out():
+    marks = batch_marks.BatchMarks()
+    marks.note(torch.nested.nested_tensor([torch.ones(2), torch.ones(3)]), [])
+    assert marks.take() == batch_marks.BatchMarks().take()
+
+
 @pytest.mark.parametrize(
     ("draw", "has_file"),
     [(random.randrange, False), (lambda it: int(torch.randint(it, ())), True)],

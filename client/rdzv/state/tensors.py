@@ -35,7 +35,9 @@ _memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctype
 
 def is_plain(value: Any) -> bool:
     """Return whether this is a tensor whose elements are in one block of this process's memory."""
-    return type(value) in PLAIN and value.layout is torch.strided and not value.is_quantized and not value.is_meta
+    if type(value) not in PLAIN or value.layout is not torch.strided:
+        return False
+    return not (value.is_quantized or value.is_meta or value.is_nested)
 
 
 def is_small(tensor: Tensor) -> bool:
