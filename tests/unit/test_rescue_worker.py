@@ -513,6 +513,23 @@ def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(
     assert begin("low-tanh").folder.stem != ended.folder.stem
 
 
+def test_weights_that_fsdp_has_freed_are_not_read(worker):
+    """After Lightning's sanity check, the root module of FSDP has its gathered weights."""
+    training = Training()
+    training.choose(worker.model, Description(output=str(worker.path.parent)), None, asks_newest=False, advice="")
+    training.begin(None, worker.model, worker.optimizer, [], "its model is sharded")
+    storage = worker.model[0].weight.untyped_storage()
+    size = storage.nbytes()
+    storage.resize_(0)
+    try:
+        with training.saving(str(worker.path), 1, can_resume=True):
+            pass
+        training.finish()
+    finally:
+        storage.resize_(size)  # pytest may print the tensor
+    assert training.record.fields["has_ended"]
+
+
 def test_a_whole_rescue_is_used(worker):
     assert resume(worker, {}).saved["step"] == 5
 

@@ -90,7 +90,7 @@ def of_layers(model: Module) -> str:
 
 def of_weights(parameters: Iterable[Tensor]) -> str:
     """Return a digest of some elements of each tensor."""
-    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_plain(it)])
+    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_readable(it)])
 
 
 def of_optimizer(optimizer: Any) -> str:

@@ -37,7 +37,7 @@ from rdzv.rescue.recognition import Identity
 from rdzv.rescue.record import Record
 from rdzv.rescue.training_state import Framework, SmallState, TrainingState
 from rdzv.rescue.writer import Contents
-from rdzv.state import exchange
+from rdzv.state import exchange, tensors
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.link import is_secondary
@@ -437,7 +437,7 @@ class Training:
 
 def _are_finite(model: ModuleTensors) -> bool:
     with torch.no_grad():
-        trained = [it for it in model.plain_parameters if it.requires_grad and it.numel()]
+        trained = [it for it in model.plain_parameters if it.requires_grad and tensors.is_readable(it)]
         return all(bool(it.sum().isfinite() or it.isfinite().all()) for it in trained)
 
 

@@ -40,6 +40,11 @@ def is_plain(value: Any) -> bool:
     return not (value.is_quantized or value.is_meta or value.is_nested)
 
 
+def is_readable(value: Any) -> bool:
+    """Return whether this is a plain tensor that still has its memory. FSDP frees that of gathered weights."""
+    return is_plain(value) and (value.untyped_storage().nbytes() > 0 or not value.numel())
+
+
 def is_small(tensor: Tensor) -> bool:
     """Return whether each step can afford a copy of this tensor."""
     return bool(tensor.numel() <= SMALL and tensor.layout == torch.strided)
