@@ -300,6 +300,16 @@ def test_other_keys_count_as_steps(worker, name):
     assert worker.ask("hold")[:2] == ("holds", 8)
 
 
+@pytest.mark.parametrize("name", ["it", "i"])
+def test_the_total_of_steps_is_not_the_step(worker, name):
+    for step in range(1, 7):
+        worker.optimizer.step()
+        rdzv.rescue_point(worker.path, model=worker.model, adam=worker.optimizer, n_steps=1000, **{name: step})
+        if step == 3:
+            worker.ask("write")
+    assert worker.ask("hold")[:2] == ("holds", 6)
+
+
 @pytest.mark.parametrize("is_fault_of_script", [True, False])
 def test_the_scripts_own_checkpoint_outlasts_all_rescues(worker, is_fault_of_script):
     worker.path.write_bytes(b"good")

@@ -36,7 +36,9 @@ def position_in(values: Mapping[Any, Any]) -> Position:
             with suppress(TypeError, RuntimeError):
                 numbers[name] = max(0, operator.index(value))
     epoch = numbers.pop("epoch", None)
-    step = numbers.get("global_step", numbers.get("step", next(iter(numbers.values()), None)))
+    # A plural, like `num_steps`, is often the total.
+    guessed = min(numbers, key=lambda name: name.endswith("s"), default="")
+    step = numbers.get("global_step", numbers.get("step", numbers.get(guessed)))
     return Position(step=step, epoch=epoch)
 
 

@@ -45,6 +45,7 @@ class Loop:
         self._table: RankStates | None = None  # of an update that no rescue point has followed yet
         self._steps = self._stop_calls = 0
         self._position: object = None  # at the last of the first two points
+        self._counted: set[int | None] = set()  # the first two values of its step
         obstacle, folder = self._agree(target)
         if folder is None:
             launcher.name_obstacle(obstacle)
@@ -74,6 +75,11 @@ class Loop:
         """Make the state of this moment the one that a rescue saves."""
         position = self.kind.counters(values)
         table, self._table, holder = self._table, None, self._holder
+        if table is not None and len(self._counted) < 2:
+            self._counted.add(position.step)
+        updates = self._steps + (table is not None)
+        if updates > 1 and len(self._counted) == 1:  # it has never changed, like a total with the name `n_steps`
+            position = replace(position, step=None)
         if holder is not None and holder.is_armed:
             try:
                 self._offer(holder, target, position, table)
