@@ -248,6 +248,14 @@ def test_a_file_of_this_job_stays_unless_it_is_torn_or_older(worker, step, size,
     assert worker.ask("hold")[0] == word
 
 
+def test_a_step_of_a_later_epoch_is_newer_whatever_name_the_epoch_has(worker):
+    worker.train(5, start_epoch=0)
+    torch.save({"step": 5, "start_epoch": 0}, worker.path)
+    worker.step = 0
+    worker.train(2, start_epoch=1)
+    assert worker.ask("hold")[:2] == ("holds", 2)
+
+
 def test_a_later_state_of_an_earlier_job_is_replaced(worker):
     torch.save({"step": 900}, worker.path)
     worker.train(2)

@@ -59,6 +59,8 @@ class LoopFile:
         """Return why the file has a state of this job that is at least as new. Empty: it has not."""
         if stamp_of(target) in (None, self._foreign):
             return ""
+        if position.epoch is None and "last_of_epoch" in self._facts:
+            return ""  # its steps begin again in each epoch, whose number is unknown
         found: Any = rescue if (rescue := self._folder.last_rescue()).get("path") == str(target) else None
         if found is None and not target.is_dir():
             with suppress(files.Incomplete, OSError):  # a kill has cut it short
