@@ -483,6 +483,12 @@ def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplo
     assert "it has 1 of the job's 2 workers" in caplog.text
 
 
+def test_an_optimizer_need_not_have_a_hash(worker):
+    optimizer = type("Compared", (torch.optim.SGD,), {"__hash__": None})(worker.model.parameters(), 0.1)
+    launcher.note_first_update(optimizer)
+    assert launcher.first_weights(optimizer) is None
+
+
 def test_a_wrong_call_is_an_error(worker):
     with pytest.raises(TypeError, match="needs values by name"):
         rdzv.rescue_point(worker.path, worker.model)

@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -130,17 +130,18 @@ def disarm(holder: Holding) -> None:
 
 def note_first_update(optimizer: Any) -> None:
     """Record the weights with which an optimizer begins. rdzv.bare.hooks calls this before each of its steps."""
-    if optimizer not in _worker.first_weights:
-        from rdzv.rescue.fingerprints import of_optimizer
+    with suppress(Exception):  # a script may have any kind of optimizer or tensor, and must train on
+        if optimizer not in _worker.first_weights:
+            from rdzv.rescue.fingerprints import of_optimizer
 
-        _worker.first_weights[optimizer] = ""
-        with suppress(Exception):  # a script may have any kind of tensor, and must train on
+            _worker.first_weights[optimizer] = ""
             _worker.first_weights[optimizer] = of_optimizer(optimizer)
 
 
 def first_weights(optimizer: Any) -> str | None:
     """Return the fingerprint of the weights before the first step of an optimizer. None: it has made none."""
-    return _worker.first_weights.get(getattr(optimizer, "optimizer", optimizer))
+    inner = getattr(optimizer, "optimizer", optimizer)
+    return _worker.first_weights.get(inner) if isinstance(inner, Hashable) else None
 
 
 def note_optimizer_step(_: object) -> None:
