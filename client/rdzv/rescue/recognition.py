@@ -31,6 +31,7 @@ class Identity:
     # Its data, and values that may differ in a restart too, like a seed.
     details: Mapping[str, str] = field(default_factory=dict)
     weights: str = ""  # a script without a seed has other ones in each round
+    layers: str = ""  # their classes and numbers, which an earlier training may have changed
     script: str = ""  # its text
 
     def to_json(self) -> dict[str, Any]:
@@ -73,13 +74,16 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
     settings = listed([f"{it} is {new.settings[it]} and not {old.settings[it]}" for it in names]) if names else ""
     if is_edited or not known.is_of_this_job:
-        is_same = old.output == new.output and is_in_order and (asks_newest or not settings)
+        # The script may skip the trainings that it had finished, so the interrupted one comes earlier.
+        is_moved = not (known.has_ended or settings or _differing(new.details, old.details))
+        is_same = old.output == new.output and ((asks_newest or not settings) if is_in_order else is_moved)
         return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
     other = _other_than_ended(new, known) if known.has_ended else ""
     if not known.has_ended and not is_in_order and _differing(new.details, old.details):
         other = _details(new, old)
     # At another size, a script may also scale its learning rate or its steps.
-    is_same = not other and (not settings or (is_resized and is_in_order))
+    may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
+    is_same = not other and (not settings or may_scale)
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
 
 
@@ -87,6 +91,8 @@ def _other_than_ended(new: Identity, known: Known) -> str:
     old = known.identity
     if _differing(new.details, old.details):
         return _details(new, old)
+    if new.layers != old.layers:
+        return "its layers have other classes or settings"
     if new.weights == old.weights:
         return ""
     if new.weights in known.final_weights:
