@@ -66,7 +66,7 @@ def test_a_script_that_repeats_its_stages_gets_each_one():
         ({"details": {"data": "next fold"}}, "it has other data"),
         ({"layers": "more dropout"}, "its layers have other classes or settings"),
         ({"weights": "w1"}, "it begins with the weights with which that one has ended"),
-        ({"weights": "other", "output": "member-2"}, "it has another folder, and begins with other weights"),
+        ({"output": "member-2"}, "it has another folder"),
     ],
 )
 def test_another_training_does_not_get_the_end_of_this_one(change, difference):
@@ -76,6 +76,35 @@ def test_another_training_does_not_get_the_end_of_this_one(change, difference):
 
 def test_the_next_run_of_a_sweep_does_not_get_the_end_of_the_last_at_another_size():
     assert found(replace(FIRST, output="out-0.1", world_size=1, settings={"rate": "0.1"}), ENDED) is None
+
+
+@pytest.mark.parametrize(
+    ("then", "now"),
+    [
+        ("runs/2026-01-31/23-59-58", "runs/2026-02-01/00-00-09"),
+        ("out/v0-20260131-235958", "out/v1-20260201-000009"),
+        ("logs/version_0", "logs/version_1"),
+    ],
+)
+def test_an_ended_training_is_found_under_a_new_time_stamp(then, now):
+    ended = known(replace(FIRST, output=then), has_ended=True)
+    assert found(replace(FIRST, output=now), ended) == "it"
+    assert found(replace(FIRST, output=now, weights="unseeded"), ended) is None
+
+
+def test_a_repeated_run_does_not_get_the_rescue_of_the_next_one():
+    second = known(replace(FIRST, order=2, output="run-2/120000", weights="w2"))
+    assert found(replace(FIRST, output="run-1/120500", weights="unseeded"), second) is None
+
+
+def test_a_job_leaves_the_record_of_one_beside_it_alone():
+    other = known(FIRST, is_of_this_job=False, has_rescue=False)
+    assert (found(FIRST, other), found(FIRST, replace(other, has_rescue=True))) == (None, "it")
+
+
+def test_texts_count_unless_they_name_a_place():
+    given = {"optimizer": "sgd", "run_name": "a", "data_dir": "b", "net": {"act": "gelu"}, "root": "/tmp"}
+    assert list(fingerprints.texts_of(given)) == ["optimizer", "net.act"]
 
 
 def test_a_fold_whose_end_was_not_recorded_does_not_get_the_next_fold():

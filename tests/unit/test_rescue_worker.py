@@ -275,6 +275,25 @@ def rescued(worker, steps):
     assert worker.ask("write")[0] == "saved"
 
 
+def test_steps_without_an_update_after_a_rescue_are_no_jump(worker, caplog):
+    rescued(worker, 5)
+    worker.restart()
+    launcher._worker.first_weights.clear()
+    for worker.step in (6, 7):  # a GradScaler skips them
+        rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=worker.step)
+    worker.train(2)
+    assert caplog.text == ""
+
+
+def test_the_rescue_of_another_experiment_in_the_folder_is_ignored(worker, monkeypatch, caplog):
+    rescued(worker, 5)
+    monkeypatch.setenv("RENDEZVOUSD_JOB_UID", "other")
+    worker.path = worker.path.with_name("other.pt")
+    worker.restart(loads=False)
+    worker.train(2)
+    assert caplog.text == ""
+
+
 def test_a_loop_that_continues_from_its_rescue_gets_no_warning(worker, caplog):
     rescued(worker, 5)
     worker.restart()

@@ -42,10 +42,11 @@ def position_in(values: Mapping[Any, Any]) -> Position:
     return Position(step=step, epoch=epoch)
 
 
-def difference(rescue: Mapping[str, Any], first: Position, weights: Sequence[str]) -> str:
+def difference(rescue: Mapping[str, Any], first: Position, weights: Sequence[str], *, has_updated: bool) -> str:
     """Return what is wrong with the first step of a round. Empty: nothing. Pure.
 
-    `rescue`: its record. `weights`: the fingerprints of the optimizers' parameters before this step.
+    `rescue`: its record. `weights`: the fingerprints of the optimizers' parameters before this step. Without
+    an update, as after an overflow or a part of a batch, the step may still be that of the rescue.
     """
     saved, stride = Position(step=rescue.get("step"), epoch=rescue.get("epoch")), rescue.get("stride") or 1
     has_other_weights = bool(weights and rescue.get("weights")) and set(weights).isdisjoint(rescue["weights"])
@@ -58,7 +59,7 @@ def difference(rescue: Mapping[str, Any], first: Position, weights: Sequence[str
                 found.append(
                     f"it begins epoch {first.epoch}, so any steps of epoch {saved.epoch} after it are left out"
                 )
-        elif jump:
+        elif jump and (has_updated or jump != -1):
             does = "left out" if jump > 0 else "repeated"
             found.append(
                 f"its first step is {first.step}, so {abs(jump)} step{'s are' if abs(jump) > 1 else ' is'} {does}"

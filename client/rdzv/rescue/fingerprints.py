@@ -29,8 +29,9 @@ CHUNK = 1 << 24  # elements that a GPU sums at once
 # What belongs to a process, to a node or to the size of its job.
 _OF_PROCESS = re.compile(
     r"(^|_)((local|global|node)_rank|world|nodes?|gpus?|devices?|workers|proc|port|pid|time|timestamp|timeout|resume"
-    r"|id|version|restart|round|attempt)($|_)|^rank$"
+    r"|u?u?id|run|job|stamp|date|version|restart|round|attempt)($|_)|^rank$"
 )
+_OF_PLACE = re.compile("dir|path|file|folder|output|log|ckpt|checkpoint|url|exp|tag|project|^name$")
 _NOT_OF_LAYER = re.compile("^_|^training$|hparams|batch|accumul|cache")
 
 
@@ -57,6 +58,20 @@ def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
         ):
             settings[prefix + name] = repr(value)
     return settings
+
+
+def texts_of(found: Mapping[Any, Any], depth: int = DEPTH) -> dict[str, str]:
+    """Return the texts that are no path or name by their key, such as that of an optimizer. A run's name may still be
+    among them, so they count only as details."""
+    texts: dict[str, str] = {}
+    for name in list(found)[:SETTINGS_MAX]:
+        if isinstance(name, str) and not _OF_PROCESS.search(name.lower()) and not _OF_PLACE.search(name.lower()):
+            with suppress(Exception):  # as in `settings_of`
+                if isinstance(value := found[name], Mapping) and depth:
+                    texts |= {f"{name}.{key}": it for key, it in texts_of(value, depth - 1).items()}
+                elif type(value) is str and not value.startswith("/"):
+                    texts[name] = digest(value)
+    return texts
 
 
 def _is_number(value: Any) -> bool:

@@ -103,7 +103,9 @@ class Loop:
             return
         self._steps += 1
         weights = [it for it in map(launcher.first_weights, self.kind.optimizers) if it is not None]
-        facts = self._file.note_step(position, weights) if weights or self._steps > 1 else {}
+        has_updated = bool(weights) or self._steps > 1
+        weights = weights if has_updated else list(map(fingerprints.of_optimizer, self.kind.optimizers))
+        facts = self._file.note_step(position, weights, has_updated=has_updated)
         if self._file.is_saved_again(target):
             holder.note_checkpoint()
         for probe, contents in self.kind.offers(table, self._ranks, is_early=holder.checks.is_early):

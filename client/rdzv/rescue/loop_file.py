@@ -33,10 +33,10 @@ class LoopFile:
         if damage:
             raise RuntimeError(damage)
 
-    def note_step(self, position: Position, weights: list[str]) -> dict[str, Any]:
+    def note_step(self, position: Position, weights: list[str], *, has_updated: bool) -> dict[str, Any]:
         """Return what the record of this step's rescue has. `weights`: before the first update of this round."""
         for folder, rescue in self._unchecked:
-            if line := continuation.difference(rescue, position, weights):
+            if line := continuation.difference(rescue, position, weights, has_updated=has_updated):
                 launcher.not_resumed(line)
             with suppress(OSError):
                 folder.write(".wrote", **rescue | {"is_checked": True})
@@ -82,6 +82,9 @@ class LoopFile:
             if (wrote := folder.read(".wrote")).get("shapes") != self._shapes:
                 continue
             path, rescue = Path(wrote["path"]), folder.last_rescue()
+            is_own = present.has_written(wrote) or folder.stem in present.trainings
+            if not is_own and path != target:
+                continue  # it is that of another experiment
             try:  # damage may have changed its time
                 if rescue or (path.is_file() and path.stat().st_size == wrote["size"]):
                     reading.verify(path)

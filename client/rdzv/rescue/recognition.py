@@ -17,6 +17,8 @@ from typing import Any
 from rendezvousd.common.text import listed
 
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
+# A part of a path with a time, a long id or a version of a logger.
+_STAMPED = re.compile(r"[^/]*(\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d)[^/]*")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +51,7 @@ class Known:
     has_ended: bool = False
     final_weights: Sequence[str] = ()
     has_state: bool = True  # a rescue or a checkpoint
+    has_rescue: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,11 +79,13 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     if is_edited or not known.is_of_this_job:
         # The script may skip the trainings that it had finished, so the interrupted one comes earlier.
         is_moved = not (known.has_ended or settings or _differing(new.details, old.details))
-        is_same = old.output == new.output and ((asks_newest or not settings) if is_in_order else is_moved)
+        # A job that starts afresh replaces an unused rescue. Without one, the other job may still run beside it.
+        replaces = known.has_rescue and not settings and not _differing(new.details, old.details)
+        is_same = old.output == new.output and (is_in_order or is_moved) and (asks_newest or replaces)
         return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
     other = _other_than_ended(new, known) if known.has_ended else ""
-    if not known.has_ended and not is_in_order and _differing(new.details, old.details):
-        other = _details(new, old)
+    if not known.has_ended and not is_in_order:
+        other = _details(new, old) if _differing(new.details, old.details) else _other_beginning(new, old)
     # At another size, a script may also scale its learning rate or its steps.
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
     is_same = not other and (not settings or may_scale)
@@ -93,11 +98,16 @@ def _other_than_ended(new: Identity, known: Known) -> str:
         return _details(new, old)
     if new.layers != old.layers:
         return "its layers have other classes or settings"
-    if new.weights == old.weights:
-        return ""
-    if new.weights in known.final_weights:
+    if _STAMPED.sub("", new.output) != _STAMPED.sub("", old.output):
+        return "it has another folder"
+    if new.weights != old.weights and new.weights in known.final_weights:
         return "it begins with the weights with which that one has ended"
-    return "" if new.output == old.output else "it has another folder, and begins with other weights"
+    return _other_beginning(new, old)
+
+
+def _other_beginning(new: Identity, old: Identity) -> str:
+    is_other = new.output != old.output and new.weights != old.weights
+    return "it has another folder, and begins with other weights" if is_other else ""
 
 
 def _differing(new: Mapping[str, str], old: Mapping[str, str]) -> list[str]:
@@ -119,4 +129,5 @@ def _likeness(new: Identity, match: Match) -> tuple[bool, ...]:
         old.output == new.output,
         old.weights == new.weights,
         old.order == new.order,
+        match.known.has_rescue,
     )

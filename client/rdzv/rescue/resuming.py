@@ -125,6 +125,7 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
             has_ended=fields.get("has_ended", False),
             final_weights=fields.get("final_weights", ()),
+            has_rescue=Folder(stem).file(".pt").exists(),
             has_state=Folder(stem).file(".pt").exists() or bool(checkpoints_in(fields)),
         )
     except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
@@ -160,8 +161,8 @@ def _decide(folder: Folder, request: Request, found: _Found, launchers: Sequence
 
 def _explain(request: Request, found: _Found, asked: Asked, saved: Sequence[Saved], chosen: Saved | None) -> None:
     match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
-    if not match.is_same and match.known is not None:
-        why = match.difference or "it has another place in its script"
+    if not match.is_same and match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
+        why = match.difference or "it is of another job, or of another part of the script"
         launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
         launcher.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")

@@ -98,7 +98,7 @@ def _describe(trainer: Any) -> Description:
         output=output,
         home=root if root != os.getcwd() and Path(os.path.abspath(output)).is_relative_to(root) else "",
         settings=settings | fingerprints.settings_of(getattr(trainer.datamodule, "hparams", {}), "datamodule."),
-        details={f"values of {name}": it for name, it in numbers.items()},
+        details={f"values of {name}": it for name, it in (numbers | fingerprints.texts_of(module.hparams)).items()},
         data=None if data is module else data,
     )
 

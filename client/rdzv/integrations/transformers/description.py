@@ -35,7 +35,11 @@ def describe(trainer: Any) -> Description:
     }
     settings = {"the trainer": type(trainer).__name__, **kinds, **fingerprints.settings_of(found)}
     settings |= fingerprints.settings_of(getattr(trainer.optimizer, "defaults", {}), "optimizer.")
-    return Description(output=args.output_dir, settings=settings, data=trainer.train_dataset, samples=samples)
+    collator = trainer.data_collator
+    details = {"collators": getattr(collator, "__qualname__", type(collator).__qualname__)}
+    return Description(
+        output=args.output_dir, settings=settings, details=details, data=trainer.train_dataset, samples=samples
+    )
 
 
 def saved_embeddings(model: Any) -> list[Tensor]:
