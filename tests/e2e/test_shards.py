@@ -164,7 +164,7 @@ def test_fsdp2_resumes_at_another_size(jobs, change):
 @SLOW
 def test_a_later_job_continues_after_sigterm(jobs):
     jobs.daemon()
-    (first,) = launch(jobs, "a", "at=7", "newest", nnodes="1", nproc=2)
+    (first,) = launch(jobs, "a", "at=7", nnodes="1", nproc=2)
     reach(jobs, 7)
     first.send(signal.SIGTERM)
     first.prints("save their step")
@@ -195,4 +195,4 @@ def test_what_a_snapshot_would_lack_is_named_in_round_1(jobs, sharding, word, wh
     jobs.daemon()
     (node,) = launch(jobs, "a", word, sharding=sharding, nnodes="1", nproc=2)
     assert node.ends() == 0
-    assert node.printed(f"--rescue cannot save this training: .*{why}")
+    assert re.search(f"--rescue cannot save this training: .*{why}", node.text())

@@ -77,6 +77,7 @@ def worker(tmp_path, monkeypatch):
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(launcher, "_worker", launcher._Worker())
     monkeypatch.setattr(resuming, "_used", [])
+    monkeypatch.setattr(resuming, "_trained", [])
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
     while loop._loops:
@@ -247,6 +248,14 @@ def test_a_file_of_this_job_stays_unless_it_is_torn_or_older(worker, step, size,
     assert worker.ask("hold")[0] == word
 
 
+def test_a_step_of_a_later_epoch_is_newer_whatever_name_the_epoch_has(worker):
+    worker.train(5, start_epoch=0)
+    torch.save({"step": 5, "start_epoch": 0}, worker.path)
+    worker.step = 0
+    worker.train(2, start_epoch=1)
+    assert worker.ask("hold")[:2] == ("holds", 2)
+
+
 def test_a_later_state_of_an_earlier_job_is_replaced(worker):
     torch.save({"step": 900}, worker.path)
     worker.train(2)
@@ -264,6 +273,25 @@ def test_the_file_of_an_earlier_model_is_replaced(worker):
 def rescued(worker, steps):
     worker.train(steps)
     assert worker.ask("write")[0] == "saved"
+
+
+def test_steps_without_an_update_after_a_rescue_are_no_jump(worker, caplog):
+    rescued(worker, 5)
+    worker.restart()
+    launcher._worker.first_weights.clear()
+    for worker.step in (6, 7):  # a GradScaler skips them
+        rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=worker.step)
+    worker.train(2)
+    assert caplog.text == ""
+
+
+def test_the_rescue_of_another_experiment_in_the_folder_is_ignored(worker, monkeypatch, caplog):
+    rescued(worker, 5)
+    monkeypatch.setenv("RENDEZVOUSD_JOB_UID", "other")
+    worker.path = worker.path.with_name("other.pt")
+    worker.restart(loads=False)
+    worker.train(2)
+    assert caplog.text == ""
 
 
 def test_a_loop_that_continues_from_its_rescue_gets_no_warning(worker, caplog):
@@ -297,6 +325,16 @@ def test_other_keys_count_as_steps(worker, name):
         worker.optimizer.step()
         rdzv.rescue_point(worker.path, model=worker.model, adam=worker.optimizer, max_steps=99, **{name: step})
     assert worker.ask("hold")[:2] == ("holds", 8)
+
+
+@pytest.mark.parametrize("name", ["it", "i"])
+def test_the_total_of_steps_is_not_the_step(worker, name):
+    for step in range(1, 7):
+        worker.optimizer.step()
+        rdzv.rescue_point(worker.path, model=worker.model, adam=worker.optimizer, n_steps=1000, **{name: step})
+        if step == 3:
+            worker.ask("write")
+    assert worker.ask("hold")[:2] == ("holds", 6)
 
 
 @pytest.mark.parametrize("is_fault_of_script", [True, False])
@@ -464,6 +502,12 @@ def test_a_trainer_of_only_some_workers_is_left_alone(worker, monkeypatch, caplo
     assert "it has 1 of the job's 2 workers" in caplog.text
 
 
+def test_an_optimizer_need_not_have_a_hash(worker):
+    optimizer = type("Compared", (torch.optim.SGD,), {"__hash__": None})(worker.model.parameters(), 0.1)
+    launcher.note_first_update(optimizer)
+    assert launcher.first_weights(optimizer) is None
+
+
 def test_a_wrong_call_is_an_error(worker):
     with pytest.raises(TypeError, match="needs values by name"):
         rdzv.rescue_point(worker.path, worker.model)
@@ -496,6 +540,37 @@ def test_a_rescue_that_is_newer_damaged_or_has_code_is_named_and_left_alone(work
     training = resume(worker, content)
     assert (training.saved, training.folder.file(".pt").exists(), why in caplog.text) == (None, True, True)
     assert why in next(text for word, _, text in worker.messages() if word == "not resumed")
+
+
+def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(worker, monkeypatch):
+    def begin(name):
+        description = Description(output=str(worker.path.parent), settings={"rate": name.partition("-")[0]})
+        (training := Training()).choose(worker.model, description, None, asks_newest=False, advice="")
+        return training
+
+    (ended := begin("low-relu")).record.end("")
+    interrupted = begin("high")
+    monkeypatch.setattr(resuming, "_used", [])
+    monkeypatch.setattr(resuming, "_trained", [])
+    assert begin("high").folder.stem == interrupted.folder.stem
+    assert begin("low-tanh").folder.stem != ended.folder.stem
+
+
+def test_weights_that_fsdp_has_freed_are_not_read(worker):
+    """After Lightning's sanity check, the root module of FSDP has its gathered weights."""
+    training = Training()
+    training.choose(worker.model, Description(output=str(worker.path.parent)), None, asks_newest=False, advice="")
+    training.begin(None, worker.model, worker.optimizer, [], "its model is sharded")
+    storage = worker.model[0].weight.untyped_storage()
+    size = storage.nbytes()
+    storage.resize_(0)
+    try:
+        with training.saving(str(worker.path), 1, can_resume=True):
+            pass
+        training.finish()
+    finally:
+        storage.resize_(size)  # pytest may print the tensor
+    assert training.record.fields["has_ended"]
 
 
 def test_a_whole_rescue_is_used(worker):

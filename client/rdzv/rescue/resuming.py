@@ -27,6 +27,7 @@ from rdzv.state.errors import reason
 from rdzv.state.exchange import Exchange
 
 _used: list[Path] = []  # the stems of this process's trainings, on rank 0
+_trained: list[Path] = []  # those of them that no earlier round had finished
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -101,6 +102,8 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
     is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
     asked = _asked(request, is_needed=bool(records or is_old))
     known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
+    if _trained:  # the script is past all that it had finished, so it has skipped these
+        known = [it for it in known if not (it.has_ended and it.is_of_this_job)]
     match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
@@ -130,6 +133,7 @@ def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Know
             is_of_this_submission=not set(launchers).isdisjoint(fields["launchers"]),
             has_ended=fields.get("has_ended", False),
             final_weights=fields.get("final_weights", ()),
+            has_rescue=Folder(stem).file(".pt").exists() or Folder(stem).file(".shards").exists(),
             has_state=Folder(stem).file(".pt").exists() or "has_shards" in fields or bool(checkpoints_in(fields)),
         )
     except (KeyError, TypeError, OSError):  # it is that of a loop, of release 0.4, or damaged
@@ -142,6 +146,8 @@ def _decide(
     """Choose a state, say so, and begin this round's record."""
     _used.append(folder.stem)
     old, is_own = found.fields, found.match.is_own and found.stem is not None
+    if not (is_own and old.get("has_ended")):
+        _trained.append(folder.stem)
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
@@ -177,8 +183,8 @@ def _explain(
     snapshot: Resumed | None,
 ) -> None:
     match, does = found.match, f"has chosen {request.path}" if request.path else "starts afresh"
-    if not match.is_same and match.known is not None:
-        why = match.difference or "it has another place in its script"
+    if not match.is_same and match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
+        why = match.difference or "it is of another job, or of another part of the script"
         launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
         launcher.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
