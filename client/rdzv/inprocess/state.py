@@ -57,8 +57,11 @@ class State:
         if is_new and isinstance(value, torch.amp.GradScaler):
             value.update = _Update(value, tracker.before_scaler_update)
         if is_new and is_optimizer(value):
-            value.register_step_pre_hook(self._begin_step)
-            value.register_step_post_hook(partial(self._end_step, name))
+            inner = value
+            while is_optimizer(wrapped := vars(inner).get("optimizer")):  # Accelerate's wrapper takes no hooks
+                inner = wrapped
+            inner.register_step_pre_hook(self._begin_step)
+            inner.register_step_post_hook(partial(self._end_step, name))
 
     def load(self, checkpoint: Callable[..., int] | None = None, /, **values: Any) -> None:
         """Add values that must be made again in each round, like a model that is sharded over its workers (DTensors),
