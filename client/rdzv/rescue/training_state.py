@@ -132,9 +132,10 @@ class TrainingState:
         return state | {"buffers": self._buffers} if with_buffers else state
 
     def compare(self, ranks: RankStates) -> None:
-        """Find large state that differs between the ranks, because the writer alone saves it."""
+        """Find large state that differs between the ranks, because the writer alone saves it. The last call counts: an
+        average may begin with the random weights of its rank, and be replaced in the first step."""
         rows = [it["large"] for it in ranks]
-        self._uneven |= {name for row in rows for name in row if any(it.get(name) != row[name] for it in rows)}
+        self._uneven = {name for row in rows for name in row if any(it.get(name) != row[name] for it in rows)}
 
     def small(self, ranks: RankStates) -> SmallState:
         states = [values.snapshot(it.state_dict()) for it in self._framework.stateful()]
