@@ -11,6 +11,7 @@ rdzv.join()        take part in a job without a launcher
 rdzv.should_stop() whether this worker must save its state and exit; see also on_stop and leave
 rdzv.StepSampler() the same samples in each step, for each number of workers
 rdzv.latest_checkpoint()  the newest checkpoint that was saved completely
+rdzv.batches()     a loop that resumes at its batch, under `rdzvrun --rescue`; see also epochs
 rdzv.rescue_point()  what a survivor saves if the round breaks, under `rdzvrun --rescue`
 rdzv.__version__   the version of the installed package
 
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from rdzv.joining import join
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
-    from rdzv.rescuing import rescue_point
+    from rdzv.rescuing import batches, epochs, rescue_point
     from rdzv.samples.sampler import StepSampler
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
@@ -73,6 +74,8 @@ __all__ = [
     "StoreError",
     "StoreLostError",
     "World",
+    "batches",
+    "epochs",
     "is_current",
     "join",
     "latest_checkpoint",
@@ -106,6 +109,8 @@ _HOMES = {
     "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),
+    "batches": ("rdzv.rescuing", "batches"),
+    "epochs": ("rdzv.rescuing", "epochs"),
     "rescue_point": ("rdzv.rescuing", "rescue_point"),
     "RoundOverError": ("rdzv.store", "RoundOverError"),
     "StepSampler": ("rdzv.samples.sampler", "StepSampler"),

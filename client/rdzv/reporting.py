@@ -213,14 +213,14 @@ def progress(
         page.write_text(FACTS, "\n".join(f"{name}={_short(value)}" for name, value in facts.items()), FACTS_BYTES)
 
 
-def report_step(step: int | None) -> None:
-    """Report a step for a script that calls `rdzv.rescue_point()`, unless it calls `progress` too."""
+def report_step(step: int | None, *, done: bool | None = None) -> None:
+    """Report a step of a loop under `--rescue`, unless its script calls `progress` too."""
     reporter = _reporter
     if not reporter.called:
         reporter.open()
         try:
             reporter.called = True  # or `progress` would forget when the last step ended
-            progress(step)
+            progress(step, done=done)
         finally:
             reporter.called = False
 

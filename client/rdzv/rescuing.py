@@ -1,15 +1,65 @@
-"""`rdzv.rescue_point()`. It imports torch and the rest of rdzv.rescue only under `--rescue`."""
+"""`rdzv.epochs()`, `rdzv.batches()` and `rdzv.rescue_point()`. They import the rest only under `--rescue`."""
 
 from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.rescue import launcher
 
 if TYPE_CHECKING:
+    from rdzv.inprocess.state import State
     from rdzv.rescue.loop_formats import Format
+    from rdzv.state.snapshot import Source
+
+T = TypeVar("T")
+
+
+def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
+    """Return the epochs of a training. Without `rdzvrun --rescue`, this is `iterable` itself.
+
+        for epoch in rdzv.epochs(state, range(90)):
+            for i, batch in rdzv.batches(state, loader):
+                ...
+
+    After a failure, it begins with the epoch of the rescue. All ranks call it. Raises TypeError if `state` is no
+    `rdzv.State`.
+    """
+    source = _source_of(state, "epochs")
+    if not launcher.is_open():
+        return iterable
+    from rdzv.integrations.loops import calls
+
+    return calls.epochs(source, iterable, calls.details_of(sys._getframe(1), iterable))
+
+
+def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
+    """Return the batches of a training with their indexes. Without `rdzvrun --rescue`, this is `enumerate(iterable)`.
+
+    After a failure, it begins with the first batch of the last finished step. That step is repeated, and then `state`
+    and the random state of each rank are as they were. A loop by steps needs no `rdzv.epochs()`, and passes `range(n)`
+    or an endless loader.
+
+    All ranks call it, and make the same updates. Unless the script does these itself, it also reports progress, and in
+    a drain it saves and raises SystemExit(0). Raises TypeError if `state` is no `rdzv.State`, and RuntimeError if the
+    repeated step makes no update.
+    """
+    source = _source_of(state, "batches")
+    if not launcher.is_open():
+        return enumerate(iterable)
+    from rdzv.integrations.loops import calls
+
+    return calls.batches(source, iterable, calls.details_of(sys._getframe(1), iterable))
+
+
+def _source_of(state: object, call: str) -> Source:
+    from rdzv.state.snapshot import source_of
+
+    if (source := source_of(state)) is None:
+        raise TypeError(f"rdzv.{call}() needs an rdzv.State as its first argument, got {type(state).__name__}")
+    return source
 
 
 def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: Any) -> None:

@@ -31,6 +31,13 @@ NAMES = {
     "torch:_utils._flatten_dense_tensors": (2, 4),
     "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": (2, 4),
     "batches._dataset": (2, 4),
+    "batches._next_data": (2, 4),
+    "batches._num_yielded": (2, 4),
+    "batches._sampler_iter": (2, 4),
+    "batches._index_sampler": (2, 4),
+    "loader._index_sampler": (2, 4),
+    "loader._iterator": (2, 4),
+    "scaler._found_inf_per_device": (2, 4),
     "tensor._version": (2, 4),
     "tensor._backward_hooks": (2, 4),
     "tensor._post_accumulate_grad_hooks": (2, 4),
@@ -76,6 +83,7 @@ def made():
     spec = WorkerSpec("role", 1, StaticTCPRendezvous("localhost", 1, 0, 1, "job", 1), entrypoint="true")
     found = {
         "batches": iter(torch.utils.data.DataLoader([1])),
+        "loader": torch.utils.data.DataLoader([1]),
         "tensor": torch.ones(1),
         "module": torch.nn.Linear(1, 1),
         "scaler": torch.amp.GradScaler("cpu"),

@@ -3,8 +3,9 @@
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
 accelerate/       hand-written loops with an Accelerator
+loops/            hand-written loops with `rdzv.epochs()` and `rdzv.batches()`
 
-In each folder, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
+In the first three, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
 rescue.py has all that `--rescue` must know of the framework.
 
 private_names.py  checks and replaces such names

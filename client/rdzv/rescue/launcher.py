@@ -147,7 +147,7 @@ def note_optimizer_step(_: object) -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
     _worker.steps += 1
     if _worker.steps == UNNOTICED_STEPS and not _worker.is_used and is_open():
-        name_obstacle("it has no trainer of Transformers or Lightning, and its loop has not called rdzv.rescue_point()")
+        name_obstacle("it has no trainer of Transformers or Lightning, and its loop has no rdzv.batches()")
 
 
 def enter_join(stock: Callable[[Any], Any], join: Any) -> Any:

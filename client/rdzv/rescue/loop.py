@@ -138,7 +138,7 @@ class Loop:
         """Return the folder of its files, or else why it cannot be rescued."""
         if launcher.has_joined():
             return launcher.UNEVEN, None
-        if not _all_ranks_come():
+        if not all_ranks_come():
             return "not all ranks call rdzv.rescue_point()", None
         own = self.kind.obstacle or obstacle_of(self.kind.model, self.kind.optimizers) or self.kind.in_the_way(target)
         obstacles, paths = zip(*self._ranks.values((own, target)), strict=True)
@@ -178,7 +178,7 @@ def _on_gpu_of(kind: Format) -> torch.cuda.device:
 
 
 @cache
-def _all_ranks_come() -> bool:
+def all_ranks_come() -> bool:
     """Return whether all ranks have a rescue point. A collective of only some would break the training, so this asks
     the store of the process group. The first answer counts for all."""
     if exchange.size() == 1:

@@ -9,7 +9,9 @@ import pickle
 import re
 import zipfile
 from collections import OrderedDict
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -25,6 +27,8 @@ VERSION = 2
 READERS = 4  # threads that compute checksums
 BLOCK_BYTES = 4 << 20
 READING_NODES = 4  # in a larger job, only rank 0 reads the large tensors
+
+_alone: list[None] = []
 
 
 def load(path: Path) -> dict[str, Any]:
@@ -87,12 +91,22 @@ def _without_tensors(value: Any) -> Any:
     return None if isinstance(value, Tensor) else value
 
 
+@contextmanager
+def alone() -> Iterator[None]:
+    """Let `fetch` use no collective in this block, because other ranks may be elsewhere."""
+    _alone.append(None)
+    try:
+        yield
+    finally:
+        _alone.pop()
+
+
 def fetch(mapped: Tensor, device: torch.device, *, copy: bool = False) -> Tensor:
     """Return the elements of a tensor of the file. All ranks call this in the same order.
 
     `copy`: the result is new memory on `device`. Otherwise it may be on any device, and is valid only for now.
     """
-    is_shared = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > READING_NODES and exchange.size() > 1
+    is_shared = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > READING_NODES and exchange.size() > 1 and not _alone
     if not is_shared or tensors.is_small(mapped) or not (tensors.is_plain(mapped) and tensors.has_own_elements(mapped)):
         return mapped.to(device, copy=True) if copy else mapped
     between = exchange.group_device()

@@ -78,6 +78,7 @@ class Description:
     details: Mapping[str, str] = field(default_factory=dict)
     data: object = None  # a data set, a loader, or an object that has them
     samples: int | None = None  # a part of its name in release 0.4
+    has_loaded_end: bool = False  # the script has no step left, so its weights are not those of a beginning
 
 
 @contextmanager
@@ -152,7 +153,7 @@ class Training:
                 world_size=exchange.size(),
                 settings=dict(description.settings),
                 details={**description.details, **fingerprints.of_seed(), **fingerprints.of_data(description.data)},
-                weights=fingerprints.of_weights(model.parameters()),
+                weights="" if description.has_loaded_end else fingerprints.of_weights(model.parameters()),
                 script=fingerprints.of_script(),
             )
 
@@ -172,6 +173,11 @@ class Training:
         if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return chosen.checkpoint
+
+    def forget_rescue(self) -> None:
+        """Call this before `begin`, if the script has loaded a later state by itself."""
+        self.saved, self.end, self.phase, self._earlier_batch = None, None, Phase.STEPPING, []
+        self.record.update(has_ended=False)
 
     def saved_rank_state(self) -> dict[str, Any]:
         """Return what the rescue has of this rank. A rank that the job did not have gets that of another one."""

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from functools import cache
+from itertools import chain, islice, repeat
 from operator import attrgetter
 from typing import Any
 
@@ -97,6 +98,65 @@ def _fetch_calls() -> list[Callable[[Any, Any], object]]:
 
     kind._next_index = next_index
     return calls
+
+
+def index_sampler(loader: Any) -> Any:
+    """Return the sampler from which a DataLoader takes the indexes of each batch."""
+    return loader._index_sampler
+
+
+@contextmanager
+def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
+    """Give this `index_sampler` to the iterations that begin in the block. Persistent processes keep it."""
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    own, vars(loader)[name] = vars(loader)[name], sampler  # a loader refuses an assignment
+    if loader._iterator is not None:
+        loader._iterator._index_sampler = sampler
+    try:
+        yield
+    finally:
+        vars(loader)[name] = own
+
+
+def starts_for_good(loader: Any) -> bool:
+    """Return whether the next iteration of a DataLoader starts persistent processes."""
+    return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
+
+
+def yielded(batches: Any) -> int:
+    """Return how many batches the iterator of a DataLoader has returned."""
+    return int(batches._num_yielded)
+
+
+def pass_over(batches: Any, count: int) -> None:
+    """Count batches that the sampler of this iterator leaves out, and let the sampler draw its order now."""
+    batches._num_yielded += count
+    batches._sampler_iter = chain(list(islice(batches._sampler_iter, 1)), batches._sampler_iter)
+
+
+def repeat_first(batches: Any, count: int) -> None:
+    """Let the iterator of a DataLoader return its first batch `count` times."""
+
+    def first() -> Iterator[Any]:
+        batch = type(batches)._next_data(batches)
+        yield from repeat(batch, count - 1)
+        del batches._next_data
+        yield batch
+
+    batches._next_data = first().__next__
+
+
+def has_overflow(scaler: Any, optimizer: Any) -> bool:
+    """Return whether a GradScaler has skipped this optimizer since its last update. It waits for the GPU."""
+    return any(map(bool, scaler._found_inf_per_device(optimizer).values()))
+
+
+def set_overflow(scaler: Any, optimizer: Any, *, is_found: bool) -> None:
+    """Decide whether the next `scaler.step(optimizer)` is skipped."""
+    if not scaler._found_inf_per_device(optimizer):
+        scaler.unscale_(optimizer)
+    for it in scaler._found_inf_per_device(optimizer).values():
+        it.fill_(float(is_found))
 
 
 def collectives() -> int:

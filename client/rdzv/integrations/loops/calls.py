@@ -1,0 +1,177 @@
+"""The iterators of `rdzv.epochs()` and `rdzv.batches()` under `--rescue`.
+
+The outermost one is a training. All ranks are at the same place when a training begins or its iterable ends, so only
+there can it be finished. After a `break`, the beginning of the next one does that.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext
+from dataclasses import dataclass
+from itertools import chain, count, islice
+from types import FrameType
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from rdzv.integrations.loops.declared import Declared
+from rdzv.integrations.loops.loop import Loop
+from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue.loop import all_ranks_come
+from rdzv.rescue.training import Description, outermost
+from rdzv.state.snapshot import Source
+
+
+@dataclass
+class _Present:
+    source: Source | None = None  # of the outermost iterator, while the script is inside it
+    loop: Loop | None = None  # None: it cannot be rescued
+
+
+_present, _numbers = _Present(), count()
+os.register_at_fork(after_in_child=lambda: vars(_present).update(source=None, loop=None))
+
+
+def details_of(frame: FrameType, iterable: object) -> dict[str, str]:
+    """Return what tells a training from one of the same script that has ended, such as another fold.
+
+    `rdzv.epochs()` gets no loader, so this looks at the variables of its caller. A difference without a meaning only
+    repeats a training.
+    """
+    if _present.source is not None:
+        return {}
+    variables = dict(frame.f_locals)
+    found = {"places in its script": f"{frame.f_code.co_name}:{frame.f_lineno}"}
+    if frame.f_locals is not frame.f_globals:  # those of a module include the results of earlier trainings
+        arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount]
+        found |= fingerprints.settings_of({it: variables.get(it) for it in arguments}, "values of ")
+    for name, value in (variables | {"its loader": iterable}).items():
+        if isinstance(value, DataLoader):
+            found |= {f"data in {name}": it for it in fingerprints.of_data(value).values()}
+    return found
+
+
+def epochs(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[Any]:
+    if _present.source is not None or (loop := _choose(source, iterable, details)) is None:
+        yield from _plain(iterable)
+        return
+    items, number = _from_epoch(loop, iterable)
+    with _Inside(source, loop) as is_armed:
+        for item in items:
+            if loop.training.is_armed:
+                loop.begin_epoch(number, item if type(item) is int else None)
+            yield item
+            number += 1
+        if is_armed and not loop.steps and number and not loop.training.is_replaying:
+            launcher.name_obstacle("it has made no update inside rdzv.batches()")
+
+
+def batches(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[tuple[int, Any]]:
+    if (loop := _present.loop) is not None and _present.source is source:
+        yield from (
+            _pass(loop, iterable) if loop.training.is_armed and not loop.is_in_pass else _plain(enumerate(iterable))
+        )
+    elif _present.source is not None or (loop := _choose(source, iterable, details)) is None:
+        yield from _plain(enumerate(iterable))
+    else:
+        if loop.resumed is not None and isinstance(iterable, range) and loop.resumed.is_before(iterable):
+            loop.drop_rescue(f"the script begins at {iterable.start}, which is later than its rescue")
+        with _Inside(source, loop) as is_armed:
+            yield from _pass(loop, iterable) if is_armed else enumerate(iterable)
+
+
+def _plain(items: Iterable[Any]) -> Iterator[Any]:
+    """It may be an evaluation inside a step. Or the script has left the last iterator, and keeps it in a variable."""
+    with nullcontext() if _present.loop is None else _present.loop.without_updates():
+        yield from items
+
+
+def _pass(loop: Loop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+    step = loop.resumed if loop.training.is_replaying else None
+    if step is not None and step.start is not None and isinstance(iterable, range):
+        iterable = range(step.start, iterable.stop, iterable.step)  # the script may have loaded its own checkpoint
+    if (present := loop.begin_pass(iterable)) is None:
+        return
+    try:
+        while (found := loop.fetch(present)) is not None:
+            yield found
+    finally:
+        loop.end_pass(present)
+
+
+def _from_epoch(loop: Loop, iterable: Iterable[Any]) -> tuple[Iterator[Any], int]:
+    """Return the epochs from the rescued one on, and its number. The script may have loaded its own checkpoint."""
+    items = iter(iterable)
+    if (step := loop.resumed) is None:
+        return items, 0
+    if step.epoch_item is None:
+        return islice(items, step.epoch, None), step.epoch
+    skipped = []
+    for item in items:
+        if item == step.epoch_item:
+            return chain([item], items), step.epoch
+        skipped.append(item)
+        if len(skipped) > step.epoch:
+            break
+    start = iterable.start if isinstance(iterable, range) else next(iter(skipped), None)
+    if step.ends_pass and start == step.epoch_item + 1:  # that checkpoint has no random state
+        return chain([step.epoch_item], skipped, items), step.epoch
+    loop.drop_rescue(f"the script's epochs do not include epoch {step.epoch_item} of its rescue")
+    return chain(skipped, items), 0
+
+
+def _choose(source: Source, iterable: object, details: Mapping[str, str]) -> Loop | None:
+    """Return a training that knows its rescue. None: it cannot have one."""
+    with outermost() as is_outermost:
+        if not is_outermost:
+            return None
+    if not all_ranks_come():
+        launcher.name_obstacle("not all ranks call rdzv.epochs() or rdzv.batches()")
+        return None
+    if (left := _present.loop) is not None:
+        _present.loop = None
+        left.finish()
+    declared = Declared(source)
+    if why := launcher.UNEVEN if launcher.has_joined() else declared.obstacle():
+        launcher.name_obstacle(why)
+        return None
+    with declared.on_device():
+        return Loop(declared, _describe(declared, iterable, details))
+
+
+def _describe(declared: Declared, iterable: object, details: Mapping[str, str]) -> Description:
+    """Other jobs and other loops have the same working directory, so each loop gets a made-up folder in it."""
+    name = fingerprints.digest((os.environ.get("TORCHELASTIC_RUN_ID"), next(_numbers)))
+    settings = {"the trainer": "a loop", "the state": declared.outline()}
+    for at, optimizer in enumerate(declared.optimizers):
+        settings |= fingerprints.settings_of(getattr(optimizer, "defaults", {}), f"optimizer{at or ''}.")
+    return Description(
+        output=os.path.join(os.getcwd(), name),
+        home=os.getcwd(),
+        settings=settings,
+        details=details,
+        has_loaded_end=isinstance(iterable, range) and not iterable,
+    )
+
+
+class _Inside:
+    """The script is inside the outermost iterator of a training."""
+
+    def __init__(self, source: Source, loop: Loop) -> None:
+        self._source, self._loop = source, loop
+
+    def __enter__(self) -> bool:
+        self._loop.begin()
+        _present.source, _present.loop = self._source, self._loop
+        return self._loop.training.is_armed
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        _present.source = None
+        if kind is None:
+            _present.loop = None
+            self._loop.end_step()
+            self._loop.finish()
+        else:
+            self._loop.leave()

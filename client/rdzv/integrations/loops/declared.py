@@ -1,0 +1,211 @@
+"""The values of an `rdzv.State`, in the forms that a `Training` takes: one model, one optimizer and one holder."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from rdzv.state import modules, plain, tensors, values
+from rdzv.state.errors import Refused
+from rdzv.state.snapshot import Source
+
+_CONTENT, _PLAIN, _ATTRIBUTES = "content", "plain", "attributes"  # how a value was read; rescues have these
+
+
+class Optimizers:
+    """Stands for several optimizers."""
+
+    def __init__(self, parts: Sequence[Any]) -> None:
+        self._parts = parts
+
+    @property
+    def param_groups(self) -> list[dict[str, Any]]:
+        return [group for it in self._parts for group in it.param_groups]
+
+    @property
+    def state(self) -> dict[Tensor, Any]:
+        return {weight: state for it in self._parts for weight, state in it.state.items()}
+
+    def state_dict(self) -> dict[str, Any]:
+        found = [it.state_dict() for it in self._parts]
+        return {
+            "state": {(at, number): state for at, it in enumerate(found) for number, state in it["state"].items()},
+            "param_groups": [group for it in found for group in it["param_groups"]],
+            "parts": [it | {"state": None, "param_groups": len(it["param_groups"])} for it in found],
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        groups = iter(saved["param_groups"])
+        for at, (optimizer, rest) in enumerate(zip(self._parts, saved["parts"], strict=True)):
+            state = {number: it for (owner, number), it in saved["state"].items() if owner == at}
+            own = [next(groups) for _ in range(rest["param_groups"])]
+            optimizer.state.clear()  # or it would exist twice
+            optimizer.load_state_dict(rest | {"state": state, "param_groups": own})
+
+
+class Declared:
+    """`model` has the modules that are trained. `holder` has other modules, and values with large tensors. All other
+    values are small, and each rank has its own."""
+
+    def __init__(self, source: Source) -> None:
+        self._source, found = source, source.values()
+        self._parts = self._present_parts()
+        self.optimizers = list({id(it): it for it in found.values() if values.is_optimizer(it)}.values())
+        self.optimizer = self.optimizers[0] if len(self.optimizers) == 1 else Optimizers(self.optimizers)
+        optimized = {id(it): it for it in modules.optimized(self.optimizers)}
+        self.model, self.holder = Module(), SimpleNamespace()
+        self.holders: list[tuple[str, object]] = [("state", self.holder)]
+        self._fixed = {name for name, it in found.items() if values.is_optimizer(it) or id(it) in optimized}
+        self._roots: set[int] = set()
+        for name, module in found.items():
+            if isinstance(module, Module):
+                self._add(name, module, optimized)
+        self.has_model = bool(self._roots)
+        known = set(map(id, self.model.parameters()))
+        if loose := [it for key, it in optimized.items() if key not in known]:
+            self.model.add_module("optimized tensors", torch.nn.ParameterList(loose))
+        self._large: set[str] = set()
+        self.skipped: object = None  # the loader of the present pass, which keeps its position
+
+    def _add(self, name: str, module: Module, optimized: Mapping[int, Tensor]) -> None:
+        self._fixed.add(name)
+        if not (trained := [key.split(".") for key, it in module.named_parameters() if id(it) in optimized]):
+            setattr(self.holder, name, module)
+            return
+        if _has_copy(module, optimized):
+            self.holders.append((f"state.{name}", module))
+            for key, child in module.named_children():
+                self._add(f"{name}_{key}", child, optimized)
+            return
+        self.model.add_module(name + "_" * hasattr(self.model, name), module)
+        path = os.path.commonprefix([it[:-1] for it in trained])  # noqa: RUF071  these are lists of names
+        self._roots |= {id(module.get_submodule(".".join(path[:depth]))) for depth in range(len(path) + 1)}
+
+    def is_whole_model(self, module: Module) -> bool:
+        """Return whether this is a trained module of the state, or one that it only wraps."""
+        return id(module) in self._roots
+
+    def has(self, optimizer: Any) -> bool:
+        """Return whether the state has this optimizer, or a wrapper that shares its groups."""
+        return any(optimizer.param_groups[0] is it.param_groups[0] for it in self.optimizers)
+
+    def outline(self) -> str:
+        return f"({', '.join(sorted(self._parts))})"
+
+    def on_device(self) -> AbstractContextManager[object]:
+        """A script may move its model to a GPU without `torch.cuda.set_device()`."""
+        first = self.optimizers[0].param_groups[0]["params"][:1]
+        index = next((it.device.index for it in first if it.is_cuda), None)
+        return nullcontext() if index is None else torch.cuda.device(index)
+
+    def is_training(self) -> bool:
+        return any(it.training for it in self.model.children())
+
+    def obstacle(self) -> str:
+        if any(type(it).__module__.startswith("deepspeed.runtime") for it in self._source.values().values()):
+            return "DeepSpeed keeps the state of its optimizer"
+        if not self.optimizers or not self.has_model:
+            return "its rdzv.State needs a torch optimizer, and the model that it trains"
+        return self._source.obstacle()
+
+    def lacks_scheduler(self) -> bool:
+        """Return whether an optimizer has a scheduler, and no value could be that."""
+        names = ("optimizer", "optimizers", "_schedulers")
+        others = [it for it in self._source.values().values() if not values.is_optimizer(it)]
+        has_scheduler = any("initial_lr" in group for group in self.optimizer.param_groups)
+        return has_scheduler and not any(hasattr(it, name) for it in others for name in names)
+
+    def rates(self) -> list[float]:
+        return rates_in(self.optimizer.param_groups)
+
+    def trained(self) -> list[Tensor]:
+        return modules.optimized(self.optimizers)
+
+    def untrained(self) -> list[Tensor]:
+        """Return the large state that no optimizer changes, such as an average of the weights."""
+        self.lend()
+        found, trained = list[Tensor](), set(map(id, self.trained()))
+        for it in (self.model, *vars(self.holder).values()):
+            found += it.parameters() if isinstance(it, Module) else tensors.leaves(values.read_content(it))
+        return [it for it in found if id(it) not in trained]
+
+    def lend(self) -> None:
+        """Give the holder the present large values, because the script may have replaced them."""
+        vars(self.holder).update({name: it for name, it in self._source.values().items() if name in self._large})
+
+    def take_back(self) -> None:
+        """Give the state the large values that a rescue has put into the holder."""
+        found = self._source.values()
+        for name, value in vars(self.holder).items():
+            if name not in self._fixed and found.get(name) is not value:
+                self._large.add(name)
+                self._source.put(name, value)
+
+    def read(self) -> dict[str, Any]:
+        """Return a copy of the small values. Raises Refused."""
+        if self._parts != self._present_parts():
+            raise Refused("it has replaced a module or an optimizer of its rdzv.State")
+        found = {}
+        for name, value in self._source.values().items():
+            if name not in self._fixed and name not in self._large and (value is None or value is not self.skipped):
+                kind, content = self._content(name, value)
+                if hasattr(value, "__next__") or all(map(tensors.is_small, tensors.leaves(content))):
+                    found[name] = kind, values.snapshot(content)
+                else:
+                    self._large.add(name)
+        return found
+
+    def put(self, saved: Mapping[str, Any], *, with_loaders: bool) -> set[str]:
+        """Put back a result of `read`. Return the names of the values that do not fit."""
+        found, lost = self._source.values(), set()
+        for name, (kind, content) in values.mapped(dict(saved), torch.clone).items():
+            value, device = found.get(name), self.trained()[0].device
+            try:
+                if kind == _PLAIN:
+                    self._source.put(name, plain.fill(value, content, device))
+                elif kind == _ATTRIBUTES and hasattr(value, "__dict__"):
+                    plain.fill(vars(value), content, device)
+                elif kind == _ATTRIBUTES or not values.has_state_dict(value):
+                    lost.add(name)
+                elif with_loaders or not (hasattr(value, "__iter__") or hasattr(value, "__next__")):
+                    self._source.put(name, content)
+            except plain.Unfit:
+                lost.add(name)
+        return lost
+
+    def _content(self, name: str, value: Any) -> tuple[str, Any]:
+        if values.has_state_dict(value):
+            return _CONTENT, self._source.content(name)
+        for kind, it in ((_PLAIN, value), (_ATTRIBUTES, getattr(value, "__dict__", value))):
+            try:
+                return kind, plain.read(it, with_tensors=True)
+            except plain.Unfit:
+                continue
+        raise Refused(
+            f"state.{name} is too large or has other objects in it: give it state_dict() and load_state_dict()"
+        )
+
+    def _present_parts(self) -> dict[str, int]:
+        return {name: id(it) for name, it in self._source.values().items() if values.is_model_or_optimizer(it)}
+
+
+def _has_copy(module: Module, optimized: Mapping[int, Tensor]) -> bool:
+    """Return whether a module only holds others, and one of them looks like an average. That need not be the same on
+    all ranks, as the weights of a model must."""
+    if [*module.parameters(recurse=False), *module.buffers(recurse=False)]:
+        return False
+    children = [list(it.parameters()) for it in module.children()]
+    trained = [[weight.shape for weight in it] for it in children if any(id(weight) in optimized for weight in it)]
+    others = [it for it in children if not any(id(weight) in optimized for weight in it)]
+    return len(trained) == 1 and any([weight.shape for weight in it] == trained[0] for it in others)
+
+
+def rates_in(groups: Iterable[Mapping[str, Any]]) -> list[float]:
+    return [float(group.get("lr") or 0) for group in groups]

@@ -1,0 +1,166 @@
+"""One pass over the batches of `rdzv.batches()`, which can begin in the middle. It skips in one of these ways:
+
+- An iterable with a state loads it.
+- A DataLoader leaves out the indexes of its sampler.
+- So does a DataLoader inside a wrapper that yields one batch for each of its batches. The wrapper may count them, so it
+  gets the first batch in the place of each skipped one.
+- All else is read again, with the same random numbers.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sized
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from rdzv import reporting
+from rdzv.integrations.loops import samplers
+from rdzv.rescue.draws import Draws
+from rdzv.state import generators, torch_private, values
+from rdzv.state.link import is_secondary
+
+log = logging.getLogger("rdzv.rescue")
+
+END = object()  # in the place of a batch
+
+
+def _has_state(iterable: Any) -> bool:
+    """Each loader of Accelerate has the methods."""
+    return values.has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
+
+
+class Pass:
+    """Make it with the random state with which the pass begins."""
+
+    def __init__(self, iterable: Any, draws: Draws) -> None:
+        self.iterable, self.index = iterable, 0  # of the next batch
+        self.loaders: list[Any] = []  # that have begun an iteration in its fetches
+        self.is_fetching = self.has_ended = False
+        self.began: dict[str, Any] = {"random": generators.read(), "own": samplers.read(iterable)}
+        self._has_state = _has_state(iterable)
+        is_plain = self._has_state or isinstance(iterable, range | list | tuple | itertools.count)
+        self._draws = None if is_plain else draws
+        self._batches: Iterator[Any] | None = None
+        self._inner: Any = None  # the iterator of its only loader, while that yields one batch for each of ours
+        self._previous = self.began["random"]  # before the last fetch
+        self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
+        self._is_skipping = False
+
+    @property
+    def length(self) -> int | None:
+        own = samplers.length_of(self.iterable)
+        return samplers.length_of(self.loaders[0]) if own is None and self.can_skip else own
+
+    @property
+    def can_skip(self) -> bool:
+        return self._inner is not None
+
+    def position(self) -> dict[str, Any]:
+        """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
+        state = None
+        if self._has_state:
+            self._open()
+            state = values.snapshot(self.iterable.state_dict())
+        return {"random": generators.read(), "previous": self._previous if self.loaders else {}, "state": state}
+
+    def fetch(self) -> Any:
+        """Return the next batch, or END."""
+        self._previous = generators.read()
+        if self._draws is not None:
+            self._draws.before_batch(is_replayed=self._is_skipping)
+        self.is_fetching = True
+        try:
+            batch = next(self._open(), END)
+        finally:
+            self.is_fetching = False
+        if batch is END:
+            self.has_ended = True
+            return END
+        if self._draws is not None:
+            self._draws.after_batch(is_replayed=self._is_skipping)
+        self.index += 1
+        if self._inner is not None and torch_private.yielded(self._inner) - self.index not in (0, 1):
+            self._inner = None
+        if self.can_skip and isinstance(self.iterable, Sized):
+            self._draws = None  # its sampler has drawn its order at the beginning
+        return batch
+
+    def resume(
+        self,
+        began: Mapping[str, Any],
+        position: Mapping[str, Any],
+        first_at: Callable[[int | None], int],
+        *,
+        can_skip: bool,
+    ) -> None:
+        """Go to a `position`, except for its random state. `first_at` returns its index for a length of the pass."""
+        samplers.put(self.iterable, began["own"])
+        self.began = dict(began)
+        if self._has_state and position["state"] is not None:
+            self.iterable.load_state_dict(values.mapped(position["state"], lambda it: it.clone()))
+            self._open()
+            self.index = first_at(self.length)
+        elif isinstance(self.iterable, range | list | tuple):
+            self.index = first_at(self.length)
+            self._batches = iter(self.iterable[self.index :])
+        elif can_skip and type(self.iterable).__iter__ is DataLoader.__iter__:
+            self._jump(first_at(self.length))
+        else:
+            self._read_again(position, first_at, can_skip=can_skip)
+
+    def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
+        """Return the iterator of a DataLoader that begins in a fetch."""
+        self.loaders = [*self.loaders[:1], loader]
+        if len(self.loaders) > 1:
+            self._inner = None
+            return begin()
+        own = samplers.length_of(self.iterable)
+        count = 0 if self._first_at is None else self._first_at(samplers.length_of(loader) if own is None else own)
+        batches = self._without(loader, begin, count) if count else begin()
+        self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
+        return batches
+
+    def _open(self) -> Iterator[Any]:
+        if self._batches is None:
+            self._batches = iter(self.iterable)
+        return self._batches
+
+    def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
+        is_wrapped = loader is not self.iterable
+        sampler = samplers.Skipping(torch_private.index_sampler(loader), int(is_wrapped), count)
+        with torch_private.other_sampler(loader, sampler):
+            batches = begin()
+        sampler.is_active = False
+        if is_wrapped:
+            torch_private.repeat_first(batches, count)
+        else:
+            torch_private.pass_over(batches, count)
+        return batches
+
+    def _jump(self, index: int) -> None:
+        if index:  # otherwise the first fetch begins the iteration, as it did
+            self._first_at, self.is_fetching, self._draws = lambda _: index, True, None
+            self._open()
+            self._first_at, self.is_fetching, self.index = None, False, index
+
+    def _read_again(
+        self, position: Mapping[str, Any], first_at: Callable[[int | None], int], *, can_skip: bool
+    ) -> None:
+        self._first_at, self._is_skipping = first_at if can_skip else None, True
+        while self.index < (first := first_at(self.length)):
+            if self.index == first - 1 and self.index:
+                generators.put(position["previous"])
+            try:
+                if self.fetch() is END:
+                    break
+            except Exception as error:
+                if not is_secondary(error):
+                    log.warning(
+                        "rdzv: batch %d was being skipped, so the loop's body has not run before it", self.index
+                    )
+                raise
+            reporting.report_step(None)
+        self._first_at, self._is_skipping = None, False

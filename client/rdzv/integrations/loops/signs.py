@@ -1,0 +1,136 @@
+"""Notice updates, evaluations and loaders in the code of a script.
+
+The hooks are on torch's classes. On the script's objects they would be copied and pickled with them.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any, Protocol
+
+import torch
+from torch.nn import Module
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
+
+from rdzv.state import torch_private, updates
+
+
+class Listener(Protocol):
+    def owns(self, optimizer: Any) -> bool: ...
+
+    def before_update(self, scaler: Any, optimizer: Any) -> None:
+        """`scaler`: the GradScaler that makes or skips this update, or None."""
+
+    def after_update(self, scaler: Any, optimizer: Any) -> None: ...
+
+    def before_read(self) -> None:
+        """The script is about to evaluate or to save."""
+
+    def before_mode(self, module: Module, *, trains: bool) -> None: ...
+
+    def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
+        """Return the iterator of a DataLoader. `begin` makes one."""
+
+    def note_indexes(self, indexes: Any) -> None:
+        """A DataLoader has asked its sampler for these."""
+
+
+@functools.cache
+def _stand_ins(kind: type, name: str) -> list[Callable[..., Any]]:
+    """Return a list whose last function stands for a method, and gets the original one as its first argument."""
+    stock, found = getattr(kind, name), list[Callable[..., Any]]()
+
+    @functools.wraps(stock)
+    def method(*args: Any, **named: Any) -> Any:
+        return found[-1](stock, *args, **named) if found else stock(*args, **named)
+
+    setattr(kind, name, method)
+    return found
+
+
+class Signs:
+    """Calls a listener from the thread that has made this object, until `stack` is closed."""
+
+    def __init__(self, listener: Listener, stack: ExitStack) -> None:
+        self._listener, self._thread = listener, (os.getpid(), threading.get_ident())
+        self._is_inside = False  # of a method that calls itself for each layer
+        self.depth = 0  # of updates: a scaler, a wrapper or a subclass calls another one
+        for kind, name, method in (
+            (Module, "train", self._train),
+            (Module, "state_dict", self._state_dict),
+            (DataLoader, "__iter__", self._iterate),
+            (torch.amp.GradScaler, "step", self._scaled_step),
+        ):
+            _stand_ins(kind, name).append(method)
+            stack.callback(_stand_ins(kind, name).remove, method)
+        stack.callback(register_optimizer_step_pre_hook(_uncompiled(self._before_step)).remove)
+        stack.callback(register_optimizer_step_post_hook(_uncompiled(self._after_step)).remove)
+        stack.callback(torch_private.before_each_fetch(self._fetch))
+
+    def _is_here(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def _before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        if not self._is_here() or not self._listener.owns(optimizer):
+            return None
+        self.depth += 1
+        begin = functools.partial(self._listener.before_update, None, optimizer)
+        return updates.before_step(begin, optimizer, args, options) if self.depth == 1 else None
+
+    def _after_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:
+        if self.depth and self._is_here() and self._listener.owns(optimizer):
+            if self.depth == 1:
+                updates.after_step(args, options)
+                self._listener.after_update(None, optimizer)
+            self.depth -= 1
+
+    def _scaled_step(self, stock: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **named: Any) -> Any:
+        if self.depth or not scaler.is_enabled() or not self._is_here() or not self._listener.owns(optimizer):
+            return stock(scaler, optimizer, *args, **named)
+        self.depth += 1
+        self._listener.before_update(scaler, optimizer)
+        result = stock(scaler, optimizer, *args, **named)
+        self._listener.after_update(scaler, optimizer)
+        self.depth -= 1
+        return result
+
+    def _train(self, stock: Callable[..., Any], module: Module, mode: bool = True) -> Any:
+        def notify() -> None:
+            if not mode:
+                self._listener.before_read()
+            self._listener.before_mode(module, trains=mode)
+
+        return self._outermost(notify, lambda: stock(module, mode))
+
+    def _state_dict(self, stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        return self._outermost(self._listener.before_read, lambda: stock(*args, **named))
+
+    def _outermost(self, notify: Callable[[], None], call: Callable[[], Any]) -> Any:
+        if self._is_inside or self.depth or not self._is_here():
+            return call()
+        self._is_inside = True
+        try:
+            notify()
+            return call()
+        finally:
+            self._is_inside = False
+
+    def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
+        return self._listener.iterate(loader, lambda: stock(loader)) if self._is_here() else stock(loader)
+
+    def _fetch(self, _: object, indexes: Any) -> None:
+        if self._is_here():
+            self._listener.note_indexes(indexes)
+
+
+def _uncompiled(method: Callable[..., Any]) -> Callable[..., Any]:
+    def hook(*args: Any) -> Any:
+        return method(*args)
+
+    vars(hook)["_torchdynamo_disable"] = True
+    return hook

@@ -1,0 +1,47 @@
+"""What a rescue knows of its step. It is the same on all ranks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+
+@dataclass(kw_only=True)
+class Step:
+    """The batches up to an update, and the rest of the loop's body, its *tail*. Rescues have these fields."""
+
+    size: int  # of the world
+    epoch: int  # the number of earlier items of `rdzv.epochs()`
+    epoch_item: int | None  # None: it is no integer
+    passes: int  # earlier calls of `rdzv.batches()`
+    passes_in_epoch: int
+    epoch_began: list[Any]  # of each rank
+    pass_began: list[Any]
+    first: int  # the index of its first batch
+    last: int = 0
+    span: int = 1  # the most batches of a step so far
+    length: int | None = None  # of its pass
+    start: int | None = None  # of its pass, if that is a range
+    ends_pass: bool = False
+    updates: int = 0  # calls of optimizers before its snapshot. 0: that was taken at the end of the tail
+    scalers: list[Any] = field(default_factory=list)  # for each call: None, or a GradScaler's state and its verdict
+    has_changed: bool = False  # the snapshot has a change that the tail made before an evaluation or a save
+    has_ended: bool = False  # the snapshot has the whole tail
+    rates: list[float] = field(default_factory=list)  # the learning rates after the tail
+
+    def is_before(self, steps: range) -> bool:
+        """Return whether a loop over this range has left out more than the items up to this step."""
+        return self.start is not None and (steps.start - self.start) // steps.step > self.last + 1
+
+    def first_at(self, length: int | None, size: int) -> int:
+        """Return the batch at which the replayed step begins in a pass of this length, at this world size.
+
+        That step trains nothing. So it must end within the part of the epoch that has been trained.
+        """
+        if size == self.size or not length or not self.length or length == self.length:
+            return self.first
+        trained = self.last + 1
+        if trained == self.length:
+            return (length - 1) // self.span * self.span
+        trained = min(trained * length // self.length, trained * self.size // size)
+        return max(0, trained // self.span - 1) * self.span

@@ -1,0 +1,386 @@
+"""`rdzv.epochs()` and `rdzv.batches()`. This process is the worker of each round, and the test its launcher."""
+
+import copy
+import pickle
+from collections import Counter
+from itertools import count, islice
+
+import pytest
+import torch
+from torch.utils.data import DataLoader
+
+import rdzv
+from rdzv import reporting
+from rdzv.integrations.loops import calls, signs
+from rdzv.integrations.loops.step import Step
+from rdzv.integrations.phases import CurrentPhase
+from rdzv.rescue import launcher, resuming, training
+from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+
+BATCHES = 6
+
+
+class Broken(Exception):
+    """A peer has died."""
+
+
+class Samples:
+    def __init__(self):
+        self.loaded = []
+
+    def __len__(self):
+        return 2 * BATCHES
+
+    def __getitem__(self, index):
+        self.loaded.append(index)
+        return torch.full((4,), index / 10) + torch.rand(4)
+
+
+class Script:
+    """One run of a script, which raises Broken at a place of a step."""
+
+    def __init__(self, breaks_at=None, **values):
+        torch.manual_seed(0)
+        self.start = 0  # the epoch after its own checkpoint
+        self.breaks_at, self.trained, self.samples = breaks_at, [], Samples()
+        self.model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3), torch.nn.BatchNorm1d(4))
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.1)
+        self.loader = DataLoader(self.samples, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
+        self.state = rdzv.State(model=self.model, optimizer=self.optimizer, **values)
+
+    def at(self, place):
+        if self.breaks_at == (place, self.state.step):
+            raise Broken
+
+    def learn(self, batch):
+        self.at("begin")
+        self.optimizer.zero_grad()
+        (self.model(batch) - batch.sin()).square().mean().backward()
+        self.optimizer.step()
+        self.state.step += 1
+
+    def by_epochs(self, wrap=lambda it: it, tail=lambda: None):
+        for epoch in rdzv.epochs(self.state, range(self.start, 3)):
+            for i, batch in rdzv.batches(self.state, wrap(self.loader)):
+                self.trained.append((epoch, i))
+                self.learn(batch)
+                tail()
+        self.at("after")
+
+    def result(self):
+        states = [it.state_dict() for it in vars(self.state).values() if isinstance(it, torch.nn.Module)]
+        return [{name: it.tolist() for name, it in state.items()} for state in states], torch.rand(1).item()
+
+
+class Job:
+    def __init__(self, messages, monkeypatch):
+        self._messages, self._monkeypatch = messages, monkeypatch
+        self.answer = None
+
+    def restart(self):
+        if (holder := launcher._worker.holder) is not None:
+            holder.close()
+        for module, name, value in (
+            (calls, "_present", calls._Present()),
+            (calls, "_numbers", count()),
+            (training, "_calls", Counter()),
+            (resuming, "_used", []),
+        ):
+            self._monkeypatch.setattr(module, name, value)
+
+    def fail(self, run, script):
+        """Run a script until it breaks, and rescue it."""
+        with pytest.raises(Broken):
+            run(script)
+        if (holder := launcher._worker.holder) is not None:
+            holder.arrive()
+            holder.hold()
+            self.answer = self._messages()[-1]
+            if self.answer[0] == "holds":
+                holder.write()
+                assert self._messages()[-1][0] == "saved"
+        self.restart()
+
+    def resume(self, run, breaks_at, make=Script):
+        """Return the script of the second round, which has ended as one without --rescue."""
+        with self._monkeypatch.context() as patch:
+            patch.setattr(launcher, "is_open", lambda: False)
+            run(plain := make())
+        wanted = plain.result()
+        self.fail(run, make(breaks_at))
+        run(second := make())
+        assert second.result() == wanted
+        return second
+
+
+@pytest.fixture
+def job(worker, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(worker.path.parent)
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # beside other tests, more take ten times as long
+    made = Job(worker.messages, monkeypatch)
+    made.restart()
+    yield made
+    torch.set_num_threads(threads)
+    made.restart()
+
+
+def test_without_the_flag_they_are_the_iterable_and_enumerate():
+    state, epochs = rdzv.State(), range(3)
+    assert rdzv.epochs(state, epochs) is epochs
+    assert type(found := rdzv.batches(state, "ab")) is enumerate
+    assert list(found) == [(0, "a"), (1, "b")]
+    with pytest.raises(TypeError, match=r"needs an rdzv\.State"):
+        rdzv.batches(epochs, state)
+
+
+@pytest.mark.parametrize("steps", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES + 3])
+def test_the_next_round_repeats_one_step_and_loads_no_skipped_sample(job, caplog, steps):
+    second = job.resume(Script.by_epochs, ("begin", steps))
+    assert second.trained == [divmod(it, BATCHES) for it in range(steps - 1, 3 * BATCHES)]
+    assert len(second.samples.loaded) == 2 * len(second.trained)
+    assert caplog.messages == [f"rdzv: resuming from the rescue of step {steps}"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [2, BATCHES + 2])
+def test_persistent_processes_draw_their_seed_once(job, request, steps):
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        samples = torch.rand(2 * BATCHES, 4)
+        script.loader = DataLoader(samples, 2, shuffle=True, num_workers=1, persistent_workers=True)
+        request.addfinalizer(lambda: script.loader._iterator._shutdown_workers())  # they hold the launcher's socket
+        return script
+
+    job.resume(Script.by_epochs, ("begin", steps), make)
+
+
+def read_ahead(loader):
+    last, *_ = islice(batches := iter(loader), 1)
+    for batch in batches:
+        yield last
+        last = batch
+    yield last
+
+
+def in_pairs(loader):
+    batches = iter(loader)
+    return (torch.cat(it) for it in zip(batches, batches, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("wrap", "steps", "more"),
+    [(lambda it: islice(it, 5), 10, 4), (read_ahead, 11, 1), (in_pairs, 6, 4), (lambda it: list(it)[:5], 10, 6)],
+)
+def test_a_wrapper_of_a_loader_keeps_its_place(job, caplog, wrap, steps, more):
+    """`more`: the skipped batches that are loaded."""
+    second = job.resume(lambda it: it.by_epochs(wrap=wrap), ("begin", steps))
+    assert len(caplog.messages) == 1
+    per_batch = 2 if wrap is in_pairs else 1
+    assert len(second.samples.loaded) <= 2 * (per_batch * len(second.trained) + more)
+
+
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+def test_a_loader_with_a_state_loads_it(job):
+    stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.loader = script.state.loader = stateful(script.samples, 2, shuffle=True)
+        return script
+
+    second = job.resume(Script.by_epochs, ("begin", 10), make)
+    assert len(second.samples.loaded) == 2 * len(second.trained)
+
+
+@pytest.mark.parametrize("place", ["average", "evaluation", "begin"])
+@pytest.mark.parametrize("kind", ["module", "part", "tensor"])
+def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
+    seen = []
+
+    def make(breaks_at=None):
+        script = Script(breaks_at, large=torch.zeros(20_000))
+        script.average = None if kind == "tensor" else copy.deepcopy(script.model)
+        if kind == "part":
+            script.state.model = torch.nn.ModuleDict({"trained": script.model, "average": script.average})
+        else:
+            script.state.average = script.average
+        return script
+
+    def run(script):
+        state = script.state
+
+        def tail():
+            script.at("average")
+            average = state.large if script.average is None else script.average[0].weight
+            average.data.mul_(0.5).add_(script.model[0].weight.data.sum())
+            script.model.eval()
+            seen.append((state.step, average.sum().item()))
+            script.at("evaluation")
+            script.model.train()
+
+        script.by_epochs(tail=tail)
+
+    assert job.resume(run, (place, 8), make).trained[0] == (1, 1)
+    assert len(set(seen)) == 3 * BATCHES
+
+
+def test_weights_that_are_swapped_for_an_evaluation_are_not_rescued(job):
+    def run(script):
+        def tail():
+            if script.state.step == 5:
+                script.model[0].weight.data.neg_()
+                script.model.eval()
+                script.at("evaluation")
+
+        script.by_epochs(tail=tail)
+
+    job.fail(run, Script(("evaluation", 5)))
+    assert job.answer[0] == "holds nothing"
+
+
+@pytest.mark.parametrize("steps", [4, 5])
+def test_an_optimizer_may_leave_out_steps(job, steps):
+    def make(breaks_at=None):
+        script = Script(breaks_at, scale=torch.nn.Parameter(torch.ones(())))
+        script.state.other = torch.optim.Adam([script.state.scale], lr=0.1)
+        return script
+
+    def run(script):
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch * script.state.scale)
+            if i % 2:
+                script.state.other.step()
+                script.state.other.zero_grad()
+
+    assert job.resume(run, ("begin", steps), make).state.step == BATCHES
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+def test_a_training_that_has_ended_repeats_one_step(job, leaves):
+    def run(script):
+        for _ in range(2):
+            for i, _ in rdzv.batches(script.state, count() if leaves else range(4)):
+                script.trained.append(i)
+                script.learn(torch.rand(2, 4))
+                if leaves and i == 3:
+                    break
+        script.at("after")
+
+    assert job.resume(run, ("after", 8)).trained == [3, 3]
+
+
+def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights(job):
+    def fold(script, number):
+        for _, batch in rdzv.batches(script.state, script.loader):
+            script.trained.append(number)
+            script.learn(batch + number)
+
+    fold(Script(), 0)
+    job.restart()
+    fold(second := Script(), 1)
+    assert len(second.trained) == BATCHES
+
+
+@pytest.mark.parametrize(
+    ("breaks_at", "start", "first"), [(6, 1, (0, 5)), (8, 1, (1, 1)), (3, 1, (1, 0)), (6, 2, (2, 0))]
+)
+def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, breaks_at, start, first):
+    job.fail(Script.by_epochs, Script(("begin", breaks_at)))
+    (second := Script()).start = start
+    second.by_epochs()
+    assert second.trained[0] == first
+    assert second.trained[-1] == (2, 5)
+
+
+def test_a_script_that_loads_its_last_checkpoint_gets_the_end_of_its_training(job):
+    job.fail(Script.by_epochs, first := Script(("after", 3 * BATCHES)))
+    (second := Script()).model.load_state_dict(first.model.state_dict())
+    second.start = 3
+    second.by_epochs()
+    assert (second.trained, second.state.step) == ([(2, 5)], 3 * BATCHES)
+
+
+@pytest.mark.parametrize("when", ["of", "after"])
+def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
+    def run(script):
+        for counter, _ in enumerate(rdzv.batches(script.state, range(9)), 1):
+            if when == "after":
+                script.learn(torch.rand(2, 4))
+            script.optimizer.param_groups[0]["lr"] = 0.1 / counter
+            if when == "of":
+                script.learn(torch.rand(2, 4))
+
+    job.fail(run, Script(("begin", 4)))
+    run(Script())
+    (line,) = caplog.messages[1:]
+    assert f"learning rate {when} the repeated step is 0.1, and it was 0.025" in line
+    assert "keep the counter in the state" in line
+
+
+def test_an_iterator_in_the_body_is_named(job, caplog):
+    def run(script):
+        batches = iter(script.loader)
+        for _ in rdzv.batches(script.state, range(BATCHES)):
+            script.learn(next(batches))
+
+    job.fail(run, Script(("begin", 4)))
+    run(Script())
+    assert "may lose or repeat samples" in caplog.text
+
+
+def test_a_replayed_step_without_an_update_is_an_error(job):
+    job.fail(Script.by_epochs, Script(("begin", 4)))
+    second = Script()
+    second.learn = lambda _: None
+    with pytest.raises(RuntimeError, match="makes no update at the batch of its rescue"):
+        second.by_epochs()
+
+
+@pytest.mark.parametrize(
+    ("change", "text"),
+    [
+        (lambda it: setattr(it.state, "optimizer", None), "needs a torch optimizer"),
+        (lambda it: setattr(it.state, "lock", [object()]), "state.lock is too large or has other objects"),
+        (lambda it: torch.optim.lr_scheduler.StepLR(it.optimizer, 1), "a scheduler that is not in the rdzv.State"),
+        (lambda it: setattr(it, "optimizer", torch.optim.SGD(it.model.parameters())), "not in its rdzv.State"),
+    ],
+)
+def test_what_no_rescue_would_have_is_named_and_the_loop_trains(job, caplog, change, text):
+    change(script := Script())
+    script.by_epochs()
+    assert text in caplog.text
+    assert len(script.trained) == 3 * BATCHES
+
+
+def test_a_loop_that_has_given_up_keeps_no_hook_and_no_batch(job):
+    script = Script(lock=[object()])
+    for i, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch)
+        assert not i or not signs._stand_ins(DataLoader, "__iter__")
+
+
+def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
+    steps, phases = [], []
+    monkeypatch.setattr(reporting, "report_step", lambda step, **_: steps.append(step))
+    monkeypatch.setattr(CurrentPhase, "begin", lambda _, name: phases.append((script.state.step, name)))
+    script = Script()
+    script.by_epochs(tail=lambda: script.state.step == 2 and script.model.eval().train())
+    assert list(filter(None, steps)) == list(range(1, 3 * BATCHES + 1))
+    assert phases == [(it, "evaluation") for it in (2, 6, 12, 18)]
+
+
+def test_the_script_can_still_pickle_its_model(job):
+    script = Script()
+    script.by_epochs(tail=lambda: pickle.dumps(script.model))
+
+
+@pytest.mark.parametrize("span", [1, 3])
+@pytest.mark.parametrize(("old", "new"), [(2, 3), (3, 2), (4, 1), (2, 4)])
+def test_at_another_world_size_no_sample_of_a_distributed_sampler_is_lost(old, new, span):
+    known = {"epoch": 0, "epoch_item": 0, "passes": 0, "passes_in_epoch": 0, "epoch_began": [], "pass_began": []}
+    for first in range(span, 72 // old, span):
+        step = Step(size=old, first=first, last=first + span - 1, span=span, length=72 // old, **known)
+        resumed = step.first_at(72 // new, new)
+        assert resumed % span == 0
+        assert 0 <= (first + span) * old - (resumed + span) * new < span * new
