@@ -22,7 +22,9 @@ from pathlib import Path
 from tests.e2e.harness import JobHarness, until
 
 KINDS = ("trainer", "lightning", "trainer", "lightning", "loop")
+KINDS += (*KINDS[:4], "batches")
 PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
+PRELOADED["batches"] = PRELOADED["loop"]
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports
@@ -52,6 +54,10 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
     plan["resumes"] = plan["calls"] == 1 and chance.random() < 0.5
     plan["faults"] = sorted((_fault(chance, plan | fixed) for _ in range(4)), key=lambda it: (it["call"], it["step"]))
     plan["stream"] = chance.random() < 0.2 and not plan["resumes"]  # Trainer's own checkpoints lose its position
+    if kind == "batches":
+        plan["style"] = chance.choice(("epochs", "epochs", "epochs", "range", "endless"))
+        plan["loader"] = chance.choice(("distributed", "random", "generator", "wrapped", "stateful", "accelerate"))
+        plan |= {name: chance.random() < 0.4 for name in ("two_optimizers", "evaluates_alone")}
     return plan | fixed
 
 

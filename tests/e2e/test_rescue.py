@@ -34,10 +34,20 @@ def test_seeded_faults_change_no_training(jobs):
     assert differences(jobs, plans) == []
 
 
+def test_seeded_faults_change_no_loop_with_batches(jobs):
+    jobs.daemon()
+    fixed = {"loaders": 0, "persistent": False, "calls": 1, "stream": False, "average": True, "by_epoch": False}
+    plan = plan_of(1, "batches", (1, 2), style="epochs", loader="wrapped", precision="fp16", noisy=True, **fixed)
+    plan |= {"accumulation": 2, "samples": 80, "two_optimizers": True, "evaluates_alone": True, "early": False}
+    places = {3: "update", 8: "evaluation", 11: "begin"}
+    plan["faults"] = [{"kind": "kill", "call": 0, "step": at, "place": it, "rank": at % 2} for at, it in places.items()]
+    assert differences(jobs, [plan]) == []
+
+
 @SLOW
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
-    ("kind", "shape"), [*((it, to) for it in ("trainer", "lightning") for to in SHAPES), ("loop", (2, 1))]
+    ("kind", "shape"), [*((it, to) for it in ("trainer", "lightning", "batches") for to in SHAPES), ("loop", (2, 1))]
 )
 def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
     jobs.daemon()
@@ -45,7 +55,7 @@ def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
 
 
 @pytest.mark.system(needs.root())
-@pytest.mark.parametrize("seeds", [(11, 12, 13, 14), slow(range(SEED, SEED + 15))])
+@pytest.mark.parametrize("seeds", [(11, 12, 13, 14, 19), slow(range(SEED, SEED + 15))])
 def test_seeded_trainings_on_small_disks_end_as_without_the_flag(jobs, seeds):
     jobs.daemon()
     assert harm(jobs, [plan_of(it, shape=(1, 2), loaders=0, persistent=False, compile=False) for it in seeds]) == []
@@ -246,3 +256,30 @@ def test_the_hub_gets_no_rescue(tmp_path):
     patterns = ["_*", *huggingface_hub.hf_api.DEFAULT_IGNORE_PATTERNS]  # as upload_folder() has them
     files = [str(it.relative_to(tmp_path)) for it in tmp_path.rglob("*.*") if it.is_file()]
     assert list(huggingface_hub.utils.filter_repo_objects(files, ignore_patterns=patterns)) == ["model.safetensors"]
+
+
+def launch_loop(jobs, nnodes, *options):
+    worker = ("-m", "tests.e2e.workers.loop_user", str(jobs.directory), "6")
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "30"}}
+    nodes = [jobs.launch(it, nnodes, options=("--rescue", *options), worker=worker, **more) for it in "ab"]
+    reach(jobs, 6)
+    return nodes
+
+
+@SLOW
+def test_a_loop_with_batches_loses_no_sample_at_another_world_size(jobs):
+    jobs.daemon()
+    a, b = launch_loop(jobs, "1:2")
+    b.kill()
+    (jobs.directory / "go").touch()
+    assert_whole(jobs, [a], repeated=2)  # the step that was interrupted has a line too
+    assert printed([a], "the world size was 2 and is 1, so the loop resumes at batch 9 of 48 for batch 4 of 24")
+
+
+@SLOW
+def test_the_hang_of_a_loop_with_batches_is_detected_and_rescued(jobs):
+    jobs.daemon()
+    nodes = launch_loop(jobs, "2", "--hang-timeout=3")
+    jobs.until(lambda: printed(nodes, "has rescued step 5"), "the rescue")
+    (jobs.directory / "go").touch()
+    assert_whole(jobs, nodes, repeated=2)
