@@ -1,4 +1,4 @@
-"""The training of plain.py, which resumes after a restart, with any number of workers."""
+"""The training of plain.py with its own checkpoints, and the same global batch for any number of workers."""
 
 import time
 

@@ -29,8 +29,8 @@ WITH_COMMANDS = [page for page in WITH_STORIES if any(b.language in ("sh", "pyth
 # Each block of these imports torch several times, and tests/e2e runs the same features.
 SLOW_PAGES = [f"docs/{it}.md" for it in ("torchrun", "in-process", "worker-api", "gpu", "elastic")]
 EXCERPTS = [block for page in WITH_STORIES for block in blocks(page, "console")]
-# `python3` is for the signatures of the generated reference.
-LANGUAGES = {"sh", "python", "console", "mermaid", "python3", *fragments.CHECKS}
+# `python3` is for the signatures of the generated reference. test_tutorial.py checks each `diff`.
+LANGUAGES = {"sh", "python", "console", "mermaid", "python3", "diff", *fragments.CHECKS}
 BIN = Path(sys.executable).parent
 PROGRAMS: list[list[str | Path]] = [
     [BIN / "rdzvrun"],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import os
 import sys
 from pathlib import Path
@@ -31,10 +32,13 @@ def test_each_command_prints_what_the_page_shows(jobs):
                 lines = block.text.splitlines()
                 jobs.until(lambda lines=lines: first_missing(lines, shell.text().splitlines()) is None, str(block))
             if block.language == "console" and "[c] round 2" in block.text:  # a reader needs longer than the start
-                jobs.until(lambda: shell.text().count("of 2 begins after") == 4, "round 2 trains")
+                jobs.until(lambda: "batch" in shell.text().rpartition("resuming from")[2], "round 2 trains")
     assert shell.ends() == 0
 
 
-def test_the_loop_on_the_page_is_that_of_the_script():
-    (loop,) = blocks(TUTORIAL, "py")
-    assert loop.text in (ROOT / "examples/tutorial/resumable.py").read_text()
+@pytest.mark.parametrize("page", [TUTORIAL, "docs/loops.md"])
+def test_the_diff_on_the_page_is_all_that_the_script_needs(page):
+    (shown,) = blocks(page, "diff")
+    plain, rescued = ((ROOT / f"examples/tutorial/{it}.py").read_text().splitlines() for it in ("plain", "rescued"))
+    changed = [it[0] + it[2:] for it in difflib.ndiff(plain, rescued) if it[0] in "+-" and it[2:]]
+    assert sorted(changed) == sorted(it for it in shown.text.splitlines() if it[0] in "+-")
