@@ -1,5 +1,6 @@
 """A training is recognised by its fingerprints, and neither by its folder nor by its order."""
 
+from collections import UserDict
 from dataclasses import replace
 
 import numpy as np
@@ -63,13 +64,47 @@ def test_a_script_that_repeats_its_stages_gets_each_one():
     [
         ({"settings": {"rate": "0.1"}}, "rate is 0.1 and not 0.3"),
         ({"details": {"data": "next fold"}}, "it has other data"),
+        ({"layers": "more dropout"}, "its layers have other classes or settings"),
         ({"weights": "w1"}, "it begins with the weights with which that one has ended"),
-        ({"weights": "other", "output": "member-2"}, "it has another folder, and begins with other weights"),
+        ({"output": "member-2"}, "it has another folder"),
     ],
 )
 def test_another_training_does_not_get_the_end_of_this_one(change, difference):
     match = recognise(replace(FIRST, **change), [ENDED], asks_newest=False)
     assert (match.is_same, match.difference) == (False, difference)
+
+
+def test_the_next_run_of_a_sweep_does_not_get_the_end_of_the_last_at_another_size():
+    assert found(replace(FIRST, output="out-0.1", world_size=1, settings={"rate": "0.1"}), ENDED) is None
+
+
+@pytest.mark.parametrize(
+    ("then", "now"),
+    [
+        ("runs/2026-01-31/23-59-58", "runs/2026-02-01/00-00-09"),
+        ("out/v0-20260131-235958", "out/v1-20260201-000009"),
+        ("logs/version_0", "logs/version_1"),
+    ],
+)
+def test_an_ended_training_is_found_under_a_new_time_stamp(then, now):
+    ended = known(replace(FIRST, output=then), has_ended=True)
+    assert found(replace(FIRST, output=now), ended) == "it"
+    assert found(replace(FIRST, output=now, weights="unseeded"), ended) is None
+
+
+def test_a_repeated_run_does_not_get_the_rescue_of_the_next_one():
+    second = known(replace(FIRST, order=2, output="run-2/120000", weights="w2"))
+    assert found(replace(FIRST, output="run-1/120500", weights="unseeded"), second) is None
+
+
+def test_a_job_leaves_the_record_of_one_beside_it_alone():
+    other = known(FIRST, is_of_this_job=False, has_rescue=False)
+    assert (found(FIRST, other), found(FIRST, replace(other, has_rescue=True))) == (None, "it")
+
+
+def test_texts_count_unless_they_name_a_place():
+    given = {"optimizer": "sgd", "run_name": "a", "data_dir": "b", "net": {"act": "gelu"}, "root": "/tmp"}
+    assert list(fingerprints.texts_of(given)) == ["optimizer", "net.act"]
 
 
 def test_a_fold_whose_end_was_not_recorded_does_not_get_the_next_fold():
@@ -89,9 +124,34 @@ def test_a_later_job_gets_other_settings_only_if_it_asks_for_the_newest():
     assert found(replace(FIRST, output="other"), old, asks_newest=True) is None
 
 
+def test_a_later_job_that_skips_the_finished_stage_gets_the_rescue_of_the_next():
+    records = replace(ENDED, is_of_this_job=False), known(SECOND, "second", is_of_this_job=False)
+    assert found(replace(SECOND, order=1), *records, asks_newest=True) == "second"
+    assert found(FIRST, *records, asks_newest=True) == "ended"
+
+
 def test_names_paths_and_times_are_no_settings():
     given = {"lr": 0.1, "run_name": "a", "stamp": 1.8e9, "local_rank": 3, "lora_rank": 8, "net": {"betas": (0.9, 0.99)}}
     assert fingerprints.settings_of(given) == {"lr": "0.1", "lora_rank": "8", "net.betas": "(0.9, 0.99)"}
+
+
+def test_a_value_that_cannot_be_resolved_is_no_setting():
+    class Configuration(UserDict):
+        def __getitem__(self, name):
+            return 1 / self.data[name]
+
+    given = Configuration(missing=0, lr=10)
+    assert fingerprints.settings_of(given) == {"lr": "0.1"}
+    assert fingerprints.settings_of({"net": given}) == {"net.lr": "0.1"}
+
+
+def test_layers_differ_by_their_classes_and_numbers():
+    def net(rate=0.1, activation=torch.nn.ReLU):
+        return torch.nn.Sequential(torch.nn.Linear(2, 2), activation(), torch.nn.Dropout(rate))
+
+    nets = [net(), net().eval(), net(rate=0.2), net(activation=torch.nn.Tanh)]
+    first, same, *others = map(fingerprints.of_layers, nets)
+    assert (first == same, first in others) == (True, False)
 
 
 class Files(Dataset):

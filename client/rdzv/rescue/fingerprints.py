@@ -29,8 +29,10 @@ CHUNK = 1 << 24  # elements that a GPU sums at once
 # What belongs to a process, to a node or to the size of its job.
 _OF_PROCESS = re.compile(
     r"(^|_)((local|global|node)_rank|world|nodes?|gpus?|devices?|workers|proc|port|pid|time|timestamp|timeout|resume"
-    r"|id|version|restart|round|attempt)($|_)|^rank$"
+    r"|u?u?id|run|job|stamp|date|version|restart|round|attempt)($|_)|^rank$"
 )
+_OF_PLACE = re.compile("dir|path|file|folder|output|log|ckpt|checkpoint|url|exp|tag|project|^name$")
+_NOT_OF_LAYER = re.compile("^_|^training$|hparams|batch|accumul|cache")
 
 
 def digest(value: Any) -> str:
@@ -40,11 +42,14 @@ def digest(value: Any) -> str:
 def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
     """Return the numbers, flags and members of enumerations. A text may be a path or the name of a run."""
     settings: dict[str, str] = {}
-    for name, value in found.items():
+    for name in list(found):
         if not isinstance(name, str) or _OF_PROCESS.search(name.lower()) or len(settings) > SETTINGS_MAX:
             continue
+        value: Any = None
+        with suppress(Exception):  # a configuration resolves its values when they are read, and some may be missing
+            value = found[name]
         if isinstance(value, Mapping) and prefix.count(".") < DEPTH:
-            with suppress(Exception):  # a configuration resolves its values when they are read
+            with suppress(Exception):  # it may be any mapping of the script
                 settings |= settings_of(value, f"{prefix}{name}.")
         elif isinstance(value, Enum):
             settings[prefix + name] = str(value.value)
@@ -53,6 +58,20 @@ def settings_of(found: Mapping[Any, Any], prefix: str = "") -> dict[str, str]:
         ):
             settings[prefix + name] = repr(value)
     return settings
+
+
+def texts_of(found: Mapping[Any, Any], depth: int = DEPTH) -> dict[str, str]:
+    """Return the texts that are no path or name by their key, such as that of an optimizer. A run's name may still be
+    among them, so they count only as details."""
+    texts: dict[str, str] = {}
+    for name in list(found)[:SETTINGS_MAX]:
+        if isinstance(name, str) and not _OF_PROCESS.search(name.lower()) and not _OF_PLACE.search(name.lower()):
+            with suppress(Exception):  # as in `settings_of`
+                if isinstance(value := found[name], Mapping) and depth:
+                    texts |= {f"{name}.{key}": it for key, it in texts_of(value, depth - 1).items()}
+                elif type(value) is str and not value.startswith("/"):
+                    texts[name] = digest(value)
+    return texts
 
 
 def _is_number(value: Any) -> bool:
@@ -75,9 +94,18 @@ def shapes_of(model: Module) -> list[tuple[tuple[int, ...], bool]]:
     return [(tuple(it.shape), it.requires_grad) for it in model.parameters() if not torch.nn.parameter.is_lazy(it)]
 
 
+def of_layers(model: Module) -> str:
+    """Return a digest of the classes of the layers and of their numbers, such as a rate of dropout."""
+
+    def numbers(layer: Module) -> dict[str, str]:
+        return settings_of({name: it for name, it in vars(layer).items() if not _NOT_OF_LAYER.search(name)})
+
+    return digest([(type(it).__name__, sorted(numbers(it).items())) for it in model.modules()])
+
+
 def of_weights(parameters: Iterable[Tensor]) -> str:
     """Return a digest of some elements of each tensor."""
-    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_plain(it)])
+    return digest([tensors.bytes_of(tensors.sample(it)) for it in parameters if tensors.is_readable(it)])
 
 
 def of_optimizer(optimizer: Any) -> str:

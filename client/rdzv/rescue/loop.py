@@ -45,6 +45,7 @@ class Loop:
         self._table: RankStates | None = None  # of an update that no rescue point has followed yet
         self._steps = self._stop_calls = 0
         self._position: object = None  # at the last of the first two points
+        self._counted: set[int | None] = set()  # the first two values of its step
         obstacle, folder = self._agree(target)
         if folder is None:
             launcher.name_obstacle(obstacle)
@@ -74,6 +75,11 @@ class Loop:
         """Make the state of this moment the one that a rescue saves."""
         position = self.kind.counters(values)
         table, self._table, holder = self._table, None, self._holder
+        if table is not None and len(self._counted) < 2:
+            self._counted.add(position.step)
+        updates = self._steps + (table is not None)
+        if updates > 1 and len(self._counted) == 1:  # it has never changed, like a total with the name `n_steps`
+            position = replace(position, step=None)
         if holder is not None and holder.is_armed:
             try:
                 self._offer(holder, target, position, table)
@@ -97,7 +103,9 @@ class Loop:
             return
         self._steps += 1
         weights = [it for it in map(launcher.first_weights, self.kind.optimizers) if it is not None]
-        facts = self._file.note_step(position, weights) if weights or self._steps > 1 else {}
+        has_updated = bool(weights) or self._steps > 1
+        weights = weights if has_updated else list(map(fingerprints.of_optimizer, self.kind.optimizers))
+        facts = self._file.note_step(position, weights, has_updated=has_updated)
         if self._file.is_saved_again(target):
             holder.note_checkpoint()
         for probe, contents in self.kind.offers(table, self._ranks, is_early=holder.checks.is_early):
