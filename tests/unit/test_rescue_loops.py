@@ -85,6 +85,7 @@ class Job:
             (calls, "_numbers", count()),
             (training, "_calls", Counter()),
             (resuming, "_used", []),
+            (resuming, "_trained", []),
         ):
             self._monkeypatch.setattr(module, name, value)
 

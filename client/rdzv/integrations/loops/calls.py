@@ -143,7 +143,7 @@ def _choose(source: Source, iterable: object, details: Mapping[str, str]) -> Loo
 
 def _describe(declared: Declared, iterable: object, details: Mapping[str, str]) -> Description:
     """Other jobs and other loops have the same working directory, so each loop gets a made-up folder in it."""
-    name = fingerprints.digest((os.environ.get("TORCHELASTIC_RUN_ID"), next(_numbers)))
+    name = f"{fingerprints.digest(os.environ.get('TORCHELASTIC_RUN_ID'))}/loop-{next(_numbers)}"
     settings = {"the trainer": "a loop", "the state": declared.outline()}
     for at, optimizer in enumerate(declared.optimizers):
         settings |= fingerprints.settings_of(getattr(optimizer, "defaults", {}), f"optimizer{at or ''}.")
