@@ -139,6 +139,8 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--nnodes=3:2 --wrap true", "--nnodes=3:2"),
         ("--hang-timeout=soon --wrap true", "--hang-timeout=soon"),
         ("--rescue --recovery=inprocess --wrap true", "exclude each other"),
+        ("--rescue --rescue-dir=s3://bucket/x --wrap true", "expected a folder on a mounted file system"),
+        ("--rescue-dir=x --wrap true", "it is for --rescue"),
     ],
 )
 def test_bad_input_is_refused_before_the_command_starts(line: str, text: str) -> None:

@@ -130,6 +130,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     _plain_fields(line, environ)
     line.take("nnodes", (1, 1), as_nnodes)
     line.take("rdzv_id", "", as_name)
+    _rescue_dir(line, rescue=_rescue(line))
     _hang_limits(line, environ, rescue=_rescue(line))
     _start_method(line, True, [])
     _reports_steps(line, True, [])
