@@ -157,10 +157,15 @@ def test_the_settings_have_our_flags_and_the_signals_to_forward() -> None:
 @pytest.mark.parametrize("before", [{}, {"PYTHONPATH": "a::b"}])
 def test_the_variables_are_removed_without_a_trace(before: dict[str, str]) -> None:
     environ = variables.added(before, {"text": "a b; 'c' \udcff"})
-    assert environ[variables.SETTINGS].isalnum()
+    assert environ[variables.SETTINGS].strip().isalnum()
     assert variables.decoded(environ[variables.SETTINGS]) == {"text": "a b; 'c' \udcff"}
     variables.remove(environ)
     assert environ == before
+
+
+def test_accelerate_does_not_save_the_settings_for_later_runs() -> None:
+    saved = pytest.importorskip("accelerate.utils").convert_dict_to_env_variables(variables.added({}, {"a": 1}))
+    assert saved == [f"PYTHONPATH={variables.SITE}\n"]  # without the settings, this folder has no effect
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,9 @@ def added(environ: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, 
     import json
 
     path = os.pathsep.join(filter(None, (SITE, environ.get("PYTHONPATH"))))
-    return {**environ, "PYTHONPATH": path, SETTINGS: json.dumps(settings).encode().hex()}
+    # Accelerate saves each variable without a space in .deepspeed_env, where later runs would find it. DeepSpeed strips
+    # the space.
+    return {**environ, "PYTHONPATH": path, SETTINGS: json.dumps(settings).encode().hex() + " "}
 
 
 def decoded(text: str) -> dict[str, Any]:
