@@ -69,7 +69,7 @@ CASES = {
         f"{BY_VARIABLES} swift sft --model model --model_type qwen2 --template default --tuner_type full "
         f"--dataset chats.json --torch_dtype float32 --ddp_backend gloo --dataloader_num_workers 0 "
         f"--check_model false {TINY} {TRAINER}",  # the check would connect to ModelScope
-        False,  # its output folder has a time stamp
+        True,  # although its output folder has a time stamp
     ),
     "llamafactory": (
         "llamafactory-cli",
