@@ -8,8 +8,11 @@ from itertools import groupby, pairwise
 import pytest
 
 from tests import needs
+from tests.e2e.harness import RDZVRUN
 from tests.e2e.rescue_plans import SHAPES, differences, harm, plan_of
 from tests.e2e.test_frameworks import workers
+from tests.e2e.test_wrap import PARENT, TORCHRUN
+from tests.paths import ROOT
 from tests.slow import SEED, slow
 
 SCRIPT = "tests.e2e.workers.rescue_user"
@@ -246,3 +249,28 @@ def test_the_hub_gets_no_rescue(tmp_path):
     patterns = ["_*", *huggingface_hub.hf_api.DEFAULT_IGNORE_PATTERNS]  # as upload_folder() has them
     files = [str(it.relative_to(tmp_path)) for it in tmp_path.rglob("*.*") if it.is_file()]
     assert list(huggingface_hub.utils.filter_repo_objects(files, ignore_patterns=patterns)) == ["model.safetensors"]
+
+
+@SLOW
+@pytest.mark.parametrize("to", ["wrapper", "all"])
+def test_sigterm_saves_the_step_of_a_wrapped_command(jobs, to):
+    def start(name, word):
+        ours = (str(RDZVRUN), "--rescue", "--rescue-dir=kept", "--wrap")
+        line = f"cd {ROOT}; {PARENT} {TORCHRUN} --nproc-per-node=2 -m {SCRIPT} trainer {jobs.directory}/out"
+        script = f"{line} one-folder {word}; echo continues"
+        return jobs.start(name, *ours, "sh", "-c", script, env={"OMP_NUM_THREADS": "1"}, directory=jobs.directory)
+
+    node = start("a", "at=8")
+    reach(jobs, 8)
+    for process in jobs.alive() if to == "all" else [node.process]:
+        process.terminate()
+    node.prints("the workers stop after this step")
+    jobs.order("go-8")
+    assert node.ends() == 143
+    assert "\ncontinues" not in node.text()
+    assert list((jobs.directory / "kept").iterdir())
+    ((*_, last),) = steps(jobs)
+    (jobs.directory / "steps").unlink()
+    assert start("b", "newest").ends() == 0
+    assert steps(jobs)[0][0] == last
+    assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96
