@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import shlex
 import signal
@@ -16,6 +17,7 @@ from rdzv.bare.wrapped import stand_ins, variables
 from rdzv.node.cli.arguments import UsageError, read
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.worker_env import worker_argv, worker_environment, zygote_plan
+from rdzv.node.wrap import link
 from rdzv.node.wrap.course import Course, outcome, refusal
 from rdzv.node.wrap.settings import settings_of
 from rdzv.node.wrap.translation import Request, python_exec, translate
@@ -161,6 +163,12 @@ def test_the_variables_are_removed_without_a_trace(before: dict[str, str]) -> No
     assert variables.decoded(environ[variables.SETTINGS]) == {"text": "a b; 'c' \udcff"}
     variables.remove(environ)
     assert environ == before
+
+
+def test_two_hosts_with_the_same_name_are_distinguished(monkeypatch) -> None:
+    here = link.this_host()
+    monkeypatch.setattr(link, "open", lambda _: io.StringIO("the boot id of another host"), raising=False)
+    assert link.this_host() != here
 
 
 def test_accelerate_does_not_save_the_settings_for_later_runs() -> None:

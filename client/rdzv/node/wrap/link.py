@@ -19,7 +19,9 @@ import socket
 def this_host() -> str:
     """Return a name that processes share if they can reach the same abstract sockets."""
     try:
-        return f"{os.uname().nodename} {os.readlink('/proc/self/ns/net')}"
+        # Hosts may have the same name, and their first network namespaces have the same number.
+        with open("/proc/sys/kernel/random/boot_id") as file:
+            return f"{os.uname().nodename} {file.read().strip()} {os.readlink('/proc/self/ns/net')}"
     except OSError:
         return os.uname().nodename
 
