@@ -78,7 +78,8 @@ def test_a_script_launches_twice_with_our_options_and_its_workers_see_nothing_of
     assert node.ends() == 5
     command, *workers = shown(node)
     assert command["site"] == "own"
-    assert workers == 2 * [{"args": ["a  b", "$local_rank"], "site": "own", "traces": [], "python": sys.executable}]
+    assert {Path(it.pop("python")).parent for it in workers} == {Path(sys.executable).parent}  # it has several names
+    assert workers == 2 * [{"args": ["a  b", "$local_rank"], "site": "own", "traces": []}]
     assert (jobs.directory / "logs").is_dir()
     assert "warning" not in node.text()
 
