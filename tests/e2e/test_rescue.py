@@ -8,8 +8,11 @@ from itertools import groupby, pairwise
 import pytest
 
 from tests import needs
+from tests.e2e.harness import RDZVRUN
 from tests.e2e.rescue_plans import SHAPES, differences, harm, plan_of
 from tests.e2e.test_frameworks import workers
+from tests.e2e.test_wrap import PARENT, TORCHRUN
+from tests.paths import ROOT
 from tests.slow import SEED, slow
 
 SCRIPT = "tests.e2e.workers.rescue_user"
@@ -283,3 +286,28 @@ def test_the_hang_of_a_loop_with_batches_is_detected_and_rescued(jobs):
     jobs.until(lambda: printed(nodes, "has rescued step 5"), "the rescue")
     (jobs.directory / "go").touch()
     assert_whole(jobs, nodes, repeated=2)
+
+
+@SLOW
+@pytest.mark.parametrize("to", ["wrapper", "all"])
+def test_sigterm_saves_the_step_of_a_wrapped_command(jobs, to):
+    def start(name, word):
+        ours = (str(RDZVRUN), "--rescue", "--rescue-dir=kept", "--wrap")
+        line = f"cd {ROOT}; {PARENT} {TORCHRUN} --nproc-per-node=2 -m {SCRIPT} trainer {jobs.directory}/out"
+        script = f"{line} one-folder {word}; echo continues"
+        return jobs.start(name, *ours, "sh", "-c", script, env={"OMP_NUM_THREADS": "1"}, directory=jobs.directory)
+
+    node = start("a", "at=8")
+    reach(jobs, 8)
+    for process in jobs.alive() if to == "all" else [node.process]:
+        process.terminate()
+    node.prints("the workers stop after this step")
+    jobs.order("go-8")
+    assert node.ends() == 143
+    assert "\ncontinues" not in node.text()
+    assert list((jobs.directory / "kept").iterdir())
+    ((*_, last),) = steps(jobs)
+    (jobs.directory / "steps").unlink()
+    assert start("b", "newest").ends() == 0
+    assert steps(jobs)[0][0] == last
+    assert json.loads((jobs.directory / "counts").read_text()) == [2] * 96
