@@ -139,6 +139,15 @@ def test_a_signal_for_the_workers_ends_nothing(jobs: JobHarness) -> None:
     assert "\ncontinues" in node.text()
 
 
+def test_a_script_gets_the_signal_that_it_traps(jobs: JobHarness) -> None:
+    node = wrap(jobs, f"trap 'echo; echo requeues' USR1; {LAUNCH} {TRAIN} & wait; wait")
+    jobs.world(1)
+    node.send(signal.SIGUSR1)
+    printed(node, "\nrequeues")
+    jobs.order("finish")
+    assert node.ends() == 0
+
+
 def test_a_signal_before_the_launch_ends_the_whole_command(jobs: JobHarness) -> None:
     node = wrap(jobs, f"{PARENT} sh -c 'echo prepares; sleep 600'; {LAUNCH} {TRAIN}")
     printed(node, "prepares")

@@ -28,6 +28,7 @@ class Settings:
     python: str  # it has our package
     stop_signals: list[int]  # they make a node leave its job
     other_signals: list[int]  # they are forwarded too
+    named_signals: list[int]  # by --signals-to-handle
     host: str  # see link.py for these three
     address: str
     secret: str
@@ -51,6 +52,7 @@ def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:
         options=options,
         python=sys.executable,
         stop_signals=sorted(stops | drains),
+        named_signals=sorted(named),
         other_signals=sorted(set(_FOR_WORKERS) - drains),
         host=link.this_host(),
         address=f"rdzvrun-wrap-{os.urandom(8).hex()}",

@@ -20,7 +20,7 @@ from rdzv.node.cli.arguments import CommandLine, UsageError
 from rdzv.node.wrap import link
 from rdzv.node.wrap.course import Course, outcome, refusal
 from rdzv.node.wrap.settings import ENDING, Settings, drain_signals, settings_of
-from rdzv.node.wrap.signals import Signals, exit_code
+from rdzv.node.wrap.signals import Signals, catches, exit_code
 
 PATIENCE_S = 60.0  # a training without our launcher may run for days, so the warning must not wait for its end
 _CAUSES = "Most tools start none for one process. A script must keep PYTHONPATH, and may only add to it"
@@ -117,7 +117,9 @@ class _Wrapper:
         stops = number in self._settings.stop_signals
         if stops and not self._course.stopped_by:
             self._course = replace(self._course, stopped_by=number)
-        if self._escorts:  # their parents stay, so that the launchers can end in order
+        if not stops and number not in self._settings.named_signals and catches(self._command.pid, number):
+            self._send(number, ())  # a script has a trap for it, for example to requeue its job
+        elif self._escorts:  # their parents stay, so that the launchers can end in order
             for escort in self._escorts:
                 link.send(escort, number)
         elif not stops:
