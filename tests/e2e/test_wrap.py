@@ -78,7 +78,8 @@ def test_a_script_launches_twice_with_our_options_and_its_workers_see_nothing_of
     assert node.ends() == 5
     command, *workers = shown(node)
     assert command["site"] == "own"
-    assert workers == 2 * [{"args": ["a  b", "$local_rank"], "site": "own", "traces": [], "python": sys.executable}]
+    assert {Path(it.pop("python")).parent for it in workers} == {Path(sys.executable).parent}  # it has several names
+    assert workers == 2 * [{"args": ["a  b", "$local_rank"], "site": "own", "traces": []}]
     assert (jobs.directory / "logs").is_dir()
     assert "warning" not in node.text()
 
@@ -136,6 +137,15 @@ def test_a_signal_for_the_workers_ends_nothing(jobs: JobHarness) -> None:
     jobs.order("finish")
     assert node.ends() == 0
     assert "\ncontinues" in node.text()
+
+
+def test_a_script_gets_the_signal_that_it_traps(jobs: JobHarness) -> None:
+    node = wrap(jobs, f"trap 'echo; echo requeues' USR1; {LAUNCH} {TRAIN} & wait; wait")
+    jobs.world(1)
+    node.send(signal.SIGUSR1)
+    printed(node, "\nrequeues")
+    jobs.order("finish")
+    assert node.ends() == 0
 
 
 def test_a_signal_before_the_launch_ends_the_whole_command(jobs: JobHarness) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
 import shlex
 import signal
@@ -16,6 +17,7 @@ from rdzv.bare.wrapped import stand_ins, variables
 from rdzv.node.cli.arguments import UsageError, read
 from rdzv.node.cli.options import parse
 from rdzv.node.launcher.worker_env import worker_argv, worker_environment, zygote_plan
+from rdzv.node.wrap import link
 from rdzv.node.wrap.course import Course, outcome, refusal
 from rdzv.node.wrap.settings import settings_of
 from rdzv.node.wrap.translation import Request, python_exec, translate
@@ -139,6 +141,8 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--nnodes=3:2 --wrap true", "--nnodes=3:2"),
         ("--hang-timeout=soon --wrap true", "--hang-timeout=soon"),
         ("--rescue --recovery=inprocess --wrap true", "exclude each other"),
+        ("--rescue --rescue-dir=s3://bucket/x --wrap true", "expected a folder on a mounted file system"),
+        ("--rescue-dir=x --wrap true", "it is for --rescue"),
     ],
 )
 def test_bad_input_is_refused_before_the_command_starts(line: str, text: str) -> None:
@@ -155,10 +159,21 @@ def test_the_settings_have_our_flags_and_the_signals_to_forward() -> None:
 @pytest.mark.parametrize("before", [{}, {"PYTHONPATH": "a::b"}])
 def test_the_variables_are_removed_without_a_trace(before: dict[str, str]) -> None:
     environ = variables.added(before, {"text": "a b; 'c' \udcff"})
-    assert environ[variables.SETTINGS].isalnum()
+    assert environ[variables.SETTINGS].strip().isalnum()
     assert variables.decoded(environ[variables.SETTINGS]) == {"text": "a b; 'c' \udcff"}
     variables.remove(environ)
     assert environ == before
+
+
+def test_two_hosts_with_the_same_name_are_distinguished(monkeypatch) -> None:
+    here = link.this_host()
+    monkeypatch.setattr(link, "open", lambda _: io.StringIO("the boot id of another host"), raising=False)
+    assert link.this_host() != here
+
+
+def test_accelerate_does_not_save_the_settings_for_later_runs() -> None:
+    saved = pytest.importorskip("accelerate.utils").convert_dict_to_env_variables(variables.added({}, {"a": 1}))
+    assert saved == [f"PYTHONPATH={variables.SITE}\n"]  # without the settings, this folder has no effect
 
 
 @pytest.mark.parametrize(
