@@ -3,7 +3,7 @@
 import copy
 import pickle
 from collections import Counter
-from itertools import count, islice
+from itertools import count, cycle, islice
 
 import pytest
 import torch
@@ -179,6 +179,12 @@ def test_a_wrapper_of_a_loader_keeps_its_place(job, caplog, wrap, steps, more):
     assert len(caplog.messages) == 1
     per_batch = 2 if wrap is in_pairs else 1
     assert len(second.samples.loaded) <= 2 * (per_batch * len(second.trained) + more)
+
+
+@pytest.mark.parametrize("steps", [2, 3, 5])
+def test_a_wrapper_that_keeps_its_batches_gets_the_skipped_ones(job, steps):
+    """The generator begins its loader in the first fetch, as a loader of Accelerate does."""
+    job.resume(lambda it: it.by_epochs(wrap=lambda loader: islice(cycle(read_ahead(loader)), 9)), ("begin", steps))
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")

@@ -3,7 +3,7 @@
 - An iterable with a state loads it.
 - A DataLoader leaves out the indexes of its sampler.
 - So does a DataLoader inside a wrapper that yields one batch for each of its batches. The wrapper may count them, so it
-  gets the first batch in the place of each skipped one.
+  gets the first batch in the place of each skipped one. So it must not keep them, as `itertools.cycle` does.
 - All else is read again, with the same random numbers.
 """
 
@@ -11,6 +11,8 @@ from __future__ import annotations
 
 import itertools
 import logging
+import weakref
+from collections import UserDict, deque
 from collections.abc import Callable, Iterator, Mapping, Sized
 from typing import Any
 
@@ -18,8 +20,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
 from rdzv.integrations.loops import samplers
+from rdzv.rescue.batch_marks import LEAVES
 from rdzv.rescue.draws import Draws
-from rdzv.state import generators, torch_private, values
+from rdzv.state import generators, tensors, torch_private, values
 from rdzv.state.link import is_secondary
 
 log = logging.getLogger("rdzv.rescue")
@@ -30,6 +33,11 @@ END = object()  # in the place of a batch
 def _has_state(iterable: Any) -> bool:
     """Each loader of Accelerate has the methods."""
     return values.has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
+
+
+def _tensors(batch: Any) -> Iterator[Any]:
+    """A batch of a tokenizer is a UserDict."""
+    return tensors.leaves(batch.data if isinstance(batch, UserDict) else batch)
 
 
 class Pass:
@@ -48,15 +56,22 @@ class Pass:
         self._previous = self.began["random"]  # before the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._is_skipping = False
+        self._recent: deque[list[weakref.ref[Any]]] = deque(maxlen=3)  # the tensors of the last batches
 
     @property
     def length(self) -> int | None:
         own = samplers.length_of(self.iterable)
-        return samplers.length_of(self.loaders[0]) if own is None and self.can_skip else own
+        return samplers.length_of(self.loaders[0]) if own is None and self._inner is not None else own
 
     @property
     def can_skip(self) -> bool:
-        return self._inner is not None
+        return self._inner is not None and not self._keeps_batches()
+
+    def _keeps_batches(self) -> bool:
+        """Return whether a wrapper may have a batch that the script's variables no longer have."""
+        if len(self._recent) != self._recent.maxlen or self.iterable is self.loaders[0]:
+            return False
+        return bool(self._recent[0]) and all(it() is not None for it in self._recent[0])
 
     def position(self) -> dict[str, Any]:
         """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
@@ -84,7 +99,9 @@ class Pass:
         self.index += 1
         if self._inner is not None and torch_private.yielded(self._inner) - self.index not in (0, 1):
             self._inner = None
-        if self.can_skip and isinstance(self.iterable, Sized):
+        if self._inner is not None:
+            self._recent.append(list(map(weakref.ref, itertools.islice(_tensors(batch), LEAVES))))
+        if self._inner is not None and isinstance(self.iterable, Sized):
             self._draws = None  # its sampler has drawn its order at the beginning
         return batch
 
