@@ -325,6 +325,25 @@ def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
     assert "keep the counter in the state" in line
 
 
+@pytest.mark.parametrize(("place", "lines"), [("epoch", 1), ("step", 1), ("earlier step", 0), ("tail", 0)])
+def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, place, lines):
+    def run(script):
+        def save(*places):
+            if place in places:
+                torch.nn.Sequential(script.model).state_dict()  # as DDP wraps it
+
+        for _ in rdzv.epochs(script.state, range(2)):
+            save("epoch")
+            for i, batch in rdzv.batches(script.state, script.loader):
+                save("step", "earlier step" if i == 2 else "")
+                script.learn(batch)
+                save("tail")
+
+    job.resume(run, ("begin", 4))
+    assert len(caplog.messages) == 1 + lines
+    assert caplog.text.count("before it repeats step 4, and gets the weights after that step") == lines
+
+
 def test_an_iterator_in_the_body_is_named(job, caplog):
     def run(script):
         batches = iter(script.loader)

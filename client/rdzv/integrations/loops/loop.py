@@ -73,7 +73,7 @@ class Loop:
         self._calls, self._calls_max = 0, len(declared.optimizers)  # of optimizers in one body
         self._tail: Tail | None = None  # None: the step has no snapshot yet
         self._left: Tail | None = None  # at the end of the last pass
-        self._is_locked = False
+        self._is_locked = self._has_named_save = False
         self._problem = ""
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.trained())}
         self.training.choose(declared.model, description, None, asks_newest=False, advice=ADVICE)
@@ -374,6 +374,18 @@ class Loop:
         step.has_changed, self._tail = True, Tail(self._declared)
         if not repeats:
             self.training.refresh_snapshot()
+
+    def before_state_dict(self, module: Module) -> None:
+        self.before_read()
+        if self._saved is None or not self.training.is_replaying or self._has_named_save:
+            return
+        if not self._weights.isdisjoint(map(id, module.parameters())):
+            self._has_named_save = True
+            launcher.log_on_rank_0(
+                f"the script calls state_dict() of its model before it repeats step {self._saved['step']}, and gets "
+                "the weights after that step. A checkpoint that it writes now is ahead of its counter. Save after "
+                "the optimizer's step, or after the epoch"
+            )
 
     def before_mode(self, module: Module, *, trains: bool) -> None:
         if self._pass is None or not self._declared.is_whole_model(module):

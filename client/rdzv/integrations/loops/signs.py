@@ -31,6 +31,8 @@ class Listener(Protocol):
     def before_read(self) -> None:
         """The script is about to evaluate or to save."""
 
+    def before_state_dict(self, module: Module) -> None: ...
+
     def before_mode(self, module: Module, *, trains: bool) -> None: ...
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
@@ -107,8 +109,8 @@ class Signs:
 
         return self._outermost(notify, lambda: stock(module, mode))
 
-    def _state_dict(self, stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
-        return self._outermost(self._listener.before_read, lambda: stock(*args, **named))
+    def _state_dict(self, stock: Callable[..., Any], module: Module, *args: Any, **named: Any) -> Any:
+        return self._outermost(lambda: self._listener.before_state_dict(module), lambda: stock(module, *args, **named))
 
     def _outermost(self, notify: Callable[[], None], call: Callable[[], Any]) -> Any:
         if self._is_inside or self.depth or not self._is_here():
