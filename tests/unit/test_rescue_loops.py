@@ -344,6 +344,26 @@ def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, place, li
     assert caplog.text.count("before it repeats step 4, and gets the weights after that step") == lines
 
 
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_sum_of_losses_is_restored_or_named(job, caplog, is_late):
+    def run(script):
+        state = script.state
+        state.total, state.schedule = 0.0, torch.optim.lr_scheduler.StepLR(script.optimizer, 2)
+        for _, batch in rdzv.batches(state, script.loader):
+            loss = script.model(batch).sin().sum().item()
+            state.total += 0 if is_late else loss
+            script.learn(batch)
+            state.total += loss if is_late else 0
+            state.schedule.step()
+        totals.append(state.total)
+
+    totals = []
+    job.resume(run, ("begin", 2))
+    assert (totals[0] != totals[1]) == is_late
+    assert len(caplog.messages) == 1 + is_late
+    assert ("has computed another state.total after its update" in caplog.text) == is_late
+
+
 def test_an_iterator_in_the_body_is_named(job, caplog):
     def run(script):
         batches = iter(script.loader)

@@ -162,6 +162,15 @@ class Declared:
                     self._large.add(name)
         return found
 
+    def digests(self, saved: Mapping[str, Any]) -> dict[str, str]:
+        """Return a digest of each value in a result of `read`, except for loaders."""
+        found = self._source.values()
+        return {
+            name: values.digest(content).hex()
+            for name, (kind, content) in saved.items()
+            if kind != _CONTENT or not _is_loader(found.get(name))
+        }
+
     def put(self, saved: Mapping[str, Any], *, with_loaders: bool) -> set[str]:
         """Put back a result of `read`. Return the names of the values that do not fit."""
         found, lost = self._source.values(), set()
@@ -174,7 +183,7 @@ class Declared:
                     plain.fill(vars(value), content, device)
                 elif kind == _ATTRIBUTES or not values.has_state_dict(value):
                     lost.add(name)
-                elif with_loaders or not (hasattr(value, "__iter__") or hasattr(value, "__next__")):
+                elif with_loaders or not _is_loader(value):
                     self._source.put(name, content)
             except plain.Unfit:
                 lost.add(name)
@@ -194,6 +203,10 @@ class Declared:
 
     def _present_parts(self) -> dict[str, int]:
         return {name: id(it) for name, it in self._source.values().items() if values.is_model_or_optimizer(it)}
+
+
+def _is_loader(value: object) -> bool:
+    return hasattr(value, "__iter__") or hasattr(value, "__next__")
 
 
 def _has_copy(module: Module, optimized: Mapping[int, Tensor]) -> bool:

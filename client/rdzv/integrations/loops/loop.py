@@ -11,6 +11,7 @@ The script may evaluate on one rank, and `break` cannot be told from an exceptio
 from __future__ import annotations
 
 import functools
+import logging
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -34,6 +35,8 @@ from rdzv.rescue.training import Description, Training, outermost
 from rdzv.state import exchange, generators, modules, torch_private, values
 from rdzv.state.errors import Refused, reason
 from rendezvousd.common.text import listed
+
+log = logging.getLogger("rdzv.rescue")
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -68,6 +71,7 @@ class Loop:
         self._pass_began: list[Any] = []
         self._step: Step | None = None
         self._last: Step | None = None  # that has ended
+        self._last_values: dict[str, Any] = {}  # the small ones, at its end
         self._start: dict[str, Any] = {}  # of this rank, before the step's first fetch
         self._mark: object = None  # of its batches
         self._calls, self._calls_max = 0, len(declared.optimizers)  # of optimizers in one body
@@ -274,6 +278,9 @@ class Loop:
         if is_replayed and self.resumed is not None:
             self._declared.take_back()
             self._compare_rates(self.resumed.rates, step.rates, "after")
+        self._last_values = self._read(self._declared.read)
+        if is_replayed and self.resumed is not None:
+            self._compare_values(self.resumed)
         self._step, self._last, self._tail, self._saved = None, step, None, None
         return True
 
@@ -435,6 +442,18 @@ class Loop:
                 f"If the script computes it from a plain counter, {CURE}"
             )
 
+    def _compare_values(self, resumed: Step) -> None:
+        """Only the writer's values are known. They cannot be restored, because each rank may have its own."""
+        if resumed.ended is None or (resumed.ended[0], resumed.size) != (exchange.rank(), exchange.size()):
+            return
+        now = self._declared.digests(self._last_values)
+        if names := [f"state.{name}" for name, it in resumed.ended[1].items() if now.get(name, it) != it]:
+            log.warning(
+                "rdzv: the repeated step has computed another %s after its update. If that depends on the loss or the "
+                "outputs, change it before the optimizer's step",
+                listed(names),
+            )
+
     # -------------------------------------------------------------------------------------------------- the state
 
     def _read(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
@@ -481,6 +500,8 @@ class Loop:
     def extra_state(self, loop_position: Step) -> dict[str, Any]:
         if loop_position is self._step and self._tail is not None and not self._tail.has_same_average():
             raise Refused("an average of the weights has changed since the optimizer's step")
+        if loop_position is self._last:
+            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._last_values))}
         return dict(vars(loop_position))
 
     def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:

@@ -28,6 +28,7 @@ class Step:
     has_changed: bool = False  # the snapshot has a change that the tail made before an evaluation or a save
     has_ended: bool = False  # the snapshot has the whole tail
     rates: list[float] = field(default_factory=list)  # the learning rates after the tail
+    ended: tuple[int, dict[str, str]] | None = None  # the writer's rank, and digests of its small values after the tail
 
     def is_before(self, steps: range) -> bool:
         """Return whether a loop over this range has left out more than the items up to this step."""
