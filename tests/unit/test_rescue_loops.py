@@ -325,12 +325,13 @@ def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
     assert "keep the counter in the state" in line
 
 
+@pytest.mark.parametrize("read", [torch.nn.Module.state_dict, pickle.dumps])
 @pytest.mark.parametrize(("place", "lines"), [("epoch", 1), ("step", 1), ("earlier step", 0), ("tail", 0)])
-def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, place, lines):
+def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, read, place, lines):
     def run(script):
         def save(*places):
             if place in places:
-                torch.nn.Sequential(script.model).state_dict()  # as DDP wraps it
+                read(torch.nn.Sequential(script.model))  # as DDP wraps it
 
         for _ in rdzv.epochs(script.state, range(2)):
             save("epoch")

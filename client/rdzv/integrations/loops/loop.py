@@ -382,14 +382,13 @@ class Loop:
         if not repeats:
             self.training.refresh_snapshot()
 
-    def before_state_dict(self, module: Module) -> None:
-        self.before_read()
+    def before_copy(self, module: Module) -> None:
         if self._saved is None or not self.training.is_replaying or self._has_named_save:
             return
         if not self._weights.isdisjoint(map(id, module.parameters())):
             self._has_named_save = True
             launcher.log_on_rank_0(
-                f"the script calls state_dict() of its model before it repeats step {self._saved['step']}, and gets "
+                f"the script saves or copies its model before it repeats step {self._saved['step']}, and gets "
                 "the weights after that step. A checkpoint that it writes now is ahead of its counter. Save after "
                 "the optimizer's step, or after the epoch"
             )

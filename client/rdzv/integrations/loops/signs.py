@@ -31,7 +31,8 @@ class Listener(Protocol):
     def before_read(self) -> None:
         """The script is about to evaluate or to save."""
 
-    def before_state_dict(self, module: Module) -> None: ...
+    def before_copy(self, module: Module) -> None:
+        """The script is about to call `state_dict()` of this module, or to pickle it."""
 
     def before_mode(self, module: Module, *, trains: bool) -> None: ...
 
@@ -65,6 +66,7 @@ class Signs:
         for kind, name, method in (
             (Module, "train", self._train),
             (Module, "state_dict", self._state_dict),
+            (Module, "__getstate__", self._pickled),
             (DataLoader, "__iter__", self._iterate),
             (torch.amp.GradScaler, "step", self._scaled_step),
         ):
@@ -110,7 +112,14 @@ class Signs:
         return self._outermost(notify, lambda: stock(module, mode))
 
     def _state_dict(self, stock: Callable[..., Any], module: Module, *args: Any, **named: Any) -> Any:
-        return self._outermost(lambda: self._listener.before_state_dict(module), lambda: stock(module, *args, **named))
+        def notify() -> None:
+            self._listener.before_read()
+            self._listener.before_copy(module)
+
+        return self._outermost(notify, lambda: stock(module, *args, **named))
+
+    def _pickled(self, stock: Callable[..., Any], module: Module) -> Any:
+        return self._outermost(lambda: self._listener.before_copy(module), lambda: stock(module))
 
     def _outermost(self, notify: Callable[[], None], call: Callable[[], Any]) -> Any:
         if self._is_inside or self.depth or not self._is_here():
