@@ -32,7 +32,7 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
         return iterable
     from rdzv.integrations.loops import calls
 
-    return calls.epochs(source, iterable, calls.details_of(sys._getframe(1), iterable))
+    return calls.Epochs(source, iterable, calls.details_of(sys._getframe(1), iterable))
 
 
 def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:

@@ -135,6 +135,11 @@ def test_without_the_flag_they_are_the_iterable_and_enumerate():
         rdzv.batches(epochs, state)
 
 
+def test_with_the_flag_the_epochs_have_the_length_and_the_methods_of_the_iterable(job):
+    epochs = rdzv.epochs(Script().state, range(2, 5))
+    assert (len(epochs), epochs.index(4)) == (3, 2)
+
+
 @pytest.mark.parametrize("steps", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES + 3])
 def test_the_next_round_repeats_one_step_and_loads_no_skipped_sample(job, caplog, steps):
     second = job.resume(Script.by_epochs, ("begin", steps))

@@ -53,7 +53,23 @@ def details_of(frame: FrameType, iterable: object) -> dict[str, str]:
     return found
 
 
-def epochs(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[Any]:
+class Epochs:
+    """Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar."""
+
+    def __init__(self, source: Source, iterable: Any, details: Mapping[str, str]) -> None:
+        self._source, self._iterable, self._details = source, iterable, details
+
+    def __iter__(self) -> Iterator[Any]:
+        return _epochs(self._source, self._iterable, self._details)
+
+    def __len__(self) -> int:
+        return len(self._iterable)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_iterable"), name)
+
+
+def _epochs(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[Any]:
     if _present.source is not None or (loop := _choose(source, iterable, details)) is None:
         yield from _plain(iterable)
         return
