@@ -305,6 +305,22 @@ def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, br
     assert second.trained[-1] == (2, 5)
 
 
+@pytest.mark.parametrize("has_bar", [False, True])
+@pytest.mark.parametrize(("start", "first"), [(5, 7), (8, 7), (9, 9)])
+def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, has_bar, start, first):
+    steps = pytest.importorskip("tqdm").trange if has_bar else range
+
+    def run(script):
+        for _, number in rdzv.batches(script.state, steps(script.start, 12)):
+            script.trained.append(number)
+            script.learn(torch.rand(2, 4))
+
+    job.fail(run, Script(("begin", 8)))
+    (second := Script()).start = start
+    run(second)
+    assert second.trained == list(range(first, 12))
+
+
 def test_a_script_that_loads_its_last_checkpoint_gets_the_end_of_its_training(job):
     job.fail(Script.by_epochs, first := Script(("after", 3 * BATCHES)))
     (second := Script()).model.load_state_dict(first.model.state_dict())

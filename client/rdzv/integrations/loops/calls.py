@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader
 
 from rdzv.integrations.loops.declared import Declared
 from rdzv.integrations.loops.loop import Loop
+from rdzv.integrations.loops.step import range_in
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.loop import all_ranks_come
 from rdzv.rescue.training import Description, outermost
@@ -92,8 +93,8 @@ def batches(source: Source, iterable: Iterable[Any], details: Mapping[str, str])
     elif _present.source is not None or (loop := _choose(source, iterable, details)) is None:
         yield from _plain(enumerate(iterable))
     else:
-        if loop.resumed is not None and isinstance(iterable, range) and loop.resumed.is_before(iterable):
-            loop.drop_rescue(f"the script begins at {iterable.start}, which is later than its rescue")
+        if loop.resumed is not None and (steps := range_in(iterable)) is not None and loop.resumed.is_before(steps):
+            loop.drop_rescue(f"the script begins at {steps.start}, which is later than its rescue")
         with _Inside(source, loop) as is_armed:
             yield from _pass(loop, iterable) if is_armed else enumerate(iterable)
 
@@ -106,8 +107,12 @@ def _plain(items: Iterable[Any]) -> Iterator[Any]:
 
 def _pass(loop: Loop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
     step = loop.resumed if loop.training.is_replaying else None
-    if step is not None and step.start is not None and isinstance(iterable, range):
-        iterable = range(step.start, iterable.stop, iterable.step)  # the script may have loaded its own checkpoint
+    if step is not None and step.start is not None and (steps := range_in(iterable)) is not None:
+        whole = range(step.start, steps.stop, steps.step)  # the script may have loaded its own checkpoint
+        if iterable is steps:
+            iterable = whole
+        else:
+            vars(iterable).update(iterable=whole, total=len(whole))
     if (present := loop.begin_pass(iterable)) is None:
         return
     try:

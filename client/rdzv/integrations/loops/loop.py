@@ -25,7 +25,7 @@ from rdzv.integrations.loops.declared import Declared, rates_in
 from rdzv.integrations.loops.passes import END, Pass
 from rdzv.integrations.loops.samplers import Orders, Processes, begin_twice
 from rdzv.integrations.loops.signs import Signs
-from rdzv.integrations.loops.step import Step
+from rdzv.integrations.loops.step import Step, range_in
 from rdzv.integrations.loops.tail import Tail
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.rescue import launcher, reading
@@ -257,7 +257,7 @@ class Loop:
             pass_began=self._pass_began,
             first=present.index,
             span=1 if known is None else known.span,
-            start=present.iterable.start if isinstance(present.iterable, range) else None,
+            start=None if (steps := range_in(present.iterable)) is None else steps.start,
         )
         self.training.begin_step(self._step)
         return self._step

@@ -6,6 +6,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 
+def range_in(iterable: object) -> range | None:
+    """Return a range, or the one in a progress bar of tqdm."""
+    found = getattr(iterable, "iterable", None) if type(iterable).__module__.startswith("tqdm.") else iterable
+    return found if isinstance(found, range) else None
+
+
 @dataclass(kw_only=True)
 class Step:
     """The batches up to an update, and the rest of the loop's body, its *tail*. Rescues have these fields."""
