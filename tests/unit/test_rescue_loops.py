@@ -3,7 +3,7 @@
 import copy
 import pickle
 from collections import Counter
-from itertools import count, islice
+from itertools import count, cycle, islice
 
 import pytest
 import torch
@@ -135,6 +135,11 @@ def test_without_the_flag_they_are_the_iterable_and_enumerate():
         rdzv.batches(epochs, state)
 
 
+def test_with_the_flag_the_epochs_have_the_length_and_the_methods_of_the_iterable(job):
+    epochs = rdzv.epochs(Script().state, range(2, 5))
+    assert (len(epochs), epochs.index(4)) == (3, 2)
+
+
 @pytest.mark.parametrize("steps", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES + 3])
 def test_the_next_round_repeats_one_step_and_loads_no_skipped_sample(job, caplog, steps):
     second = job.resume(Script.by_epochs, ("begin", steps))
@@ -179,6 +184,12 @@ def test_a_wrapper_of_a_loader_keeps_its_place(job, caplog, wrap, steps, more):
     assert len(caplog.messages) == 1
     per_batch = 2 if wrap is in_pairs else 1
     assert len(second.samples.loaded) <= 2 * (per_batch * len(second.trained) + more)
+
+
+@pytest.mark.parametrize("steps", [2, 3, 5])
+def test_a_wrapper_that_keeps_its_batches_gets_the_skipped_ones(job, steps):
+    """The generator begins its loader in the first fetch, as a loader of Accelerate does."""
+    job.resume(lambda it: it.by_epochs(wrap=lambda loader: islice(cycle(read_ahead(loader)), 9)), ("begin", steps))
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
@@ -294,6 +305,22 @@ def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, br
     assert second.trained[-1] == (2, 5)
 
 
+@pytest.mark.parametrize("has_bar", [False, True])
+@pytest.mark.parametrize(("start", "first"), [(5, 7), (8, 7), (9, 9)])
+def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, has_bar, start, first):
+    steps = pytest.importorskip("tqdm").trange if has_bar else range
+
+    def run(script):
+        for _, number in rdzv.batches(script.state, steps(script.start, 12)):
+            script.trained.append(number)
+            script.learn(torch.rand(2, 4))
+
+    job.fail(run, Script(("begin", 8)))
+    (second := Script()).start = start
+    run(second)
+    assert second.trained == list(range(first, 12))
+
+
 def test_a_script_that_loads_its_last_checkpoint_gets_the_end_of_its_training(job):
     job.fail(Script.by_epochs, first := Script(("after", 3 * BATCHES)))
     (second := Script()).model.load_state_dict(first.model.state_dict())
@@ -317,6 +344,46 @@ def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
     (line,) = caplog.messages[1:]
     assert f"learning rate {when} the repeated step is 0.1, and it was 0.025" in line
     assert "keep the counter in the state" in line
+
+
+@pytest.mark.parametrize("read", [torch.nn.Module.state_dict, pickle.dumps])
+@pytest.mark.parametrize(("place", "lines"), [("epoch", 1), ("step", 1), ("earlier step", 0), ("tail", 0)])
+def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, read, place, lines):
+    def run(script):
+        def save(*places):
+            if place in places:
+                read(torch.nn.Sequential(script.model))  # as DDP wraps it
+
+        for _ in rdzv.epochs(script.state, range(2)):
+            save("epoch")
+            for i, batch in rdzv.batches(script.state, script.loader):
+                save("step", "earlier step" if i == 2 else "")
+                script.learn(batch)
+                save("tail")
+
+    job.resume(run, ("begin", 4))
+    assert len(caplog.messages) == 1 + lines
+    assert caplog.text.count("before it repeats step 4, and gets the weights after that step") == lines
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_sum_of_losses_is_restored_or_named(job, caplog, is_late):
+    def run(script):
+        state = script.state
+        state.total, state.schedule = 0.0, torch.optim.lr_scheduler.StepLR(script.optimizer, 2)
+        for _, batch in rdzv.batches(state, script.loader):
+            loss = script.model(batch).sin().sum().item()
+            state.total += 0 if is_late else loss
+            script.learn(batch)
+            state.total += loss if is_late else 0
+            state.schedule.step()
+        totals.append(state.total)
+
+    totals = []
+    job.resume(run, ("begin", 2))
+    assert (totals[0] != totals[1]) == is_late
+    assert len(caplog.messages) == 1 + is_late
+    assert ("has computed another state.total after its update" in caplog.text) == is_late
 
 
 def test_an_iterator_in_the_body_is_named(job, caplog):

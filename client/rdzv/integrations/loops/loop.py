@@ -11,6 +11,7 @@ The script may evaluate on one rank, and `break` cannot be told from an exceptio
 from __future__ import annotations
 
 import functools
+import logging
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -24,7 +25,7 @@ from rdzv.integrations.loops.declared import Declared, rates_in
 from rdzv.integrations.loops.passes import END, Pass
 from rdzv.integrations.loops.samplers import Orders, Processes, begin_twice
 from rdzv.integrations.loops.signs import Signs
-from rdzv.integrations.loops.step import Step
+from rdzv.integrations.loops.step import Step, range_in
 from rdzv.integrations.loops.tail import Tail
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.rescue import launcher, reading
@@ -36,6 +37,8 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.modules import optimized
 from rdzv.state.shards import is_distributed
 from rendezvousd.common.text import listed
+
+log = logging.getLogger("rdzv.rescue")
 
 Method = TypeVar("Method", bound=Callable[..., Any])
 
@@ -70,12 +73,13 @@ class Loop:
         self._pass_began: list[Any] = []
         self._step: Step | None = None
         self._last: Step | None = None  # that has ended
+        self._last_values: dict[str, Any] = {}  # the small ones, at its end
         self._start: dict[str, Any] = {}  # of this rank, before the step's first fetch
         self._mark: object = None  # of its batches
         self._calls, self._calls_max = 0, len(declared.optimizers)  # of optimizers in one body
         self._tail: Tail | None = None  # None: the step has no snapshot yet
         self._left: Tail | None = None  # at the end of the last pass
-        self._is_locked = False
+        self._is_locked = self._has_named_save = False
         self._problem = ""
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.trained())}
         self.training.choose(declared.model, description, None, asks_newest=False, advice=ADVICE)
@@ -256,7 +260,7 @@ class Loop:
             pass_began=self._pass_began,
             first=present.index,
             span=1 if known is None else known.span,
-            start=present.iterable.start if isinstance(present.iterable, range) else None,
+            start=None if (steps := range_in(present.iterable)) is None else steps.start,
         )
         self.training.begin_step(self._step)
         return self._step
@@ -277,6 +281,9 @@ class Loop:
         if is_replayed and self.resumed is not None:
             self._declared.take_back()
             self._compare_rates(self.resumed.rates, step.rates, "after")
+        self._last_values = self._read(self._declared.read)
+        if is_replayed and self.resumed is not None:
+            self._compare_values(self.resumed)
         self._step, self._last, self._tail, self._saved = None, step, None, None
         return True
 
@@ -378,6 +385,17 @@ class Loop:
         if not repeats:
             self.training.refresh_snapshot()
 
+    def before_copy(self, module: Module) -> None:
+        if self._saved is None or not self.training.is_replaying or self._has_named_save:
+            return
+        if not self._weights.isdisjoint(map(id, module.parameters())):
+            self._has_named_save = True
+            launcher.log_on_rank_0(
+                f"the script saves or copies its model before it repeats step {self._saved['step']}, and gets "
+                "the weights after that step. A checkpoint that it writes now is ahead of its counter. Save after "
+                "the optimizer's step, or after the epoch"
+            )
+
     def before_mode(self, module: Module, *, trains: bool) -> None:
         if self._pass is None or not self._declared.is_whole_model(module):
             return
@@ -426,6 +444,18 @@ class Loop:
                 f"If the script computes it from a plain counter, {CURE}"
             )
 
+    def _compare_values(self, resumed: Step) -> None:
+        """Only the writer's values are known. They cannot be restored, because each rank may have its own."""
+        if resumed.ended is None or (resumed.ended[0], resumed.size) != (exchange.rank(), exchange.size()):
+            return
+        now = self._declared.digests(self._last_values)
+        if names := [f"state.{name}" for name, it in resumed.ended[1].items() if now.get(name, it) != it]:
+            log.warning(
+                "rdzv: the repeated step has computed another %s after its update. If that depends on the loss or the "
+                "outputs, change it before the optimizer's step",
+                listed(names),
+            )
+
     # -------------------------------------------------------------------------------------------------- the state
 
     def _read(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
@@ -472,6 +502,8 @@ class Loop:
     def extra_state(self, loop_position: Step) -> dict[str, Any]:
         if loop_position is self._step and self._tail is not None and not self._tail.has_same_average():
             raise Refused("an average of the weights has changed since the optimizer's step")
+        if loop_position is self._last:
+            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._last_values))}
         return dict(vars(loop_position))
 
     def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:

@@ -6,6 +6,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 
+def range_in(iterable: object) -> range | None:
+    """Return a range, or the one in a progress bar of tqdm."""
+    found = getattr(iterable, "iterable", None) if type(iterable).__module__.startswith("tqdm.") else iterable
+    return found if isinstance(found, range) else None
+
+
 @dataclass(kw_only=True)
 class Step:
     """The batches up to an update, and the rest of the loop's body, its *tail*. Rescues have these fields."""
@@ -28,6 +34,7 @@ class Step:
     has_changed: bool = False  # the snapshot has a change that the tail made before an evaluation or a save
     has_ended: bool = False  # the snapshot has the whole tail
     rates: list[float] = field(default_factory=list)  # the learning rates after the tail
+    ended: tuple[int, dict[str, str]] | None = None  # the writer's rank, and digests of its small values after the tail
 
     def is_before(self, steps: range) -> bool:
         """Return whether a loop over this range has left out more than the items up to this step."""
