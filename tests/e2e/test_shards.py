@@ -1,5 +1,6 @@
 """`rdzvrun --rescue` with sharded models: a failure costs at most two steps, and changes nothing."""
 
+import json
 import re
 import signal
 import subprocess
@@ -13,7 +14,7 @@ import pytest
 from tests.e2e.rescue_plans import differences
 from tests.e2e.shard_plans import SHARDINGS, plan_of
 from tests.e2e.test_frameworks import workers
-from tests.slow import SEED
+from tests.slow import SEED, slow
 
 SCRIPT = "tests.e2e.workers.sharded_user"
 SLOW = pytest.mark.slow
@@ -56,6 +57,23 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
     jobs.daemon()
     faults = [{"kind": "kill", "call": 0, "step": 9, "place": "copy", "rank": 2}]
     assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
+
+
+def run_loop(jobs, name, size, *words, options=("--rescue",)):
+    worker = ("-m", "tests.e2e.workers.sharded_loop", str(jobs.directory / name), *words)
+    more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
+    node = jobs.launch(name, "1", nproc=size, options=options, worker=worker, **more)
+    assert node.ends() == 0
+    return [(jobs.directory / name / it).read_text().split() for it in ("result", "steps")]
+
+
+@pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
+def test_kills_change_no_sharded_loop(jobs, size, sharding):
+    jobs.daemon()
+    result, _ = run_loop(jobs, "plain", size, sharding, options=())
+    after, steps = run_loop(jobs, "killed", size, sharding, "update-2", "evaluation-6", "evaluation-8", "end-18")
+    assert after == result
+    assert len(steps) <= 18 + 4 * 2
 
 
 def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):
@@ -159,6 +177,21 @@ def test_fsdp2_resumes_at_another_size(jobs, change):
     assert re.search(r"resuming from the snapshot of step 5 in the folder", text_of(nodes))
     assert len(set(re.findall(r"round \d: (\d) nodes", nodes[0].text()))) == 2
     assert_replayed(jobs, 5)
+
+
+@SLOW
+def test_a_sharded_loop_loses_no_sample_at_another_size(jobs):
+    jobs.daemon()
+    worker = ("-m", "tests.e2e.workers.loop_user", str(jobs.directory), "6", "sharded")
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "1"}, "worker": worker}
+    nodes = [jobs.launch(it, "2:3", options=("--rescue",), **more) for it in "ab"]
+    jobs.until(lambda: (path := jobs.directory / "steps").exists() and "1 6" in path.read_text(), "step 6")
+    nodes.append(jobs.launch("c", "2:3", options=("--rescue",), **more))
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0, 0, 0]
+    assert "the world size was 2 and is 3" in text_of(nodes)
+    assert min(json.loads((jobs.directory / "counts").read_text())) == 2
 
 
 @SLOW

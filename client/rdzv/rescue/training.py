@@ -145,7 +145,7 @@ class Training:
         return state if isinstance(state := vars(self).get("state"), ShardedState) else None
 
     @property
-    def _source(self) -> Path:
+    def source(self) -> Path:
         return self.folder.file(".shards" if self._sharded or self._snapshot else ".pt")
 
     def choose(
@@ -225,7 +225,7 @@ class Training:
         except Refused as why:
             obstacle = str(why)
         if obstacle and self.saved is not None:
-            raise RuntimeError(f"rdzv: cannot resume from {self._source}: {obstacle}. Remove that file")
+            raise RuntimeError(f"rdzv: cannot resume from {self.source}: {obstacle}. Remove that file")
         if obstacle:
             launcher.name_obstacle(obstacle)
             return
@@ -380,7 +380,7 @@ class Training:
         if self.phase is Phase.ENDED_AND_SAVED and self.end is None and self.record.is_kept:
             try:
                 end = {"values": values, "weights": self.state.weights() if has_new_weights else {}}
-                if self.folder.is_of_this_round() and self._source.exists():
+                if self.folder.is_of_this_round() and self.source.exists():
                     torch.save(end, new := self.folder.file(".end.new"))
                     flush(new)
                     new.replace(self.folder.file(".end"))
@@ -411,7 +411,7 @@ class Training:
     def _require_replay(self) -> None:
         """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""
         if self.is_replaying:
-            raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self._source}")
+            raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self.source}")
 
     def _keeper_of(self, parts: Parts | None) -> Keeper | None:
         """Raises Refused on all ranks."""

@@ -1,4 +1,4 @@
-"""python -m tests.e2e.workers.loop_user FOLDER STEP: a loop that logs its samples, and waits for an order in STEP."""
+"""python -m tests.e2e.workers.loop_user FOLDER STEP [sharded]: a loop that logs its samples, and waits in STEP."""
 
 import os
 import sys
@@ -7,6 +7,7 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 import rdzv
@@ -15,7 +16,7 @@ folder, waits_in = Path(sys.argv[1]), int(sys.argv[2])
 (folder / "work").mkdir(exist_ok=True)
 os.chdir(folder / "work")
 dist.init_process_group("gloo")
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+model = (fully_shard if "sharded" in sys.argv else torch.nn.parallel.DistributedDataParallel)(torch.nn.Linear(1, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=1e-5)
 samples = torch.arange(96)
 loader = DataLoader(samples, 2, sampler=(sampler := DistributedSampler(samples)))

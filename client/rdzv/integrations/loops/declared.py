@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state import modules, plain, tensors, values
+from rdzv.rescue.shards.parts import reshard
+from rdzv.state import modules, plain, shards, tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.snapshot import Source
 
@@ -60,12 +61,14 @@ class Declared:
         self.optimizers = list({id(it): it for it in found.values() if values.is_optimizer(it)}.values())
         self.optimizer = self.optimizers[0] if len(self.optimizers) == 1 else Optimizers(self.optimizers)
         optimized = {id(it): it for it in modules.optimized(self.optimizers)}
+        self.is_sharded = any(map(shards.is_distributed, optimized.values()))
         self.model, self.holder = Module(), SimpleNamespace()
         self.holders: list[tuple[str, object]] = [("state", self.holder)]
         self._fixed = {name for name, it in found.items() if values.is_optimizer(it) or id(it) in optimized}
         self._roots: set[int] = set()
         for name, module in found.items():
             if isinstance(module, Module):
+                reshard(module)
                 self._add(name, module, optimized)
         self.has_model = bool(self._roots)
         known = set(map(id, self.model.parameters()))

@@ -34,8 +34,6 @@ from rdzv.rescue.draws import Draws
 from rdzv.rescue.training import Description, Training, outermost
 from rdzv.state import exchange, generators, modules, torch_private, values
 from rdzv.state.errors import Refused, reason
-from rdzv.state.modules import optimized
-from rdzv.state.shards import is_distributed
 from rendezvousd.common.text import listed
 
 log = logging.getLogger("rdzv.rescue")
@@ -105,8 +103,7 @@ class Loop:
             assert self._saved is not None
             # Without the end of the tail, the replayed step may never come back to this object.
             training.saved = self._saved | {"settled": 1 + self.resumed.has_ended}
-        is_sharded = any(map(is_distributed, optimized([declared.optimizer])))  # only trainers have snapshots
-        training.begin(self, declared.model, declared.optimizer, declared.holders, "its model is sharded" * is_sharded)
+        training.begin(self, declared.model, declared.optimizer, declared.holders, "")
         if not training.is_armed:
             return
         if declared.lacks_scheduler():
@@ -204,6 +201,7 @@ class Loop:
         if present is None or present is not self._pass:
             return
         self.before_read()
+        self.training.wait_for_copy()
         if self._tail is None and not self._is_locked:
             self._step = None  # its batches have only added to the gradients
         if (last := self._step or (self._last if present.has_ended else None)) is not None:
@@ -241,7 +239,7 @@ class Loop:
             self._fail("ends a pass before the step of its rescue")
 
     def _fail(self, what: str) -> None:
-        path = self.training.folder.file(".pt")
+        path = self.training.source
         raise RuntimeError(f"rdzv: the loop {what}. If a plain counter decides that, {CURE}. Remove {path} to go on")
 
     # -------------------------------------------------------------------------------------------------- steps
@@ -402,6 +400,7 @@ class Loop:
         if trains:
             self._phase.end()
         elif module.training:
+            self.training.wait_for_copy()
             self._phase.begin("evaluation")
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
@@ -504,6 +503,8 @@ class Loop:
             raise Refused("an average of the weights has changed since the optimizer's step")
         if loop_position is self._last:
             return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._last_values))}
+        if loop_position.has_ended:  # shards are copied now
+            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._declared.read()))}
         return dict(vars(loop_position))
 
     def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:

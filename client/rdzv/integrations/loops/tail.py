@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rdzv.integrations.loops.declared import Declared
+from rdzv.rescue.shards.parts import locals_of
 from rdzv.state import tensors
 from rdzv.state.changes import Probe
 
@@ -11,8 +12,9 @@ class Tail:
     """Compares the large state with that of the moment at which it was made."""
 
     def __init__(self, declared: Declared, *, watches_weights: bool = False) -> None:
-        others = list(filter(tensors.is_plain, declared.untrained()))
-        trained = list(filter(tensors.is_plain, declared.trained())) if others or watches_weights else []
+        # Beside shards, no large state may change. FSDP2 also frees the whole weights that a module shows at times.
+        others = [] if declared.is_sharded else list(filter(tensors.is_plain, declared.untrained()))
+        trained = list(filter(tensors.is_plain, locals_of(declared.trained()))) if others or watches_weights else []
         self._others, self._trained = Probe(others, others), Probe(trained, trained)
 
     def has_new_average(self) -> bool:
