@@ -39,43 +39,37 @@ ACCELERATE = {
         "deepspeed_config": {"zero_stage": 1, "deepspeed_multinode_launcher": "standard"},
     },
 }
-# The program, the command of one node, and whether the job is rescued. The others begin again.
+# The program, and the command of one node.
 CASES = {
-    "accelerate-ddp": ("accelerate", "accelerate launch --config_file ddp.yaml --machine_rank {rank} " + SCRIPT, True),
+    "accelerate-ddp": ("accelerate", "accelerate launch --config_file ddp.yaml --machine_rank {rank} " + SCRIPT),
     "accelerate-fsdp2": (
         "accelerate",
         "accelerate launch --config_file fsdp2.yaml --machine_rank {rank} " + SCRIPT,
-        False,
     ),
     "accelerate-deepspeed": (
         "deepspeed",
         "accelerate launch --config_file zero.yaml --machine_rank {rank} " + SCRIPT,
-        False,
     ),
     "deepspeed": (
         "deepspeed",
         "deepspeed --hostfile hosts --no_ssh --node_rank {rank} --master_addr 127.0.0.1 --master_port {port} "
         f"{SCRIPT} --deepspeed zero.json",
-        False,
     ),
     "trl": (
         "trl",
         "trl sft --accelerate_config ddp.yaml --machine_rank {rank} --model_name_or_path model --dataset_name texts "
         f"{TINY} {TRAINER}",
-        True,
     ),
     "swift": (
         "swift",
         f"{BY_VARIABLES} swift sft --model model --model_type qwen2 --template default --tuner_type full "
         f"--dataset chats.json --torch_dtype float32 --ddp_backend gloo --dataloader_num_workers 0 "
         f"--check_model false {TINY} {TRAINER}",  # the check would connect to ModelScope
-        True,  # although its output folder has a time stamp
     ),
     "llamafactory": (
         "llamafactory-cli",
         f"{BY_VARIABLES} FORCE_TORCHRUN=1 llamafactory-cli train --model_name_or_path model --stage sft --do_train "
         f"--finetuning_type full --template default --dataset_dir . --dataset chats {TINY} {TRAINER}",
-        True,
     ),
 }
 
@@ -108,7 +102,7 @@ def worker_of(node: LauncherProcess) -> psutil.Process:
 
 @pytest.mark.parametrize("case", CASES)
 def test_a_tool_recovers_from_a_killed_worker(jobs: JobHarness, case: str) -> None:
-    program, command, is_rescued = CASES[case]
+    program, command = CASES[case]
     if shutil.which(program, path=PATH) is None:
         pytest.skip(f"{program} is not on PATH")
     write_files(jobs.directory, port := free_port())
@@ -128,7 +122,8 @@ def test_a_tool_recovers_from_a_killed_worker(jobs: JobHarness, case: str) -> No
     assert [node.ends() for node in nodes] == [0, 0]
     assert a.printed("round 1 is over: rank 1 on b was killed by SIGKILL")
     assert a.printed("round 2: 2 nodes")
-    assert steps(a.text()) in (range(STEPS, STEPS + 2) if is_rescued else range(STEPS, 2 * STEPS + 1))
+    is_sharded = "fsdp2" in case or "deepspeed" in case
+    assert STEPS <= steps(a.text()) <= STEPS + 1 + is_sharded
     wrappers = {"accelerate-ddp": "DistributedDataParallel", "accelerate-fsdp2": "FSDP"}
     if "configured.py" in command:
         assert f"trained as {wrappers.get(case, 'DeepSpeedEngine')}" in a.text()
