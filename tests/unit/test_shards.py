@@ -214,6 +214,18 @@ def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monke
     assert "has not written it" in caplog.text
 
 
+@pytest.mark.parametrize("source", ["memory", "folder"])
+def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(rank, source):
+    rank.step(2)
+    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert rank.keeper.file_now()
+    (shard,) = rank.files.labels()
+    rank.files.promise("replica", [replace(shard, end=shard.end - 64, checksum=None)])
+    if source == "folder":
+        lose_host()
+    assert rank.found() == 2
+
+
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
     rank.step()
     rank.keeper.wait()

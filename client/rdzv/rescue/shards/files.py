@@ -81,10 +81,10 @@ class Files:
     def verify(self, shard: Label) -> None:
         """Raises Refused if the file of this shard is not as it was written, and OSError."""
         with self.of(shard).open("rb") as file:
-            found, checksum = label.decode(file.read(HEAD)), 0
-            for chunk in _body(file.fileno(), shard):
+            found, checksum = label_at(file.fileno(), shard), 0
+            for chunk in _body(file.fileno(), found):
                 checksum = zlib.crc32(chunk, checksum)
-        if found is None or replace(found, training=shard.training) != replace(shard, checksum=checksum):
+        if found.checksum != checksum:
             raise Refused(f"the checksum of {self.of(shard)} is wrong")
 
     def written_bytes(self, name: Name) -> int:
@@ -141,6 +141,17 @@ class Files:
         with suppress(OSError):
             return sorted(self.path.glob(pattern))
         return []
+
+
+def label_at(fd: int, shard: Label) -> Label:
+    """Return the label in a slot or a file of this shard. Raises Refused if it has another shard, and OSError.
+
+    The offsets of `shard` may be those of another replica, whose small state has another length.
+    """
+    found = label.decode(os.pread(fd, HEAD, 0))
+    if found is None or (found.name, found.ranks, found.world_size) != (shard.name, shard.ranks, shard.world_size):
+        raise Refused(f"the label of the shard of rank {shard.ranks[0]} is damaged")
+    return found
 
 
 def _body(fd: int, shard: Label) -> Iterator[memoryview]:

@@ -12,7 +12,7 @@ from rdzv.rescue import launcher, reading
 from rdzv.rescue.folder import stamp_of
 from rdzv.rescue.shards import choice, slots
 from rdzv.rescue.shards.choice import Found, Plan
-from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.keeper import Start
 from rdzv.rescue.shards.label import Label, Name
@@ -140,7 +140,8 @@ class Search:
         rank, shard, slot = exchange.rank(), plan.shard_of(exchange.rank()), None
         is_resized = shard.world_size != exchange.size()
         if rank in plan.in_memory:
-            own = Image(self._slots[slot := self._slot_of(plan.name)].fd, shard)
+            fd = self._slots[slot := self._slot_of(plan.name)].fd
+            own = Image(fd, label_at(fd, shard))
             own.require_finite()
         else:
             for it in plan.shards[rank :: exchange.size()] if is_resized else [shard]:
@@ -166,4 +167,4 @@ def _not_used(why: str) -> None:
 def _open(files: Files, shard: Label) -> Image:
     files.has(shard)  # NFS may remember that it was missing
     with files.of(shard).open("rb") as file:
-        return Image(file.fileno(), shard)
+        return Image(file.fileno(), label_at(file.fileno(), shard))
