@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -224,6 +225,26 @@ def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(r
     if source == "folder":
         lose_host()
     assert rank.found() == 2
+
+
+def test_a_round_waits_while_a_launcher_still_writes_its_older_shard(rank, launcher, monkeypatch):
+    rank.step(4)
+    rank.keeper.wait()
+    rank.keeper._writes.wait()
+    asyncio.run(launcher.promise())
+    slot, shard = next((it, own) for it in slots.of_this_worker() if (own := it.label()) and own.name.step == 4)
+    (older := rank.files.path / "1-3-step-3-0" / "0.0.tmp").parent.mkdir()
+    clock = SimpleNamespace(now=0)
+
+    def sleep(_):
+        clock.now += 1
+        older.write_bytes(bytes(clock.now))
+        if clock.now > 2 * finding.STALL_S:
+            rank.files.write(slot, shard)
+
+    monkeypatch.setattr(slots, "of_this_worker", list)
+    monkeypatch.setattr(finding, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
+    assert rank.found() == 4
 
 
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):

@@ -87,10 +87,10 @@ class Files:
         if found.checksum != checksum:
             raise Refused(f"the checksum of {self.of(shard)} is wrong")
 
-    def written_bytes(self, name: Name) -> int:
-        """Return the size of a snapshot's files, with those that are being written."""
+    def written_bytes(self) -> int:
+        """Return the size of the files of all snapshots, with those that are being written."""
         total = 0
-        for path in self._glob(f"{name}/*"):
+        for path in self._glob("*/*"):
             with suppress(OSError):
                 total += path.stat().st_size
         return total

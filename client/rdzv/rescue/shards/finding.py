@@ -130,7 +130,7 @@ class Search:
         began_at = grown_at = time.monotonic()
         written, missing = -1, list(plan.awaited)
         while missing := [it for it in missing if not self._files.has(it)]:
-            if (now := self._files.written_bytes(plan.name)) != written:
+            if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
                 written, grown_at = now, time.monotonic()
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
                 raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
