@@ -247,6 +247,17 @@ def test_a_round_waits_while_a_launcher_still_writes_its_older_shard(rank, launc
     assert rank.found() == 4
 
 
+def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr(Files, "write", lambda *_: answers.wait())
+    rank.step(4)
+    rank.keeper.wait()
+    answers.set()
+    assert all(it.label() for it in slots.of_this_worker())
+    assert asyncio.run(launcher.drop(rank.files.training))
+    assert rank.found() is None
+
+
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
     rank.step()
     rank.keeper.wait()

@@ -77,8 +77,9 @@ class Slots:
 
     async def drop(self, training: str) -> bool:
         """Remove the snapshots of a training. Return whether this node had one."""
-        held = self._held().get(training, [])
-        for slot, _ in held:
+        every = (slot for slots in self._slots.values() for slot in slots)
+        held = [slot for slot in every if (it := slot.label()) is not None and it.training == training]
+        for slot in held:
             slot.erase()
         with suppress(TimeoutError):
             await run_blocking(Files(training).clear, within_s=FILES_S)
