@@ -173,13 +173,14 @@ def test_without_memory_no_slot_is_filled(rank, monkeypatch):
     assert not any(it.allocated_bytes for it in slots.of_this_worker())
 
 
-def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch):
+def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch, caplog):
     monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 2)
     rank.step(2)
     rank.keeper._writes.wait()
     rank.step(3)
     assert rank.found() == 5
     assert not slots.of_this_worker()[2].allocated_bytes
+    assert caplog.text.count("memory for only 2 copies") == 1
 
 
 def test_a_slot_that_cannot_be_allocated_is_an_obstacle_and_no_crash(rank, monkeypatch):

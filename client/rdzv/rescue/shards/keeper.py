@@ -216,6 +216,11 @@ class Keeper:
                 f"two copies of a node's shards take {needed / 1e9:.1f} GB, which is more than half of the "
                 f"{free / 1e9:.1f} GB of memory that it has left"
             )
+        if self._count < pace.SLOTS:
+            launcher.log_on_rank_0(
+                f"a node has memory for only {self._count} copies of its shards, so copies pause during a write to the "
+                "folder. A failure then also repeats the steps of that pause"
+            )
 
     # --------------------------------------------------------------------------------------------- the agreement
 
