@@ -6,6 +6,7 @@ import logging
 import os
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -172,13 +173,14 @@ def test_without_memory_no_slot_is_filled(rank, monkeypatch):
     assert not any(it.allocated_bytes for it in slots.of_this_worker())
 
 
-def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch):
+def test_with_two_slots_a_write_only_delays_the_copies(rank, monkeypatch, caplog):
     monkeypatch.setattr(pace, "slots_that_fit", lambda *_: 2)
     rank.step(2)
     rank.keeper._writes.wait()
     rank.step(3)
     assert rank.found() == 5
     assert not slots.of_this_worker()[2].allocated_bytes
+    assert caplog.text.count("memory for only 2 copies") == 1
 
 
 def test_a_slot_that_cannot_be_allocated_is_an_obstacle_and_no_crash(rank, monkeypatch):
@@ -212,6 +214,49 @@ def test_a_promise_of_a_dead_launcher_costs_a_limited_time(rank, launcher, monke
     monkeypatch.setattr(finding, "STALL_S", 0.05)
     assert rank.found() == 1
     assert "has not written it" in caplog.text
+
+
+@pytest.mark.parametrize("source", ["memory", "folder"])
+def test_a_replica_with_a_small_state_of_another_length_does_not_spoil_a_shard(rank, source):
+    rank.step(2)
+    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert rank.keeper.file_now()
+    (shard,) = rank.files.labels()
+    rank.files.promise("replica", [replace(shard, end=shard.end - 64, checksum=None)])
+    if source == "folder":
+        lose_host()
+    assert rank.found() == 2
+
+
+def test_a_round_waits_while_a_launcher_still_writes_its_older_shard(rank, launcher, monkeypatch):
+    rank.step(4)
+    rank.keeper.wait()
+    rank.keeper._writes.wait()
+    asyncio.run(launcher.promise())
+    slot, shard = next((it, own) for it in slots.of_this_worker() if (own := it.label()) and own.name.step == 4)
+    (older := rank.files.path / "1-3-step-3-0" / "0.0.tmp").parent.mkdir()
+    clock = SimpleNamespace(now=0)
+
+    def sleep(_):
+        clock.now += 1
+        older.write_bytes(bytes(clock.now))
+        if clock.now > 2 * finding.STALL_S:
+            rank.files.write(slot, shard)
+
+    monkeypatch.setattr(slots, "of_this_worker", list)
+    monkeypatch.setattr(finding, "time", SimpleNamespace(monotonic=lambda: clock.now, sleep=sleep))
+    assert rank.found() == 4
+
+
+def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
+    answers = threading.Event()
+    monkeypatch.setattr(Files, "write", lambda *_: answers.wait())
+    rank.step(4)
+    rank.keeper.wait()
+    answers.set()
+    assert all(it.label() for it in slots.of_this_worker())
+    assert asyncio.run(launcher.drop(rank.files.training))
+    assert rank.found() is None
 
 
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
