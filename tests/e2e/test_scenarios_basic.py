@@ -178,7 +178,9 @@ def test_a_traceback_is_shown_once_though_earlier_rounds_had_one_too(jobs: JobHa
         own = [line for line in node.text().splitlines() if line.startswith(f"[{node.name}] ")]
         quoted = [line for line in own if "ArithmeticError: the loss is not a number" in line]
         if node.name == culprit:  # where its workers have printed them
-            assert quoted == []
+            assert [line.rpartition(", ")[2] for line in quoted] == [
+                "output above: ArithmeticError: the loss is not a number!!"
+            ]
         else:
             assert [line.rpartition("number")[2] for line in quoted] == ["!", "!!"]
             assert sum("Traceback (most recent call last)" in line for line in own) == 1

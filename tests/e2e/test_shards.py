@@ -188,7 +188,7 @@ def test_a_sharded_loop_loses_no_sample_at_another_size(jobs):
     jobs.until(lambda: (path := jobs.directory / "steps").exists() and "1 6" in path.read_text(), "step 6")
     nodes.append(jobs.launch("c", "2:3", options=("--rescue",), **more))
     nodes[0].prints("the workers stop after this step")
-    jobs.order("go")
+    (jobs.directory / "go").touch()
     assert [it.ends() for it in nodes] == [0, 0, 0]
     assert "the world size was 2 and is 3" in text_of(nodes)
     assert min(json.loads((jobs.directory / "counts").read_text())) == 2

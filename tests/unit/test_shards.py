@@ -105,7 +105,7 @@ def test_a_folder_that_hangs_holds_no_step_up(rank, monkeypatch):
     assert rank.found() == 1
 
 
-@pytest.mark.parametrize("through", ["data", "itself"])
+@pytest.mark.parametrize("through", ["data", "itself", "moments"])
 def test_weights_that_a_hook_swaps_and_puts_back_during_the_copy_are_not_kept(rank, monkeypatch, caplog, through):
     rank.step(3)
     rank.keeper.wait()
@@ -113,6 +113,8 @@ def test_weights_that_a_hook_swaps_and_puts_back_during_the_copy_are_not_kept(ra
 
     def copy_while_swapped(targets, sources):
         swapped = weight.data if through == "data" else weight[3:4, 5:6]  # no sample has this element
+        if through == "moments":
+            swapped = rank.optimizer.state[weight]["exp_avg"].data
         swapped.neg_()
         copy_all(targets, sources)
         swapped.neg_()

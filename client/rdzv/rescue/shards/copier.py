@@ -38,8 +38,7 @@ class Layout:
         self.sources = [it.detach() for it in locals_of(found.values())]  # these keep their addresses from reuse
         self._signs = _signs(found)
         self.kinds = by_kind(self.sources, range(len(self.sources)))
-        weights = [at for at, it in enumerate(self.table) if not it.key]
-        self.samples = Views(self.sources, by_kind(self.sources, weights))
+        self.samples = Views(self.sources, self.kinds)
 
     def is_of(self, found: Mapping[Key, Tensor]) -> bool:
         return self._signs == _signs(found)
