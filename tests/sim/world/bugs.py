@@ -190,7 +190,7 @@ BUGS: dict[str, Bug] = {
         4707, node_agreed_stop.given_up_at, "agent.drain_until + SLACK_S", "agent.drain_until + 100 * SLACK_S"
     ),
     # These need world/rescuers.py.
-    "the survivor that is behind writes": _bug(2_000_049, rescue._preference, " it.step,", " -it.step,"),
+    "the survivor that is behind writes": _bug(2_000_392, rescue._preference, " it.step,", " -it.step,"),
     "each holder writes": _bug(2_000_042, node_rescue._wait, "plan.writer != agent.config.node_uid", "not plan.writer"),
     "holders do not wait for the next leader": _bug(
         2_000_084, node_rescue.due_at, "agent.config.join_timeout_s", "(60.0 if away is None else 0.0)"
