@@ -305,13 +305,16 @@ def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, br
     assert second.trained[-1] == (2, 5)
 
 
-@pytest.mark.parametrize("has_bar", [False, True])
+@pytest.mark.parametrize("kind", ["range", "bar", "count"])
 @pytest.mark.parametrize(("start", "first"), [(5, 7), (8, 7), (9, 9)])
-def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, has_bar, start, first):
-    steps = pytest.importorskip("tqdm").trange if has_bar else range
+def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, kind, start, first):
+    steps = pytest.importorskip("tqdm").trange if kind == "bar" else range
 
     def run(script):
-        for _, number in rdzv.batches(script.state, steps(script.start, 12)):
+        numbers = count(script.start) if kind == "count" else steps(script.start, 12)
+        for _, number in rdzv.batches(script.state, numbers):
+            if number == 12:
+                break
             script.trained.append(number)
             script.learn(torch.rand(2, 4))
 

@@ -111,6 +111,8 @@ def _pass(loop: Loop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         whole = range(step.start, steps.stop, steps.step)  # the script may have loaded its own checkpoint
         if iterable is steps:
             iterable = whole
+        elif isinstance(iterable, count):
+            iterable = iterable if whole == steps else count(whole.start, whole.step)
         else:
             vars(iterable).update(iterable=whole, total=len(whole))
     if (present := loop.begin_pass(iterable)) is None:

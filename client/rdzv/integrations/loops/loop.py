@@ -69,6 +69,7 @@ class Loop:
         self._epoch: tuple[int, int | None, list[Any]] = 0, None, []
         self._pass: Pass | None = None
         self._pass_began: list[Any] = []
+        self._numbers: range | None = None  # of the pass, if it only counts
         self._step: Step | None = None
         self._last: Step | None = None  # that has ended
         self._last_values: dict[str, Any] = {}  # the small ones, at its end
@@ -160,6 +161,7 @@ class Loop:
             self._orders = Orders(_mine(resumed.pass_began)["orders"])
             return None
         self._phase.end()
+        self._numbers = range_in(iterable)
         began = None if resumed is None else _mine(resumed.pass_began)
         if began is not None and self._has_own_random():
             generators.put(began["random"])
@@ -258,7 +260,7 @@ class Loop:
             pass_began=self._pass_began,
             first=present.index,
             span=1 if known is None else known.span,
-            start=None if (steps := range_in(present.iterable)) is None else steps.start,
+            start=None if self._numbers is None else self._numbers.start,
         )
         self.training.begin_step(self._step)
         return self._step

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import re
+import sys
 from dataclasses import dataclass, field
+from itertools import count
 from typing import Any
 
 
 def range_in(iterable: object) -> range | None:
-    """Return a range, or the one in a progress bar of tqdm."""
+    """Return a range, the one in a progress bar of tqdm, or what is left of an `itertools.count`."""
+    if type(iterable) is count and (numbers := re.fullmatch(r"count\((-?\d+)(?:, ([1-9]\d*))?\)", repr(iterable))):
+        return range(int(numbers[1]), sys.maxsize, int(numbers[2] or 1))
     found = getattr(iterable, "iterable", None) if type(iterable).__module__.startswith("tqdm.") else iterable
     return found if isinstance(found, range) else None
 
