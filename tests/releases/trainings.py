@@ -97,8 +97,8 @@ def with_trainer(run):
 
 
 def with_lightning(run):
-    import lightning
-    from lightning.pytorch.callbacks import ModelCheckpoint
+    import pytorch_lightning as lightning
+    from pytorch_lightning.callbacks import ModelCheckpoint
 
     class Module(lightning.LightningModule):
         def __init__(self):
