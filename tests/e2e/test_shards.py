@@ -18,6 +18,7 @@ from tests.slow import SEED, slow
 
 SCRIPT = "tests.e2e.workers.sharded_user"
 SLOW = pytest.mark.slow
+WARM = ("--start-method=zygote", "--preload=torch._dynamo,torch.distributed.fsdp")
 DEEPSPEED = pytest.mark.skipif(not find_spec("deepspeed"), reason="needs deepspeed: make test-packages")
 
 
@@ -62,7 +63,7 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
 def run_loop(jobs, name, size, *words, options=("--rescue",)):
     worker = ("-m", "tests.e2e.workers.sharded_loop", str(jobs.directory / name), *words)
     more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
-    node = jobs.launch(name, "1", nproc=size, options=options, worker=worker, **more)
+    node = jobs.launch(name, "1", nproc=size, options=(*WARM, *options), worker=worker, **more)
     assert node.ends() == 0
     return [(jobs.directory / name / it).read_text().split() for it in ("result", "steps")]
 

@@ -1,6 +1,7 @@
 """Loaders continue an epoch of Lightning, or are named."""
 
 import pytest
+import pytorch_lightning  # noqa: F401  the integration then takes this package
 import torch
 from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
