@@ -151,7 +151,7 @@ FIRST_SEED = {
 
 # Random histories hardly ever need these, or fail no invariant without them. A unit test needs each.
 BY_STORIES: dict[str, Mutation] = {
-    "rank 0 goes to a newcomer": (ranks.order, "", "if False:"),
+    "rank 0 goes to a newcomer": (ranks.order, "places[0] is None and survivors and", "False and"),
     "survivors get other ranks": (ranks.order, "rank < size", "rank < 0"),
     "grow=never grows": (growth.growth_due_at, "spec.grow is Grow.NEVER or ", ""),
     "a node with live workers is not busy": (counts.offer_state, "node.alive or ", ""),
