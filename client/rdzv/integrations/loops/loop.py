@@ -503,10 +503,10 @@ class Loop:
     def extra_state(self, loop_position: Step) -> dict[str, Any]:
         if loop_position is self._step and self._tail is not None and not self._tail.has_same_average():
             raise Refused("an average of the weights has changed since the optimizer's step")
-        if loop_position is self._last:
-            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._last_values))}
-        if loop_position.has_ended:  # shards are copied now
-            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(self._declared.read()))}
+        if loop_position.has_ended:
+            # Shards are copied before `end_step` has read the values.
+            ended = self._last_values if loop_position is self._last else self._declared.read()
+            return vars(loop_position) | {"ended": (exchange.rank(), self._declared.digests(ended))}
         return dict(vars(loop_position))
 
     def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:
