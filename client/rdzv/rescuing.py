@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from rdzv.rescue import launcher
+from rdzv.rescue import job, launcher
+from rdzv.rescue.folder import Folder
 
 if TYPE_CHECKING:
     from rdzv.inprocess.state import State
     from rdzv.rescue.loop_formats import Format
+    from rdzv.rescue.shards.points.points import Kind
     from rdzv.state.snapshot import Source
 
 T = TypeVar("T")
@@ -74,13 +76,51 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
     With an `rdzv.State` as `state`, the file is that of `state.save(path)`. With an `accelerate.Accelerator`, the
     folder is that of `accelerator.save_state(path)`. `step` is then only for the console.
 
+    For a sharded model, `state` is the dictionary of `dcp.save`, or an Accelerator with FSDP2 or DeepSpeed. Each rank
+    then copies its shard in each step, and the next round's `dcp.load` or `load_state` of `path` reads that copy.
+
     Unless the script does these itself, it also reports progress, and in a drain it saves and raises SystemExit(0).
     Raises TypeError if `state` is something else, or if there is no value.
     """
-    if launcher.is_open():
-        from rdzv.rescue import loop
+    if not launcher.is_open():
+        return
+    from rdzv.rescue import loop
 
-        loop.reach(os.fspath(path), state, values, _format_of)
+    target = loop.target_of(os.fspath(path))
+    if values.keys() <= {"step"} and (kind := _sharded_kind(state)) is not None:
+        from rdzv.rescue.shards.points import points
+
+        points.reach(target, state, values, kind)
+    else:
+        loop.reach(target, state, values, _format_of)
+
+
+def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
+    """Stands for torch's function; see rdzv.bare.hooks. It offers the snapshot of a rescue point to the script."""
+    result = stock(*args, **named)
+    if (stem := job.present().points) is not None and launcher.is_open():
+        from rdzv.integrations import dcp
+        from rdzv.integrations.accelerate import shards
+        from rdzv.rescue.shards.points import offer
+
+        offer.make(Folder(stem), {it.NAME: it.serve for it in (dcp, shards)})
+    return result
+
+
+def _sharded_kind(state: Any) -> Callable[[Any], Kind] | None:
+    if isinstance(state, Mapping):
+        from rdzv.integrations.dcp import OfDcp
+
+        return OfDcp
+    if _is_accelerator(state):
+        from rdzv.integrations.accelerate import shards
+
+        return shards.OfShardedAccelerator if shards.is_sharded(state) else None
+    return None
+
+
+def _is_accelerator(state: object) -> bool:
+    return isinstance(state, getattr(sys.modules.get("accelerate"), "Accelerator", ()))
 
 
 def _format_of(state: Any, values: dict[str, Any]) -> Format:
@@ -92,8 +132,11 @@ def _format_of(state: Any, values: dict[str, Any]) -> Format:
     if state is None and values:
         return Format(state, values)
     if values.keys() <= {"step"}:
-        if isinstance(state, getattr(sys.modules.get("accelerate"), "Accelerator", ())):
+        if _is_accelerator(state):
             return OfAccelerator(state, values)
         if (source := source_of(state)) is not None:
             return OfState(state, values, source)
-    raise TypeError("rdzv.rescue_point() needs values by name, or else an rdzv.State or an Accelerator after its path")
+    raise TypeError(
+        "rdzv.rescue_point() needs values by name, or else an rdzv.State, an Accelerator or the dictionary of "
+        "dcp.save() after its path"
+    )

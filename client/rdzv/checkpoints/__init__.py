@@ -1,10 +1,11 @@
 """Find the checkpoint to resume from. Nothing here imports torch or reads a tensor.
 
-latest.py     chooses among the checkpoints of a directory
-layouts.py    the files that each framework writes, and their order
-deepspeed.py  the same for DeepSpeed
-megatron.py   the same for Megatron-LM
-names.py      what a name shows
-files.py      whether one file was written to its end
-unknown.py    what looks like a checkpoint, but has no known layout
+latest.py       chooses among the checkpoints of a directory
+layouts.py      the files that each framework writes, and their order
+deepspeed.py    the same for DeepSpeed
+megatron.py     the same for Megatron-LM
+names.py        what a name shows
+files.py        whether one file was written to its end
+unknown.py      what looks like a checkpoint, but has no known layout
+placeholder.py  a folder that stands for a snapshot in memory
 """

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
 
-from rdzv.checkpoints import deepspeed, layouts, megatron, names, unknown
+from rdzv.checkpoints import deepspeed, layouts, megatron, names, placeholder, unknown
 from rdzv.checkpoints.files import Incomplete
 from rdzv.checkpoints.layouts import Checkpoint, LostRandomState, Overwritten
 from rendezvousd.common.text import listed
@@ -131,7 +131,7 @@ def _loadable(checkpoints: list[Checkpoint]) -> Iterator[tuple[Checkpoint, LostR
     mixed, found = None, False
     for checkpoint, before in zip(checkpoints, [*checkpoints[1:], None], strict=False):
         try:
-            lost = layouts.verify(checkpoint, before)
+            lost = None if placeholder.is_offered(checkpoint.path) else layouts.verify(checkpoint, before)
         except (Incomplete, FileNotFoundError) as error:
             _skip(checkpoint.path, error)
             if mixed is None and isinstance(error, Overwritten):

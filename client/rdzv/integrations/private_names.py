@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 _MISSING = object()
@@ -40,6 +40,18 @@ class PrivateNames:
     def wrap(self, stack: ExitStack, target: Any, name: str, method: Callable[..., Any]) -> None:
         """The same for a method. `method` gets the present one as its first argument."""
         self.replace(stack, target, name, partial(method, getattr(target, name)))
+
+
+def wrap_method(stack: ExitStack, kind: type, name: str, method: Callable[..., Any]) -> None:
+    """Replace a public method of a class until the stack is closed. `method` gets the present one first."""
+    stock = getattr(kind, name)
+
+    @wraps(stock)  # a library may ask for its signature
+    def wrapper(*args: Any, **named: Any) -> Any:
+        return method(stock, *args, **named)
+
+    stack.callback(setattr, kind, name, stock)
+    setattr(kind, name, wrapper)
 
 
 def _put_back(target: Any, name: str, before: Any) -> None:

@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from rdzv import worker
+from rdzv.checkpoints import placeholder
 from rdzv.publishing import flush
 from rdzv.state.errors import Hopeless
 
@@ -143,6 +144,7 @@ class Folder:
 
         A script that has failed by itself may have diverged. Its own checkpoint then goes back in place.
         """
+        self.remove_placeholder()
         wrote, before, dropped = self.last_rescue(), self.file(".before"), self.file(".dropped")
         which = f"the rescue of step {wrote['step']}" if wrote.get("step") is not None else "the last rescue"
         has_replaced = os.path.lexists(before)
@@ -152,8 +154,13 @@ class Folder:
             return f"{which} is {wrote['path']}" + f"; the checkpoint that it has replaced is {before}" * has_replaced
         return f"{which} is not in use; it is {dropped}" if os.path.lexists(dropped) else ""
 
+    def remove_placeholder(self) -> None:
+        if isinstance(path := self.read().get("placeholder"), str):
+            placeholder.remove(Path(path))
+
     def remove(self) -> None:
         """Remove all files of this training, and the folder if no other one has files there."""
+        self.remove_placeholder()
         self._remove_temporary()
         for path in (*map(self.file, _ENDINGS), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.draws-*")):
             remove(path)

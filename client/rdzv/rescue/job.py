@@ -11,6 +11,8 @@ from typing import Any
 
 from rdzv import worker
 
+POINTS = "points-"  # begins the name of the stem of a sharded loop with `rdzv.rescue_point()`
+
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
@@ -20,6 +22,10 @@ class Job:
     lineage: str  # the same for a scheduler's job and its requeues; empty: there is no scheduler
     continues: bool  # the scheduler may have run this lineage before
     trainings: tuple[Path, ...]  # the stems that earlier rounds have used
+
+    @property
+    def points(self) -> Path | None:
+        return next((it for it in self.trainings if it.name.startswith(POINTS)), None)
 
     def has_written(self, record: Mapping[str, Any]) -> bool:
         """Return whether a record is of this job, or of the one that a scheduler continues with this one."""

@@ -164,10 +164,13 @@ class Loop:
 _loops: list[Loop] = []
 
 
-def reach(path: str, state: Any, values: dict[str, Any], format_of: Callable[[Any, dict[str, Any]], Format]) -> None:
-    """See rdzv.rescue_point."""
+def target_of(path: str) -> Path:
     folder, name = os.path.split(path.rstrip("/"))
-    target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
+    return Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
+
+
+def reach(target: Path, state: Any, values: dict[str, Any], format_of: Callable[[Any, dict[str, Any]], Format]) -> None:
+    """See rdzv.rescue_point."""
     follows = bool(_loops)
     if _loops and not _loops[0].kind.take(state, values):
         _loops.pop().close()

@@ -1,10 +1,17 @@
-"""Lets Transformers' Trainer use FSDP2 and DeepSpeed on the CPU. Accelerate allows them only on accelerators."""
+"""Lets Accelerate, and so Transformers' Trainer, use FSDP2 and DeepSpeed on the CPU."""
 
 import importlib
 import os
 
 import torch
-from accelerate import DistributedType, ParallelismConfig, PartialState
+from accelerate import (
+    Accelerator,
+    DeepSpeedPlugin,
+    DistributedType,
+    FullyShardedDataParallelPlugin,
+    ParallelismConfig,
+    PartialState,
+)
 from accelerate.state import AcceleratorState, GradientState
 
 _initialize = AcceleratorState.__init__
@@ -31,6 +38,17 @@ def arguments(sharding: str, precision: str = "fp32", *, is_gathered: bool = Fal
     AcceleratorState.__init__ = _with_fsdp
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
     return _deepspeed(int(sharding[-1]), precision) if sharding.startswith("zero") else _fsdp(sharding, is_gathered)
+
+
+def accelerator_for(sharding: str, precision: str = "no") -> Accelerator:
+    """Return the Accelerator of a hand-written loop."""
+    found = arguments(sharding, precision)
+    if "deepspeed" not in found:
+        plugin = FullyShardedDataParallelPlugin(fsdp_version=2, cpu_ram_efficient_loading=False)
+        return Accelerator(cpu=True, fsdp_plugin=plugin, mixed_precision=precision)
+    sizes = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 1, "gradient_clipping": 1.0}
+    plugin = DeepSpeedPlugin(hf_ds_config=found["deepspeed"] | sizes)
+    return Accelerator(deepspeed_plugin=plugin, mixed_precision=precision)
 
 
 def _fsdp(sharding: str, is_gathered: bool) -> dict:

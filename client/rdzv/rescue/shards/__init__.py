@@ -23,4 +23,5 @@ keeper.py    lets all ranks agree on these, once in each step
 finding.py   finds, fetches and checks the snapshot that a round resumes from
 holder.py    stands for rdzv.rescue.holder.Holder
 state.py     stands for rdzv.rescue.training_state.TrainingState
+points/      a loop with `rdzv.rescue_point()`
 """

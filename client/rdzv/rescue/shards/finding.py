@@ -43,6 +43,10 @@ class Resumed:
             return "in memory"
         return f"in memory on {held} of {size} ranks, and in the folder" if held else "in the folder"
 
+    def is_still_there(self) -> bool:
+        """Return False if this process has copied another training into the slot."""
+        return self.slot is None or slots.of_this_worker()[self.slot].label() == self.own.label
+
     def written_ns(self) -> int:
         """Return the time of its first file. Without one, only this job can have made it."""
         stamps = (stamp_of(self.files.of(it)) for it in self.plan.shards)

@@ -14,8 +14,9 @@ import secrets
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -91,6 +92,18 @@ class Keeper:
         self._steps: deque[float] = deque(maxlen=pace.TIMED_COPIES)
         self._waited_s, self._agreed_at = 0.0, time.monotonic()
         self._has_warned = False
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the next `end_step` begins a copy."""
+        return self._skipped + 1 >= self._interval
+
+    @contextmanager
+    def timed(self) -> Iterator[None]:
+        """Count this block as time that a step waits for its copy."""
+        began_at = time.monotonic()
+        yield
+        self._waited_s += time.monotonic() - began_at
 
     def mark(self) -> None:
         """Take the tensors as they are now for those of a finished step. No copy may be in progress."""

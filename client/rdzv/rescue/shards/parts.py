@@ -51,6 +51,9 @@ class Parts:
             return f"its optimizer {type(self.optimizer).__name__} has its own kind of state"
         if any(type(it).get_extra_state is not Module.get_extra_state for it in self._model.layers.values()):
             return "a module has a state of its own (get_extra_state)"
+        return self.obstacle_of_tensors() or ("" if self.trained else "its model has no weights to train")
+
+    def obstacle_of_tensors(self) -> str:
         if not all(map(_is_of_fsdp, filter(shards.is_distributed, self.weights.values()))):
             return "tensor parallelism, and FSDP2 with offload or its own placements, are not covered"
         found = locals_of(self.weights.values())
@@ -58,7 +61,7 @@ class Parts:
             return f"its shards are no plain tensors ({', '.join(sorted({type(it).__name__ for it in odd}))})"
         if kinds := {it.device.type for it in found} - {"cpu", "cuda"}:
             return f"the device {kinds.pop()} is not tested"
-        return "" if self.trained else "its model has no weights to train"
+        return ""
 
     def outline(self) -> bytes:
         """Return a digest that differs between the stages of a pipeline."""

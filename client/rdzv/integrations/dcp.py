@@ -1,0 +1,191 @@
+"""The state of `torch.distributed.checkpoint.save` in a rescue point, and its snapshot in `load`. Private."""
+
+from __future__ import annotations
+
+import io
+import operator
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed.checkpoint as dcp
+from torch import Tensor
+from torch.distributed.checkpoint import metadata
+from torch.distributed.checkpoint.planner import LoadItemType
+
+from rdzv.integrations.private_names import wrap_method
+from rdzv.rescue import fingerprints, reading
+from rdzv.rescue.continuation import Position, position_in
+from rdzv.rescue.shards.finding import Resumed
+from rdzv.rescue.shards.parts import Key, Parts, locals_of
+from rdzv.rescue.shards.points.offer import Offer, packed, unpacked
+from rdzv.state import shards, tensors
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import RankStates
+
+NAME = "dcp"
+_NO_POSITION = ("last_epoch", "_step_count", "_growth_tracker", "num_batches_tracked")  # no script resumes by these
+
+
+class _Flat(Parts):
+    """The values of a state, by the keys that its checkpoint has."""
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        self.trained = {}
+        self.take(state)
+
+    def take(self, state: Mapping[str, Any]) -> None:
+        planner = dcp.DefaultSavePlanner()
+        planner.set_up_planner({key: it.state_dict() if hasattr(it, "state_dict") else it for key, it in state.items()})
+        self.paths = {key: list(it) for key, it in planner.mappings.items()}
+        self.weights = {key: it for key, it in planner.state_dict.items() if _is_large(it)}
+        self.others = {key: it for key, it in planner.state_dict.items() if key not in self.weights}
+
+    @property
+    def is_portable(self) -> bool:
+        return True
+
+    def obstacle(self) -> str:
+        if not any(map(shards.is_distributed, self.weights.values())):
+            return "the dictionary of rdzv.rescue_point() has no DTensor: give it the values by name"
+        return self.obstacle_of_tensors()
+
+    def outline(self) -> bytes:
+        return fingerprints.digest([(key, it.shape) for key, it in self.weights.items()]).encode()
+
+    def identity(self) -> bytes:
+        """Ranks with other keys, like those of a data loader, are no replicas."""
+        regions = {key: shards.shard_of(key, it).region for key, it in self.weights.items()}
+        return fingerprints.digest((regions, sorted(self.others))).encode()
+
+    def read(self) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
+        return {(key, ""): it for key, it in self.weights.items()}, {}
+
+    def check(self, found: Mapping[Key, Tensor]) -> None:
+        if why := self.obstacle():
+            raise Refused(why)
+
+
+def _is_large(value: object) -> bool:
+    return isinstance(value, Tensor) and not (tensors.is_plain(value) and tensors.is_small(value))
+
+
+class OfDcp:
+    """A `Kind` of rdzv.rescue.shards.points.points."""
+
+    name = NAME
+
+    def __init__(self, state: Mapping[str, Any]) -> None:
+        self._state, self._keys = state, set(state)
+        self._reads = 0
+        self._position: object = None
+
+    def is_of(self, state: Any) -> bool:
+        return isinstance(state, Mapping) and state.keys() == self._keys
+
+    def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> Parts:
+        self._flat = _Flat(self._state)
+        del self._state
+        return self._flat
+
+    def counters(self, state: Any) -> Position:
+        return position_in(state)
+
+    def read(self, state: Any, target: Path) -> None:
+        self._flat.take(state)
+        self._reads += 1
+        if self._reads <= 2:  # a script that knows only its epoch would leave out the rest of it
+            before, self._position = self._position, (target, self._integers())
+            if before == self._position:
+                raise Refused("no value of rdzv.rescue_point() counts its steps, so it could not resume at one")
+
+    def rank_state(self, with_buffers: bool) -> dict[str, Any]:
+        return {}
+
+    def small(self, ranks: RankStates, replicas: tuple[int, ...]) -> dict[str, Any]:
+        return {"ranks": {}, "paths": self._flat.paths, "values": packed(self._flat.others)}
+
+    def save(self, state: Any, path: Path) -> None:
+        try:
+            dcp.save(dict(state), checkpoint_id=path)
+        except dcp.CheckpointException as error:  # on all ranks
+            raise Refused(str(next(iter(error.failures.values()))[0])) from None
+
+    def _integers(self) -> list[int]:
+        found = []
+        for key, value in self._flat.others.items():
+            if not key.endswith(_NO_POSITION):
+                with suppress(TypeError, RuntimeError):
+                    found.append(hash(value) if isinstance(value, bytes) else operator.index(value))
+        return found
+
+
+class _Reader:
+    """Reads a snapshot as a `FileSystemReader` reads a folder."""
+
+    def __init__(self, snapshot: Resumed) -> None:
+        self._images, self._paths, self._values = list(snapshot.images()), {}, {}
+        for image in (*self._images, snapshot.own):  # the last one counts
+            small = reading.read(io.BytesIO(image.small))
+            self._paths |= {key: tuple(it) for key, it in small["paths"].items()}
+            self._values |= unpacked(small["values"])
+        self._chunks: dict[str, dict[tuple[int, ...], Tensor]] = {
+            key: {(0,) * it.ndim: it} for key, it in self._values.items() if isinstance(it, Tensor)
+        }
+        self._shapes = {key: self._values[key].shape for key in self._chunks}
+        for image in self._images:
+            for key, entry in image.table.items():
+                self._shapes[entry.name], chunks = entry.whole, self._chunks.setdefault(entry.name, {})
+                if (found := image.tensor(key)).numel() or not chunks:
+                    chunks[tuple(entry.begin)] = found
+
+    def metadata(self) -> metadata.Metadata:
+        found: dict[str, Any] = {key: metadata.BytesStorageMetadata() for key in self._values}
+        for key, chunks in self._chunks.items():
+            places = [metadata.ChunkStorageMetadata(torch.Size(at), it.shape) for at, it in chunks.items()]
+            kind = metadata.TensorProperties(next(iter(chunks.values())).dtype)
+            found[key] = metadata.TensorStorageMetadata(kind, torch.Size(self._shapes[key]), places)
+        return metadata.Metadata(found, planner_data=self._paths, storage_data={})
+
+    def read(self, plan: Any, planner: Any) -> torch.futures.Future[None]:
+        """Raises RuntimeError. torch itself leaves the elements that no chunk has as they are."""
+        filled: Counter[str] = Counter()
+        for item in plan.items:
+            key = item.storage_index.fqn
+            if item.type is LoadItemType.BYTE_IO:
+                planner.load_bytes(item, io.BytesIO(packed(self._values[key])))
+                continue
+            chunk = self._chunks[key][tuple(item.storage_index.offset)]
+            cuts = tuple(slice(at, at + count) for at, count in zip(item.storage_offsets, item.lengths, strict=True))
+            target = planner.resolve_tensor(item).detach()
+            target.copy_(chunk[cuts])
+            planner.commit_tensor(item, target)
+            filled[item.dest_index.fqn] += target.numel()
+        for key, it in getattr(planner, "state_dict", {}).items():
+            if key in self._chunks and isinstance(it, Tensor) and filled[key] < locals_of([it])[0].numel():
+                raise RuntimeError(f"rdzv: {key} is sharded in another way than in the snapshot")
+        done: torch.futures.Future[None] = torch.futures.Future()
+        done.set_result(None)
+        return done
+
+
+def serve(offer: Offer) -> None:
+    """Let `dcp.load` of the offer's path read the snapshot."""
+    readers: list[_Reader] = []
+
+    def reader_for(stock_reader: Any) -> _Reader | None:
+        if (snapshot := offer.take(stock_reader.path)) is not None and not readers:
+            readers.append(_Reader(snapshot))
+        return None if snapshot is None else readers[0]
+
+    def read_metadata(stock: Callable[..., Any], reader: Any, *args: Any, **named: Any) -> Any:
+        return stock(reader, *args, **named) if (ours := reader_for(reader)) is None else ours.metadata()
+
+    def read_data(stock: Callable[..., Any], reader: Any, plan: Any, planner: Any) -> Any:
+        return stock(reader, plan, planner) if (ours := reader_for(reader)) is None else ours.read(plan, planner)
+
+    wrap_method(offer.stack, dcp.FileSystemReader, "read_metadata", read_metadata)
+    wrap_method(offer.stack, dcp.FileSystemReader, "read_data", read_data)

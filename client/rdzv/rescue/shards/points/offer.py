@@ -1,0 +1,126 @@
+"""Offer the snapshot of a rescue point to the script of the next round.
+
+The script decides by itself whether and where it resumes, before it calls anything of ours. So the ranks search when
+it has made its process group. The offer lasts until its first rescue point.
+"""
+
+from __future__ import annotations
+
+import atexit
+import io
+import itertools
+import os
+import pickle
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from rdzv.checkpoints import placeholder
+from rdzv.rescue import launcher, resuming
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.shards.finding import AWAIT_S, Resumed, Search
+from rdzv.state import exchange, torch_private
+from rdzv.state.exchange import Exchange
+
+
+class _ThroughStore(Exchange):
+    """A collective would use a GPU, which the script may not have chosen yet."""
+
+    _numbers = itertools.count()
+
+    def values(self, mine: Any) -> list[Any]:
+        store, key = torch_private.default_store(), f"rdzv/rescue/offer/{next(self._numbers)}"
+        keys, limit = [f"{key}/{at}" for at in range(exchange.size())], timedelta(seconds=2 * AWAIT_S)
+        store.set(keys[exchange.rank()], pickle.dumps(mine))
+        if exchange.rank() == 0:
+            store.wait(keys, limit)
+            store.set(key, pickle.dumps([pickle.loads(store.get(it)) for it in keys]))
+        store.wait([key], limit)
+        return list(pickle.loads(store.get(key)))
+
+
+@dataclass(kw_only=True)
+class Offer:
+    search: Search
+    snapshot: Resumed | None = None  # None: nothing is offered
+    is_taken: bool = False
+    stack: ExitStack = field(default_factory=ExitStack)  # ends it
+
+    def take(self, path: Any) -> Resumed | None:
+        """Return the snapshot if the script loads this path. Raises RuntimeError."""
+        if self.snapshot is None or not placeholder.is_offered(path):
+            return None
+        if not self.snapshot.is_still_there():
+            raise RuntimeError(f"rdzv: another training has replaced the snapshot for {path}")
+        if not self.is_taken:
+            self.is_taken, found = True, self.snapshot
+            launcher.send("resumes", text=found.files.training)
+            launcher.log_on_rank_0(f"resuming from the snapshot of step {found.saved['step']} {found.source}")
+        return self.snapshot
+
+
+_offers: list[Offer] = []
+_made: list[object] = []  # a script may make its process group again
+os.register_at_fork(after_in_child=_offers.clear)
+
+
+def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None:
+    """All ranks call this. `loaders` has, for each kind of checkpoint, a function that lets its library load an
+    offer."""
+    if _made or exchange.size() != int(os.environ.get("WORLD_SIZE", "1")):
+        return
+    _made.append(ranks := _ThroughStore())
+    _offers.append(offer := Offer(search=Search(str(folder.stem), ranks)))
+    snapshot = offer.search.newest
+    point = {} if snapshot is None else snapshot.saved["point"]
+    if not ranks.values(exchange.rank() == 0 and _prepare(folder, point))[0]:
+        return
+    offer.snapshot, path = snapshot, Path(point["path"])
+    with suppress(OSError):
+        os.listdir(path.parent)  # NFS then forgets that the path was missing
+    placeholder.offered.add(os.path.realpath(path))
+    offer.stack.callback(placeholder.offered.clear)
+    if exchange.rank() == 0:
+        offer.stack.callback(folder.remove_placeholder)
+    atexit.register(offer.stack.close)
+    loaders[point["kind"]](offer)
+
+
+def withdraw() -> Offer | None:
+    """End the offer, and return it. All ranks must have loaded what they want."""
+    if not _offers:
+        return None
+    (offer := _offers.pop()).stack.close()
+    atexit.unregister(offer.stack.close)
+    return offer
+
+
+def _prepare(folder: Folder, point: Mapping[str, Any]) -> bool:
+    """Return whether this snapshot is offered, and let the script find a checkpoint at its path."""
+    folder.remove_placeholder()
+    record = folder.read()
+    if not point or point["number"] < record.get("saved_after", 0):  # the script's own checkpoint is newer
+        return False
+    try:
+        if not resuming.written_ns_of(point["path"]):
+            folder.write(**record | {"placeholder": point["path"]})
+            placeholder.make(Path(point["path"]))
+    except OSError as error:
+        launcher.not_resumed(f"the snapshot is not used, because {point['path']} cannot be made: {error}")
+        return False
+    return True
+
+
+def packed(value: Any) -> bytes:
+    """Return objects of the script as bytes. Only its own call to load them unpickles these, as from its checkpoint."""
+    torch.save(value, file := io.BytesIO())
+    return file.getvalue()
+
+
+def unpacked(data: bytes) -> Any:
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
