@@ -34,7 +34,7 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
         return iterable
     from rdzv.integrations.loops import calls
 
-    return calls.Epochs(source, iterable, calls.details_of(sys._getframe(1), iterable))
+    return calls.Epochs(source, iterable, calls.caller_of(sys._getframe(1), iterable))
 
 
 def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
@@ -53,7 +53,7 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
         return enumerate(iterable)
     from rdzv.integrations.loops import calls
 
-    return calls.batches(source, iterable, calls.details_of(sys._getframe(1), iterable))
+    return calls.batches(source, iterable, calls.caller_of(sys._getframe(1), iterable))
 
 
 def _source_of(state: object, call: str) -> Source:

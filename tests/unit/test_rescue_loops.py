@@ -335,7 +335,9 @@ def test_a_script_that_loads_its_last_checkpoint_gets_the_end_of_its_training(jo
 @pytest.mark.parametrize("when", ["of", "after"])
 def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
     def run(script):
-        for counter, _ in enumerate(rdzv.batches(script.state, range(9)), 1):
+        counter = 0
+        for _ in rdzv.batches(script.state, range(9)):
+            counter += 1  # noqa: SIM113  enumerate() would be named
             if when == "after":
                 script.learn(torch.rand(2, 4))
             script.optimizer.param_groups[0]["lr"] = 0.1 / counter
@@ -369,8 +371,8 @@ def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, read, pla
     assert caplog.text.count("before it repeats step 4, and gets the weights after that step") == lines
 
 
-@pytest.mark.parametrize("is_late", [False, True])
-def test_a_sum_of_losses_is_restored_or_named(job, caplog, is_late):
+@pytest.mark.parametrize(("is_late", "place"), [(False, "begin"), (False, "tail"), (True, "begin"), (True, "tail")])
+def test_a_sum_of_losses_is_restored_unless_the_failure_came_before_it(job, caplog, is_late, place):
     def run(script):
         state = script.state
         state.total, state.schedule = 0.0, torch.optim.lr_scheduler.StepLR(script.optimizer, 2)
@@ -378,15 +380,132 @@ def test_a_sum_of_losses_is_restored_or_named(job, caplog, is_late):
             loss = script.model(batch).sin().sum().item()
             state.total += 0 if is_late else loss
             script.learn(batch)
+            script.at("tail")
             state.total += loss if is_late else 0
             state.schedule.step()
         totals.append(state.total)
 
-    totals = []
-    job.resume(run, ("begin", 2))
-    assert (totals[0] != totals[1]) == is_late
-    assert len(caplog.messages) == 1 + is_late
-    assert ("has computed another state.total after its update" in caplog.text) == is_late
+    totals, is_lost = [], is_late and place == "tail"
+    job.resume(run, (place, 2))
+    assert (totals[0] != totals[1]) == is_lost
+    assert len(caplog.messages) == 1 + is_lost
+    assert ("has computed state.total again" in caplog.text) == is_lost
+
+
+@pytest.mark.parametrize("steps", [3, BATCHES, BATCHES + 2])
+def test_evaluations_may_use_the_same_call_as_the_training(job, caplog, steps):
+    def run(script):
+        def one_pass(loader, *, trains):
+            seen = 0
+            for _, batch in rdzv.batches(script.state, loader):
+                seen += 1
+                if trains:
+                    script.learn(batch)
+            assert trains or seen == 2
+
+        held_out = DataLoader(torch.ones(4, 4), 2)
+        for _ in rdzv.epochs(script.state, range(2)):
+            one_pass(held_out, trains=False)
+            one_pass(script.loader, trains=True)
+            one_pass(held_out, trains=False)
+
+    job.resume(run, ("begin", steps))
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("wrap", [iter, read_ahead])
+@pytest.mark.parametrize("own_order", [False, True])
+@pytest.mark.parametrize("steps", [BATCHES, BATCHES + 1, 3 * BATCHES + 4])
+def test_an_endless_generator_loads_one_skipped_batch_of_each_epoch(job, caplog, wrap, own_order, steps):
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.model[1].p = 0  # only the data set and the order draw numbers
+        script.loader = script.loader if own_order else DataLoader(script.samples, 2, shuffle=True)
+        return script
+
+    def run(script):
+        for i, batch in rdzv.batches(script.state, (it for _ in range(5) for it in wrap(script.loader))):
+            script.trained.append(i)
+            script.learn(batch)
+
+    second = job.resume(run, ("begin", steps), make)
+    assert len(second.samples.loaded) <= 2 * (len(second.trained) + steps // BATCHES + 1)
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("place", ["begin", "between"])
+def test_a_gan_is_rescued_between_its_two_updates(job, caplog, place):
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.state.critic = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4))
+        script.state.other = torch.optim.Adam(script.state.critic.parameters(), lr=0.1)
+        return script
+
+    def run(script):
+        state = script.state
+        for i, real in rdzv.batches(state, script.loader):
+            script.at("begin")
+            script.trained.append(i)
+            fake = script.model(torch.rand(2, 4))
+            state.other.zero_grad()
+            (state.critic(fake.detach()).sin() - state.critic(real).cos()).sum().backward()
+            state.other.step()
+            script.optimizer.zero_grad()
+            script.at("between")
+            state.critic(fake + torch.rand(4)).sin().sum().backward()
+            script.optimizer.step()
+            state.step += 1
+
+    assert job.resume(run, (place, 3), make).trained[0] == 2 + (place == "between")
+    assert ("between two updates" in caplog.text) == (place == "between")
+
+
+@pytest.mark.parametrize("steps", [1, 2, 4])
+def test_an_optimizer_may_run_forward_passes_in_its_update(job, steps):
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.state.optimizer = torch.optim.LBFGS(script.model.parameters(), 0.1, 4, line_search_fn="strong_wolfe")
+        return script
+
+    def run(script):
+        def closure():
+            script.state.optimizer.zero_grad()
+            (loss := (script.model(batch) - batch.sin()).square().mean()).backward()
+            return loss
+
+        for _, batch in rdzv.batches(script.state, script.loader):  # noqa: B007  the closure uses it
+            script.at("begin")
+            script.state.optimizer.step(closure)
+            script.state.step += 1
+
+    job.resume(run, ("begin", steps), make)
+
+
+@pytest.mark.parametrize(
+    ("wrap", "name"),
+    [
+        (lambda it: islice(it, 3), "islice"),
+        (lambda it: zip(range(3), it, strict=False), "zip"),
+        (enumerate, "enumerate"),
+        (iter, None),
+    ],
+)
+def test_a_counter_around_the_batches_is_named_before_any_failure(job, caplog, wrap, name):
+    script = Script()
+    for _ in wrap(rdzv.batches(script.state, script.loader)):
+        script.learn(torch.rand(2, 4))
+    assert [it.partition("() around")[0] for it in caplog.messages] == [f"rdzv: {name}"] * bool(name)
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_generator_outside_the_state_is_named_before_any_failure(job, caplog, is_declared):
+    noise, idle, script = torch.Generator(), torch.Generator(), Script()
+    order = script.loader.generator
+    vars(script.state).update({"noise": noise} if is_declared else {})
+    for _, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch + torch.rand(4, generator=noise))
+    assert idle is not order
+    assert len(caplog.messages) == caplog.text.count("rdzv.State(..., noise=noise)") == (not is_declared)
 
 
 def test_an_iterator_in_the_body_is_named(job, caplog):
@@ -449,7 +568,7 @@ def test_the_script_can_still_pickle_its_model(job):
 @pytest.mark.parametrize("span", [1, 3])
 @pytest.mark.parametrize(("old", "new"), [(2, 3), (3, 2), (4, 1), (2, 4)])
 def test_at_another_world_size_no_sample_of_a_distributed_sampler_is_lost(old, new, span):
-    known = {"epoch": 0, "epoch_item": 0, "passes": 0, "passes_in_epoch": 0, "epoch_began": [], "pass_began": []}
+    known = {"epoch": 0, "epoch_item": 0, "passes": 0, "epoch_began": [], "pass_began": []}
     for first in range(span, 72 // old, span):
         step = Step(size=old, first=first, last=first + span - 1, span=span, length=72 // old, **known)
         resumed = step.first_at(72 // new, new)

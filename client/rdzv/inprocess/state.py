@@ -57,9 +57,7 @@ class State:
         if is_new and isinstance(value, torch.amp.GradScaler):
             value.update = _Update(value, tracker.before_scaler_update)
         if is_new and is_optimizer(value):
-            inner = value
-            while is_optimizer(wrapped := vars(inner).get("optimizer")):  # Accelerate's wrapper takes no hooks
-                inner = wrapped
+            inner = _innermost(value)
             inner.register_step_pre_hook(self._begin_step)
             inner.register_step_post_hook(partial(self._end_step, name))
 
@@ -133,6 +131,14 @@ class _Update:
 
     def __reduce__(self) -> Any:
         return getattr, (self._scaler, "update")  # a copy of the scaler gets the plain method
+
+
+def _innermost(optimizer: Any) -> Any:
+    """Accelerate's wrapper takes no hooks. Inside it may be that of DeepSpeed, which is no torch optimizer."""
+    inner = optimizer
+    while hasattr(inner := vars(inner).get("optimizer"), "param_groups"):
+        optimizer = inner if is_optimizer(inner) else optimizer
+    return optimizer
 
 
 def _has_objects(value: Any) -> bool:

@@ -45,6 +45,10 @@ class Draws:
             generators.put(self._recorded.get(self._batches, {}))
         self._before = generators.read()
 
+    def record_next(self) -> None:
+        """Record the generators of the present batch in any case: the next round may skip earlier draws."""
+        self._left = {}
+
     def after_batch(self, *, is_replayed: bool) -> None:
         drawn = {name: it for name, it in generators.read().items() if self._before.get(name, it) != it}
         moved = {

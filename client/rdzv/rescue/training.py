@@ -248,15 +248,16 @@ class Training:
         held = self.folder, self._model, self._ranks
         self._holder = Holder(*held) if keeper is None else ShardHolder(*held, keeper)
 
-    def gather(self, mine: Any) -> list[Any]:
-        """Return this value of all ranks, for what changes too rarely to be exchanged in each step. A shard is
-        copied in each step, so it has None for the ranks of other shards."""
-        found = self._ranks.values(mine) if self.is_armed else []
-        return (
-            found
-            if self._sharded is None
-            else [it if at in self._sharded.replicas else None for at, it in enumerate(found)]
-        )
+    def gather(self, mine: Any) -> Callable[[], list[Any]]:
+        """Exchange a value outside of an update. Return a function that decodes those of all ranks. A shard is copied
+        in each step, so it has None for the ranks of other shards."""
+        if not self.is_armed:
+            return list
+        table, sharded = self._ranks.table(mine), self._sharded
+        return lambda: [table[at] if sharded is None or at in sharded.replicas else None for at in range(len(table))]
+
+    def is_true_on_any_rank(self, mine: bool) -> bool:
+        return bool(self._ranks.greatest([mine])[0])
 
     def begin_step(self, loop_position: Any) -> None:
         self.finalize_snapshot()

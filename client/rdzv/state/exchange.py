@@ -154,9 +154,13 @@ class Exchange:
 
     def values(self, mine: Any) -> list[Any]:
         """Return a value of all ranks, for what is exchanged rarely. Raises Refused."""
+        return list(self.table(mine))
+
+    def table(self, mine: Any) -> RankStates:
+        """The same, but a value is decoded only when it is read."""
         if (states := self._exchange(lambda: mine, TABLE_BYTES_MAX, is_step=False)) is None:
             raise Refused(f"a state of its {size()} ranks has more than {TABLE_BYTES_MAX >> 20} MB")
-        return list(states)
+        return states
 
     def greatest(self, numbers: Sequence[int]) -> list[int]:
         """Return the greatest of each number on all ranks. Unlike `values`, this is cheap at any size."""

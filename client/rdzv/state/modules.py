@@ -131,13 +131,18 @@ class ModuleTensors:
         with torch.no_grad():
             for name, value in saved:
                 if name in self.parameters:
-                    self.parameters[name].copy_(value)
+                    _overwrite(self.parameters[name], value)
                     continue
                 place, key = places[name]
                 if place[key] is not None and place[key].shape == value.shape and value.layout == torch.strided:
-                    place[key].copy_(value)
+                    _overwrite(place[key], value)
                 else:
                     place[key] = value.to(self.device, copy=True)
+
+
+def _overwrite(target: Tensor, value: Tensor) -> None:
+    """A graph may have saved this tensor for a later backward pass, as that of a GAN's generator does."""
+    (target.data if tensors.is_plain(target) else target).copy_(value)
 
 
 def optimized(optimizers: Iterable[Any]) -> list[Tensor]:

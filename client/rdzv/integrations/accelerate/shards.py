@@ -59,15 +59,14 @@ class _Objects:
         return []
 
     def stateful(self) -> Sequence[Any]:
-        return () if self._engine is None else [deepspeed.Counters(self._engine)]
+        return () if self._engine is None else deepspeed.stateful(self._engine)
 
     def _loaders(self) -> list[Any]:
         return [it for it in self._accelerator._dataloaders if getattr(it, "use_stateful_dataloader", False)]
 
     def _objects(self) -> list[Any]:
         it = self._accelerator
-        found = (*it._schedulers, getattr(self._engine, "lr_scheduler", None), it.scaler, *it._custom_objects)
-        return list(filter(values.has_state_dict, found))
+        return list(filter(values.has_state_dict, (*it._schedulers, it.scaler, *it._custom_objects)))
 
 
 class OfShardedAccelerator:

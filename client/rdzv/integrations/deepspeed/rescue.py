@@ -108,6 +108,15 @@ class Counters:
             self._optimizer.overflow = saved["overflow"]  # a trainer asks this before it steps its scheduler
 
 
+def is_engine(value: object) -> bool:
+    return isinstance(value, getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ()))
+
+
+def stateful(engine: Any) -> list[Any]:
+    """Return the small state of an engine, with the scheduler that it steps."""
+    return [Counters(engine), *([engine.lr_scheduler] if hasattr(engine.lr_scheduler, "state_dict") else [])]
+
+
 def obstacle(engine: Any) -> str:
     """Return why the state of this engine cannot be followed. Empty: it can."""
     optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
@@ -126,13 +135,19 @@ def obstacle(engine: Any) -> str:
     return next((f"DeepSpeed with {name} is not covered" for name, is_used in uncovered.items() if is_used), "")
 
 
-def follow(engine: Any, stack: ExitStack, before_update: Callable[[], None]) -> Parts:
+def follow(
+    engine: Any, stack: ExitStack, before_update: Callable[[], None], after_update: Callable[[], object] = bool
+) -> Parts:
     """Return the parts of an engine without an obstacle. Its update is in `engine.step()`, which Accelerate calls in
     the backward pass, before any hook of a trainer."""
 
     def step(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        if not engine.is_gradient_accumulation_boundary():
+            return stock(*more, **named)
         before_update()
-        return stock(*more, **named)
+        result = stock(*more, **named)
+        after_update()
+        return result
 
     NAMES.wrap(stack, engine, "step", step)
     model, optimizer, kind = ModuleTensors(engine.module), engine.optimizer, type(engine.optimizer).__name__

@@ -7,7 +7,8 @@ there can it be finished. After a `break`, the beginning of the next one does th
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import chain, count, islice
@@ -16,12 +17,14 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from rdzv.integrations.loops import notices
 from rdzv.integrations.loops.declared import Declared
-from rdzv.integrations.loops.loop import Loop
+from rdzv.integrations.loops.loop import Earlier, Loop
 from rdzv.integrations.loops.step import range_in
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.loop import all_ranks_come
 from rdzv.rescue.training import Description, outermost
+from rdzv.state import values
 from rdzv.state.snapshot import Source
 
 
@@ -35,14 +38,26 @@ _present, _numbers = _Present(), count()
 os.register_at_fork(after_in_child=lambda: vars(_present).update(source=None, loop=None))
 
 
-def details_of(frame: FrameType, iterable: object) -> dict[str, str]:
+@dataclass(frozen=True, kw_only=True)
+class Caller:
+    """What the variables around a call show."""
+
+    details: Mapping[str, str]
+    generators: Mapping[str, Any]  # of random numbers
+
+
+def caller_of(frame: FrameType, iterable: object) -> Caller:
+    variables = {**frame.f_globals, **frame.f_locals}
+    generators = {name: it for name, it in variables.items() if values.generator_functions(it) is not None}
+    return Caller(details=_details_of(frame, iterable) if _present.source is None else {}, generators=generators)
+
+
+def _details_of(frame: FrameType, iterable: object) -> dict[str, str]:
     """Return what tells a training from one of the same script that has ended, such as another fold.
 
     `rdzv.epochs()` gets no loader, so this looks at the variables of its caller. A difference without a meaning only
     repeats a training.
     """
-    if _present.source is not None:
-        return {}
     variables = dict(frame.f_locals)
     found = {"places in its script": f"{frame.f_code.co_name}:{frame.f_lineno}"}
     if frame.f_locals is not frame.f_globals:  # those of a module include the results of earlier trainings
@@ -57,11 +72,11 @@ def details_of(frame: FrameType, iterable: object) -> dict[str, str]:
 class Epochs:
     """Without `--rescue` the script gets its iterable, so it may use its length, or the methods of a progress bar."""
 
-    def __init__(self, source: Source, iterable: Any, details: Mapping[str, str]) -> None:
-        self._source, self._iterable, self._details = source, iterable, details
+    def __init__(self, source: Source, iterable: Any, caller: Caller) -> None:
+        self._source, self._iterable, self._caller = source, iterable, caller
 
     def __iter__(self) -> Iterator[Any]:
-        return _epochs(self._source, self._iterable, self._details)
+        return _epochs(self._source, self._iterable, self._caller)
 
     def __len__(self) -> int:
         return len(self._iterable)
@@ -70,8 +85,8 @@ class Epochs:
         return getattr(vars(self).get("_iterable"), name)
 
 
-def _epochs(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[Any]:
-    if _present.source is not None or (loop := _choose(source, iterable, details)) is None:
+def _epochs(source: Source, iterable: Iterable[Any], caller: Caller) -> Iterator[Any]:
+    if _present.source is not None or (loop := _choose(source, iterable, caller)) is None:
         yield from _plain(iterable)
         return
     items, number = _from_epoch(loop, iterable)
@@ -81,22 +96,32 @@ def _epochs(source: Source, iterable: Iterable[Any], details: Mapping[str, str])
                 loop.begin_epoch(number, item if type(item) is int else None)
             yield item
             number += 1
-        if is_armed and not loop.steps and number and not loop.training.is_replaying:
+        if is_armed and not loop.steps.count and number and not loop.training.is_replaying:
             launcher.name_obstacle("it has made no update inside rdzv.batches()")
 
 
-def batches(source: Source, iterable: Iterable[Any], details: Mapping[str, str]) -> Iterator[tuple[int, Any]]:
+def batches(source: Source, iterable: Iterable[Any], caller: Caller) -> Iterator[tuple[int, Any]]:
+    made = _batches(source, iterable, caller, lambda: notices.name_counter_around(weak()))
+    weak = weakref.ref(made)  # a `break` must free it at once
+    return made
+
+
+def _batches(
+    source: Source, iterable: Iterable[Any], caller: Caller, at_first_update: Callable[[], None]
+) -> Iterator[tuple[int, Any]]:
     if (loop := _present.loop) is not None and _present.source is source:
-        yield from (
-            _pass(loop, iterable) if loop.training.is_armed and not loop.is_in_pass else _plain(enumerate(iterable))
-        )
-    elif _present.source is not None or (loop := _choose(source, iterable, details)) is None:
+        if loop.training.is_armed and not loop.is_in_pass:
+            loop.generators.add(caller.generators)
+            yield from _pass(loop, iterable, at_first_update)
+        else:
+            yield from _plain(enumerate(iterable))
+    elif _present.source is not None or (loop := _choose(source, iterable, caller)) is None:
         yield from _plain(enumerate(iterable))
     else:
         if loop.resumed is not None and (steps := range_in(iterable)) is not None and loop.resumed.is_before(steps):
             loop.drop_rescue(f"the script begins at {steps.start}, which is later than its rescue")
         with _Inside(source, loop) as is_armed:
-            yield from _pass(loop, iterable) if is_armed else enumerate(iterable)
+            yield from _pass(loop, iterable, at_first_update) if is_armed else enumerate(iterable)
 
 
 def _plain(items: Iterable[Any]) -> Iterator[Any]:
@@ -105,9 +130,11 @@ def _plain(items: Iterable[Any]) -> Iterator[Any]:
         yield from items
 
 
-def _pass(loop: Loop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
-    step = loop.resumed if loop.training.is_replaying else None
-    if step is not None and step.start is not None and (steps := range_in(iterable)) is not None:
+def _pass(loop: Loop, iterable: Iterable[Any], at_first_update: Callable[[], None]) -> Iterator[tuple[int, Any]]:
+    if (earlier := loop.pass_over()) is not None:
+        yield from enumerate(iterable if earlier is Earlier.EVALUATED else ())
+        return
+    if (step := loop.resumed) is not None and step.start is not None and (steps := range_in(iterable)) is not None:
         whole = range(step.start, steps.stop, steps.step)  # the script may have loaded its own checkpoint
         if iterable is steps:
             iterable = whole
@@ -115,8 +142,7 @@ def _pass(loop: Loop, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
             iterable = iterable if whole == steps else count(whole.start, whole.step)
         else:
             vars(iterable).update(iterable=whole, total=len(whole))
-    if (present := loop.begin_pass(iterable)) is None:
-        return
+    present, loop.at_first_update = loop.begin_pass(iterable), at_first_update
     try:
         while (found := loop.fetch(present)) is not None:
             yield found
@@ -145,7 +171,7 @@ def _from_epoch(loop: Loop, iterable: Iterable[Any]) -> tuple[Iterator[Any], int
     return chain(skipped, items), 0
 
 
-def _choose(source: Source, iterable: object, details: Mapping[str, str]) -> Loop | None:
+def _choose(source: Source, iterable: object, caller: Caller) -> Loop | None:
     """Return a training that knows its rescue. None: it cannot have one."""
     with outermost() as is_outermost:
         if not is_outermost:
@@ -155,13 +181,15 @@ def _choose(source: Source, iterable: object, details: Mapping[str, str]) -> Loo
         return None
     if (left := _present.loop) is not None:
         _present.loop = None
-        left.finish()
+        left.finish(has_run_out=False)
     declared = Declared(source)
     if why := launcher.UNEVEN if launcher.has_joined() else declared.obstacle():
         launcher.name_obstacle(why)
         return None
     with declared.on_device():
-        return Loop(declared, _describe(declared, iterable, details))
+        loop = Loop(declared, _describe(declared, iterable, caller.details))
+    loop.generators.add(caller.generators)
+    return loop
 
 
 def _describe(declared: Declared, iterable: object, details: Mapping[str, str]) -> Description:
@@ -194,7 +222,6 @@ class _Inside:
         _present.source = None
         if kind is None:
             _present.loop = None
-            self._loop.end_step()
-            self._loop.finish()
+            self._loop.finish(has_run_out=True)
         else:
             self._loop.leave()

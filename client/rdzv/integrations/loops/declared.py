@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -12,43 +12,14 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.integrations.deepspeed import rescue as deepspeed
+from rdzv.integrations.loops.optimizers import Optimizers
 from rdzv.rescue.shards.parts import reshard
 from rdzv.state import modules, plain, shards, tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.snapshot import Source
 
 _CONTENT, _PLAIN, _ATTRIBUTES = "content", "plain", "attributes"  # how a value was read; rescues have these
-
-
-class Optimizers:
-    """Stands for several optimizers."""
-
-    def __init__(self, parts: Sequence[Any]) -> None:
-        self._parts = parts
-
-    @property
-    def param_groups(self) -> list[dict[str, Any]]:
-        return [group for it in self._parts for group in it.param_groups]
-
-    @property
-    def state(self) -> dict[Tensor, Any]:
-        return {weight: state for it in self._parts for weight, state in it.state.items()}
-
-    def state_dict(self) -> dict[str, Any]:
-        found = [it.state_dict() for it in self._parts]
-        return {
-            "state": {(at, number): state for at, it in enumerate(found) for number, state in it["state"].items()},
-            "param_groups": [group for it in found for group in it["param_groups"]],
-            "parts": [it | {"state": None, "param_groups": len(it["param_groups"])} for it in found],
-        }
-
-    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        groups = iter(saved["param_groups"])
-        for at, (optimizer, rest) in enumerate(zip(self._parts, saved["parts"], strict=True)):
-            state = {number: it for (owner, number), it in saved["state"].items() if owner == at}
-            own = [next(groups) for _ in range(rest["param_groups"])]
-            optimizer.state.clear()  # or it would exist twice
-            optimizer.load_state_dict(rest | {"state": state, "param_groups": own})
 
 
 class Declared:
@@ -58,13 +29,20 @@ class Declared:
     def __init__(self, source: Source) -> None:
         self._source, found = source, source.values()
         self._parts = self._present_parts()
+        self.engine = next(filter(deepspeed.is_engine, found.values()), None)
         self.optimizers = list({id(it): it for it in found.values() if values.is_optimizer(it)}.values())
-        self.optimizer = self.optimizers[0] if len(self.optimizers) == 1 else Optimizers(self.optimizers)
         optimized = {id(it): it for it in modules.optimized(self.optimizers)}
-        self.is_sharded = any(map(shards.is_distributed, optimized.values()))
+        self._fixed = {name for name, it in found.items() if values.is_optimizer(it) or id(it) in optimized}
+        if (engine := self.engine) is not None:  # its optimizer has flat copies of the weights
+            self.optimizers = [engine.optimizer]
+            optimized = {id(it): it for it in engine.module.parameters() if it.requires_grad}
+            self._fixed |= {name for name, it in found.items() if it is engine.optimizer}
+            found = {name: engine.module if it is engine else it for name, it in found.items()}
+        self._of_engine = [] if engine is None else list(optimized.values())
+        self.optimizer = self.optimizers[0] if len(self.optimizers) == 1 else Optimizers(self.optimizers)
+        self.is_sharded = engine is not None or any(map(shards.is_distributed, optimized.values()))
         self.model, self.holder = Module(), SimpleNamespace()
         self.holders: list[tuple[str, object]] = [("state", self.holder)]
-        self._fixed = {name for name, it in found.items() if values.is_optimizer(it) or id(it) in optimized}
         self._roots: set[int] = set()
         for name, module in found.items():
             if isinstance(module, Module):
@@ -104,7 +82,7 @@ class Declared:
 
     def on_device(self) -> AbstractContextManager[object]:
         """A script may move its model to a GPU without `torch.cuda.set_device()`."""
-        first = self.optimizers[0].param_groups[0]["params"][:1]
+        first = (self._of_engine or self.optimizers[0].param_groups[0]["params"])[:1]
         index = next((it.device.index for it in first if it.is_cuda), None)
         return nullcontext() if index is None else torch.cuda.device(index)
 
@@ -112,8 +90,10 @@ class Declared:
         return any(it.training for it in self.model.children())
 
     def obstacle(self) -> str:
-        if any(type(it).__module__.startswith("deepspeed.runtime") for it in self._source.values().values()):
-            return "DeepSpeed keeps the state of its optimizer"
+        if sum(map(deepspeed.is_engine, self._source.values().values())) > 1:
+            return "its rdzv.State has several engines of DeepSpeed"
+        if self.engine is not None and (why := deepspeed.obstacle(self.engine)):
+            return why
         if not self.optimizers or not self.has_model:
             return "its rdzv.State needs a torch optimizer, and the model that it trains"
         return self._source.obstacle()
@@ -123,13 +103,22 @@ class Declared:
         names = ("optimizer", "optimizers", "_schedulers")
         others = [it for it in self._source.values().values() if not values.is_optimizer(it)]
         has_scheduler = any("initial_lr" in group for group in self.optimizer.param_groups)
+        others += deepspeed.stateful(self.engine) if self.engine is not None else ()
         return has_scheduler and not any(hasattr(it, name) for it in others for name in names)
+
+    def own_values(self, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the part of a result of `read` that could depend on a loss. Counting steps does not."""
+        found = self._source.values()
+        return {name: it for name, it in saved.items() if name != "step" and not _only_counts(found.get(name))}
+
+    def generators(self) -> list[object]:
+        return [it for it in self._source.values().values() if values.generator_functions(it) is not None]
 
     def rates(self) -> list[float]:
         return rates_in(self.optimizer.param_groups)
 
     def trained(self) -> list[Tensor]:
-        return modules.optimized(self.optimizers)
+        return modules.optimized(self.optimizers) if self.engine is None else self._of_engine
 
     def untrained(self) -> list[Tensor]:
         """Return the large state that no optimizer changes, such as an average of the weights."""
@@ -165,15 +154,6 @@ class Declared:
                     self._large.add(name)
         return found
 
-    def digests(self, saved: Mapping[str, Any]) -> dict[str, str]:
-        """Return a digest of each value in a result of `read`, except for loaders."""
-        found = self._source.values()
-        return {
-            name: values.digest(content).hex()
-            for name, (kind, content) in saved.items()
-            if kind != _CONTENT or not _is_loader(found.get(name))
-        }
-
     def put(self, saved: Mapping[str, Any], *, with_loaders: bool) -> set[str]:
         """Put back a result of `read`. Return the names of the values that do not fit."""
         found, lost = self._source.values(), set()
@@ -206,6 +186,13 @@ class Declared:
 
     def _present_parts(self) -> dict[str, int]:
         return {name: id(it) for name, it in self._source.values().items() if values.is_model_or_optimizer(it)}
+
+
+def _only_counts(value: object) -> bool:
+    """Return whether this is a scheduler, a gradient scaler or a loader."""
+    return values.has_state_dict(value) and (
+        _is_loader(value) or any(hasattr(value, it) for it in ("optimizer", "optimizers", "get_scale"))
+    )
 
 
 def _is_loader(value: object) -> bool:

@@ -2,8 +2,9 @@
 
 - An iterable with a state loads it.
 - A DataLoader leaves out the indexes of its sampler.
-- So does a DataLoader inside a wrapper that yields one batch for each of its batches. The wrapper may count them, so it
-  gets the first batch in the place of each skipped one. So it must not keep them, as `itertools.cycle` does.
+- So does a DataLoader inside a wrapper that yields one batch for each of its batches, also if that begins it again and
+  again. The wrapper may count them, so it gets an iteration's first batch in the place of each skipped one. So it must
+  not keep them, as `itertools.cycle` does.
 - All else is read again, with the same random numbers.
 """
 
@@ -13,7 +14,7 @@ import itertools
 import logging
 import weakref
 from collections import UserDict, deque
-from collections.abc import Callable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -53,6 +54,7 @@ class Pass:
         self._draws = None if is_plain else draws
         self._batches: Iterator[Any] | None = None
         self._inner: Any = None  # the iterator of its only loader, while that yields one batch for each of ours
+        self._earlier = 0  # batches of the iterations before that one
         self._previous = self.began["random"]  # before the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._is_skipping = False
@@ -72,6 +74,10 @@ class Pass:
         if len(self._recent) != self._recent.maxlen or self.iterable is self.loaders[0]:
             return False
         return bool(self._recent[0]) and all(it() is not None for it in self._recent[0])
+
+    def _is_one_iteration(self) -> bool:
+        own = samplers.length_of(self.iterable)
+        return own is not None and own <= (samplers.length_of(self.loaders[0]) or 0)
 
     def position(self) -> dict[str, Any]:
         """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
@@ -97,11 +103,11 @@ class Pass:
         if self._draws is not None:
             self._draws.after_batch(is_replayed=self._is_skipping)
         self.index += 1
-        if self._inner is not None and torch_private.yielded(self._inner) - self.index not in (0, 1):
+        if self._inner is not None and self._earlier + torch_private.yielded(self._inner) - self.index not in (0, 1):
             self._inner = None
         if self._inner is not None:
             self._recent.append(list(map(weakref.ref, itertools.islice(_tensors(batch), LEAVES))))
-        if self._inner is not None and isinstance(self.iterable, Sized):
+        if self._inner is not None and self._is_one_iteration():
             self._draws = None  # its sampler has drawn its order at the beginning
         return batch
 
@@ -130,12 +136,17 @@ class Pass:
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
         """Return the iterator of a DataLoader that begins in a fetch."""
-        self.loaders = [*self.loaders[:1], loader]
-        if len(self.loaders) > 1:
-            self._inner = None
-            return begin()
-        own = samplers.length_of(self.iterable)
-        count = 0 if self._first_at is None else self._first_at(samplers.length_of(loader) if own is None else own)
+        last, self.loaders = self.loaders[-1:], [*self.loaders[:1], loader]
+        if last:
+            if self._inner is None or (count := torch_private.yielded(self._inner)) != samplers.length_of(last[0]):
+                self._inner = None
+                return begin()
+            self._earlier += count
+            if self._draws is not None:
+                self._draws.record_next()
+        own, length = samplers.length_of(self.iterable), samplers.length_of(loader)
+        first = 0 if self._first_at is None else self._first_at(length if own is None else own)
+        count = max(0, min(first - self._earlier, first if length is None else length))
         batches = self._without(loader, begin, count) if count else begin()
         self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
         return batches

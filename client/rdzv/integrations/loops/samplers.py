@@ -50,6 +50,10 @@ def read(loader: Any) -> dict[str, Any]:
     return found
 
 
+def generators_of(loader: Any) -> list[object]:
+    return [_own(it).get("generator") for it in _parts(loader).values()]
+
+
 def put(loader: Any, saved: Mapping[str, Any]) -> None:
     for path, part in _parts(loader).items():
         if isinstance(generator := _own(part).get("generator"), torch.Generator) and f"{path} generator" in saved:

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from rdzv.state import torch_private, updates
 
 
-class Listener(Protocol):
+class Updates(Protocol):
     def owns(self, optimizer: Any) -> bool: ...
 
     def before_update(self, scaler: Any, optimizer: Any) -> None:
@@ -28,12 +28,19 @@ class Listener(Protocol):
 
     def after_update(self, scaler: Any, optimizer: Any) -> None: ...
 
+    def after_closure(self) -> None:
+        """The optimizer has run forward passes inside its update."""
+
+    def before_backward(self) -> None: ...
+
     def before_read(self) -> None:
         """The script is about to evaluate or to save."""
 
     def before_copy(self, module: Module) -> None:
         """The script is about to call `state_dict()` of this module, or to pickle it."""
 
+
+class Loaders(Protocol):
     def before_mode(self, module: Module, *, trains: bool) -> None: ...
 
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
@@ -44,7 +51,7 @@ class Listener(Protocol):
 
 
 @functools.cache
-def _stand_ins(kind: type, name: str) -> list[Callable[..., Any]]:
+def _stand_ins(kind: Any, name: str) -> list[Callable[..., Any]]:
     """Return a list whose last function stands for a method, and gets the original one as its first argument."""
     stock, found = getattr(kind, name), list[Callable[..., Any]]()
 
@@ -57,10 +64,10 @@ def _stand_ins(kind: type, name: str) -> list[Callable[..., Any]]:
 
 
 class Signs:
-    """Calls a listener from the thread that has made this object, until `stack` is closed."""
+    """Calls `steps` and `loop` from the thread that has made this object, until `stack` is closed."""
 
-    def __init__(self, listener: Listener, stack: ExitStack) -> None:
-        self._listener, self._thread = listener, (os.getpid(), threading.get_ident())
+    def __init__(self, steps: Updates, loop: Loaders, stack: ExitStack, *, has_several_optimizers: bool) -> None:
+        self._steps, self._loop, self._thread = steps, loop, (os.getpid(), threading.get_ident())
         self._is_inside = False  # of a method that calls itself for each layer
         self.depth = 0  # of updates: a scaler, a wrapper or a subclass calls another one
         for kind, name, method in (
@@ -68,6 +75,7 @@ class Signs:
             (Module, "state_dict", self._state_dict),
             (Module, "__getstate__", self._pickled),
             (DataLoader, "__iter__", self._iterate),
+            *([(torch.autograd, "backward", self._backward)] if has_several_optimizers else []),
             (torch.amp.GradScaler, "step", self._scaled_step),
         ):
             _stand_ins(kind, name).append(method)
@@ -80,46 +88,53 @@ class Signs:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def _before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        if not self._is_here() or not self._listener.owns(optimizer):
+        if not self._is_here() or not self._steps.owns(optimizer):
             return None
         self.depth += 1
-        begin = functools.partial(self._listener.before_update, None, optimizer)
+        begin = functools.partial(self._steps.before_update, None, optimizer)
         return updates.before_step(begin, optimizer, args, options) if self.depth == 1 else None
 
     def _after_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:
-        if self.depth and self._is_here() and self._listener.owns(optimizer):
+        if self.depth and self._is_here() and self._steps.owns(optimizer):
             if self.depth == 1:
                 updates.after_step(args, options)
-                self._listener.after_update(None, optimizer)
+                if updates.has_computed_again(args, options):
+                    self._steps.after_closure()
+                self._steps.after_update(None, optimizer)
             self.depth -= 1
 
     def _scaled_step(self, stock: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **named: Any) -> Any:
-        if self.depth or not scaler.is_enabled() or not self._is_here() or not self._listener.owns(optimizer):
+        if self.depth or not scaler.is_enabled() or not self._is_here() or not self._steps.owns(optimizer):
             return stock(scaler, optimizer, *args, **named)
         self.depth += 1
-        self._listener.before_update(scaler, optimizer)
+        self._steps.before_update(scaler, optimizer)
         result = stock(scaler, optimizer, *args, **named)
-        self._listener.after_update(scaler, optimizer)
+        self._steps.after_update(scaler, optimizer)
         self.depth -= 1
         return result
+
+    def _backward(self, stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
+        if not self.depth and self._is_here():
+            self._steps.before_backward()
+        return stock(*args, **named)
 
     def _train(self, stock: Callable[..., Any], module: Module, mode: bool = True) -> Any:
         def notify() -> None:
             if not mode:
-                self._listener.before_read()
-            self._listener.before_mode(module, trains=mode)
+                self._steps.before_read()
+            self._loop.before_mode(module, trains=mode)
 
         return self._outermost(notify, lambda: stock(module, mode))
 
     def _state_dict(self, stock: Callable[..., Any], module: Module, *args: Any, **named: Any) -> Any:
         def notify() -> None:
-            self._listener.before_read()
-            self._listener.before_copy(module)
+            self._steps.before_read()
+            self._steps.before_copy(module)
 
         return self._outermost(notify, lambda: stock(module, *args, **named))
 
     def _pickled(self, stock: Callable[..., Any], module: Module) -> Any:
-        return self._outermost(lambda: self._listener.before_copy(module), lambda: stock(module))
+        return self._outermost(lambda: self._steps.before_copy(module), lambda: stock(module))
 
     def _outermost(self, notify: Callable[[], None], call: Callable[[], Any]) -> Any:
         if self._is_inside or self.depth or not self._is_here():
@@ -132,11 +147,11 @@ class Signs:
             self._is_inside = False
 
     def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
-        return self._listener.iterate(loader, lambda: stock(loader)) if self._is_here() else stock(loader)
+        return self._loop.iterate(loader, lambda: stock(loader)) if self._is_here() else stock(loader)
 
     def _fetch(self, _: object, indexes: Any) -> None:
         if self._is_here():
-            self._listener.note_indexes(indexes)
+            self._loop.note_indexes(indexes)
 
 
 def _uncompiled(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -24,8 +24,7 @@ class Step:
     size: int  # of the world
     epoch: int  # the number of earlier items of `rdzv.epochs()`
     epoch_item: int | None  # None: it is no integer
-    passes: int  # earlier calls of `rdzv.batches()`
-    passes_in_epoch: int
+    passes: int  # earlier calls of `rdzv.batches()` with an update
     epoch_began: list[Any]  # of each rank
     pass_began: list[Any]
     first: int  # the index of its first batch
@@ -39,7 +38,7 @@ class Step:
     has_changed: bool = False  # the snapshot has a change that the tail made before an evaluation or a save
     has_ended: bool = False  # the snapshot has the whole tail
     rates: list[float] = field(default_factory=list)  # the learning rates after the tail
-    ended: tuple[int, dict[str, str]] | None = None  # the writer's rank, and digests of its small values after the tail
+    values: list[Any] | None = None  # of each rank after the tail, as far as they could depend on a loss
 
     def is_before(self, steps: range) -> bool:
         """Return whether a loop over this range has left out more than the items up to this step."""

@@ -214,7 +214,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         is_persistent = getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
-            self._epoch_random = self.training.gather((generators.read(), draws_seed))
+            self._epoch_random = self.training.gather((generators.read(), draws_seed))()
             return
         self._epoch_random = saved["more"]["epoch_random"]
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
