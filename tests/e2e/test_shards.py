@@ -60,8 +60,8 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
     assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
 
 
-def run_loop(jobs, name, size, *words, options=("--rescue",)):
-    worker = ("-m", "tests.e2e.workers.sharded_loop", str(jobs.directory / name), *words)
+def run_loop(jobs, name, size, *words, options=("--rescue",), script="sharded_loop"):
+    worker = ("-m", f"tests.e2e.workers.{script}", str(jobs.directory / name), *words)
     more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
     node = jobs.launch(name, "1", nproc=size, options=(*WARM, *options), worker=worker, **more)
     assert node.ends() == 0
@@ -75,6 +75,54 @@ def test_kills_change_no_sharded_loop(jobs, size, sharding):
     after, steps = run_loop(jobs, "killed", size, sharding, "update-2", "evaluation-6", "evaluation-8", "end-18")
     assert after == result
     assert len(steps) <= 18 + 4 * 2
+
+
+@pytest.mark.parametrize(("size", "sharding"), [(2, "tp"), slow(4, "2d"), slow(4, "apart"), slow(4, "hsdp")])
+def test_kills_give_each_rank_its_own_elements_back_with_any_placement(jobs, size, sharding):
+    jobs.daemon()
+    result, _ = run_loop(jobs, "plain", size, sharding, options=(), script="parallel_loop")
+    after, steps = run_loop(jobs, "killed", size, sharding, "update-5", "evaluation-8", script="parallel_loop")
+    assert after == result
+    assert len(steps) <= 12 + 2 * 2
+
+
+def launch_parallel(jobs, name, size, *words):
+    worker = ("-m", "tests.e2e.workers.parallel_loop", str(jobs.directory / "out"), *words)
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "1"}}
+    return jobs.launch(name, "1:2", nproc=size, options=(*WARM, "--rescue"), worker=worker, **more)
+
+
+def grow_parallel(jobs, size, *words):
+    """Let a second node join after step 6, and return the lines of both."""
+    nodes = [launch_parallel(jobs, "a", size, *words, "stop-6")]
+    jobs.until(lambda: (path := jobs.directory / "out/steps").exists() and "6" in path.read_text().split(), "step 6")
+    nodes.append(launch_parallel(jobs, "b", size, *words, "stop-6"))
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0, 0]
+    return text_of(nodes)
+
+
+@SLOW
+@pytest.mark.parametrize("sharding", ["fsdp2", "columns"])
+def test_at_another_size_fsdp2_gets_what_a_distributed_checkpoint_would_give(jobs, sharding):
+    jobs.daemon()
+    grow_parallel(jobs, 2, sharding, "oracle")
+    assert (jobs.directory / "out/compared").read_text().split()[1:] == ["True"]
+
+
+@SLOW
+def test_tensor_parallelism_at_another_size_is_refused_by_name(jobs):
+    jobs.daemon()
+    assert "is not used: only 2 workers can load it" in grow_parallel(jobs, 2, "2d")
+
+
+@SLOW
+def test_tensor_parallelism_on_another_mesh_is_refused_by_name(jobs):
+    jobs.daemon()
+    node = launch_parallel(jobs, "a", 4, "2d", "update-5", "widens")
+    assert node.ends() == 0
+    assert "it has another mesh, or other placements" in node.text()
 
 
 def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):

@@ -60,6 +60,12 @@ def is_distributed(value: object) -> bool:
     return isinstance(value, Tensor) and hasattr(value, "to_local")
 
 
+def is_chunk(tensor: Tensor) -> bool:
+    """Return whether this is a DTensor that only the last dimension of its mesh cuts, into one block for each rank."""
+    *outer, last = getattr(tensor, "placements", [None])
+    return type(last).__name__ == "Shard" and all(it.is_replicate() for it in outer)
+
+
 def is_sharded(tensors: Mapping[str, Tensor]) -> bool:
     """Return whether a worker needs others to read these tensors: FSDP, tensor parallelism, ZeRO-3."""
     return any(map(is_distributed, tensors.values())) or not all(it.is_replica for it in shards_of(tensors))

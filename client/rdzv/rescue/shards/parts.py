@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.rescue import fingerprints
 from rdzv.state import exchange, modules, shards, tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.modules import ModuleTensors
@@ -19,8 +20,12 @@ Key: TypeAlias = tuple[str, str]  # the name of a weight, and that of the optimi
 
 
 class Parts:
-    """For a torch optimizer and DTensors: FSDP2 and HSDP. A framework with another kind of shard
-    gives a subclass to `Training.begin` in the place of its optimizer."""
+    """For a torch optimizer and DTensors of any placement. A framework with another kind of shard gives a subclass to
+    `Training.begin` in the place of its optimizer.
+
+    Only FSDP2 alone is trusted with what its placements claim. Under tensor parallelism, `Replicate` does not keep the
+    ranks equal, a shard may have gaps, and ranks share their batches. So each rank then gets its own elements back.
+    """
 
     own_attributes: tuple[str, ...] = ()  # that the framework keeps in layers, and are no state of the training
 
@@ -38,7 +43,7 @@ class Parts:
     @property
     def is_portable(self) -> bool:
         """Whether another number of ranks can load the shards."""
-        return self._has_regions()
+        return self._is_fsdp_alone()
 
     def leave_out(self, names: Iterable[str]) -> None:
         """Do not copy these frozen weights."""
@@ -51,8 +56,10 @@ class Parts:
             return f"its optimizer {type(self.optimizer).__name__} has its own kind of state"
         if any(type(it).get_extra_state is not Module.get_extra_state for it in self._model.layers.values()):
             return "a module has a state of its own (get_extra_state)"
-        if not all(map(_is_of_fsdp, filter(shards.is_distributed, self.weights.values()))):
-            return "tensor parallelism, and FSDP2 with offload or its own placements, are not covered"
+        if any(map(_is_offloaded, filter(shards.is_distributed, self.weights.values()))):
+            return "FSDP2 with offload is not covered"
+        if any(map(shards.is_distributed, self._model.module.buffers())):
+            return "a buffer of its model is a DTensor"
         found = locals_of(self.weights.values())
         if odd := [it for it in found if not tensors.is_plain(it)]:
             return f"its shards are no plain tensors ({', '.join(sorted({type(it).__name__ for it in odd}))})"
@@ -66,9 +73,21 @@ class Parts:
 
     def identity(self) -> bytes:
         """Return a digest that is equal only on ranks with the same elements, such as the replicas of HSDP."""
-        if not self._has_regions():
+        if not self._is_fsdp_alone():
             return _digest(exchange.rank())
-        return _digest([(name, shards.shard_of(name, it).region) for name, it in self.weights.items()])
+        regions = [(name, shards.shard_of(name, it).region) for name, it in self.weights.items()]
+        return _digest((regions, fingerprints.of_weights(self.weights.values())))  # each rank may have its own seed
+
+    def placing(self) -> str:
+        """Return a digest of this rank's place in the meshes. Empty: the regions of its shards describe that."""
+        if self._is_fsdp_alone():
+            return ""
+        found = [
+            (name, it.placements, tuple(it.device_mesh.shape), list(it.device_mesh.get_coordinate() or ()))
+            for name, it in self.weights.items()
+            if shards.is_distributed(it)
+        ]
+        return _digest(found).hex() if found else ""
 
     def read(self) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
         """Return all tensors, and copies of the optimizer's other values. Raises Refused."""
@@ -121,8 +140,10 @@ class Parts:
     def _frozen(self) -> dict[str, Tensor]:
         return {name: it for name, it in self._model.parameters.items() if name not in self.trained}
 
-    def _has_regions(self) -> bool:
-        return all(map(shards.is_distributed, self.weights.values()))
+    def _is_fsdp_alone(self) -> bool:
+        size = exchange.size()
+        has_all_ranks = (shards.is_chunk(it) and it.device_mesh.size() == size for it in self.weights.values())
+        return bool(_fully_sharded(self._model.module)) and all(has_all_ranks)
 
     def _present_groups(self) -> list[int]:
         return [len(group["params"]) for group in self.optimizer.param_groups]
@@ -130,10 +151,8 @@ class Parts:
 
 def reshard(model: Module) -> None:
     """Let a model show its shards. After an evaluation, the root of FSDP2 has whole copies, which it frees later."""
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
-    for it in model.modules():
-        if isinstance(it, kind):
-            it.reshard()
+    for it in _fully_sharded(model):
+        it.reshard()
 
 
 def parts_of(model: ModuleTensors, optimizer: Any) -> Parts | None:
@@ -144,7 +163,8 @@ def parts_of(model: ModuleTensors, optimizer: Any) -> Parts | None:
         optimizer = inner  # of Accelerate's wrapper
     if not isinstance(optimizer, torch.optim.Optimizer) or shards.has_private_shards(optimizer):
         return None
-    return Parts(model, optimizer) if any(map(shards.is_distributed, modules.optimized([optimizer]))) else None
+    weights = [*modules.optimized([optimizer]), *model.parameters.values()]
+    return Parts(model, optimizer) if any(map(shards.is_distributed, weights)) else None
 
 
 def locals_of(found: Iterable[Tensor]) -> list[Tensor]:
@@ -155,12 +175,13 @@ def _placements(tensor: Tensor) -> object:
     return getattr(tensor, "placements", None)
 
 
-def _is_of_fsdp(tensor: Tensor) -> bool:
-    *outer, last = tensor.placements
-    is_offloaded = shards.local_of(tensor).device.type != tensor.device_mesh.device_type
-    return (
-        type(last).__name__ == "Shard" and last.dim == 0 and all(it.is_replicate() for it in outer) and not is_offloaded
-    )
+def _fully_sharded(model: Module) -> list[Any]:
+    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
+    return [it for it in model.modules() if isinstance(it, kind)]
+
+
+def _is_offloaded(tensor: Tensor) -> bool:
+    return bool(shards.local_of(tensor).device.type != tensor.device_mesh.device_type)
 
 
 def _digest(value: object) -> bytes:

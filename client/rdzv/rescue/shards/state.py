@@ -36,6 +36,7 @@ class ShardedState(TrainingState):
         resumed: Resumed | None,
     ) -> None:
         self._parts, self.replicas, self._resumed = parts, replicas, resumed
+        self._placing = parts.placing()
         super().__init__(framework, model, parts, holders)
         parts.leave_out(self._left_out)
         self._constant = {name: Constant(it) for name, it in self._not_copied().items()}
@@ -80,6 +81,7 @@ class ShardedState(TrainingState):
                 "states": small.states,
                 "ranks": {at: {"buffers": small.buffers} | small.ranks[at] for at in self.replicas},
                 "uneven": [],
+                "placing": self._placing,
                 "marks": self._changed_marks,
             }
 
@@ -135,15 +137,17 @@ class ShardedState(TrainingState):
         """Raises RuntimeError."""
         assert self._resumed is not None
         try:
-            _require_weights(self._resumed.own, self._parts)
+            _require_weights(self._resumed, self._parts, self._placing)
             image.fill(targets, self._resumed.images())
         except Refused as why:
             raise RuntimeError(f"rdzv: cannot resume from the snapshot in {self._resumed.files.path}: {why}") from None
 
 
-def _require_weights(own: image.Image, parts: Parts) -> None:
-    if {key[0] for key in own.table} != parts.weights.keys():
+def _require_weights(resumed: Resumed, parts: Parts, placing: str) -> None:
+    if {key[0] for key in resumed.own.table} != parts.weights.keys():
         raise Refused("it has other weights")
+    if resumed.saved.get("placing", "") != placing:
+        raise Refused("it has another mesh, or other placements")
 
 
 def _example(own: image.Image, key: Key, parts: Parts) -> Tensor:
