@@ -30,7 +30,7 @@ class Entry(NamedTuple):
     dtype: str
     is_on_cpu: bool
     whole: Sequence[int]  # the shape of the tensor of all ranks
-    begin: Sequence[int]  # of this part in it; zeros if only the same rank can load it
+    begin: Sequence[int]  # of this part in it
     shape: Sequence[int]
     at: int
 
@@ -55,7 +55,8 @@ def table_of(found: Mapping[Key, Tensor]) -> tuple[list[Entry], int]:
 
 
 def _begin(tensor: Tensor) -> tuple[int, ...]:
-    region = shards.shard_of("", tensor).region if shards.is_chunk(tensor) else None
+    has_place = shards.is_distributed(tensor) and not any(it.is_partial() for it in tensor.placements)
+    region = shards.shard_of("", tensor).region if has_place else None
     return (0,) * tensor.ndim if region is None else tuple(begin for begin, _ in region)
 
 
