@@ -218,7 +218,10 @@ def _are_equal(one: Any, other: Any) -> bool:
 
 def _names_of_layer(layer: object) -> list[str]:
     """torch's own attributes describe the process. So does a cache, and its length is wrong without its content."""
-    origin = type(layer).__module__
+    kind = type(layer)
+    if kind.__bases__[0].__name__ == "FSDPModule":  # `fully_shard` has derived this class from that of the layer
+        kind = kind.__bases__[-1]
+    origin = kind.__module__
     if origin.startswith(_WRAPPERS):
         return []
     names = (it for it in list(vars(layer)) if it not in _OF_EVERY_MODULE and "cache" not in it)
