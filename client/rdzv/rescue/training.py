@@ -131,6 +131,10 @@ class Training:
         return self.phase is Phase.REPLAYING
 
     @property
+    def is_sharded(self) -> bool:
+        return self._sharded is not None
+
+    @property
     def has_ended_before(self) -> bool:
         """Whether an earlier round has finished this training. Its step would look as if the job went back."""
         return self.saved is not None and self.saved["is_final"]
