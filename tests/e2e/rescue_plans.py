@@ -26,6 +26,7 @@ KINDS += (*KINDS[:4], "batches")
 PRELOADED = {"trainer": "transformers.trainer", "lightning": "pytorch_lightning", "loop": "torch._dynamo"}
 PRELOADED["batches"] = PRELOADED["loop"]
 PRELOADED |= {"sharded": "transformers.trainer", "titan": "torch._dynamo"}
+PRELOADED["sharded_lightning"] = "pytorch_lightning,torch._dynamo,torch.distributed.fsdp"
 SHAPES = ((2, 1), (3, 1), (2, 2))  # nodes, and workers on each
 PLACES = ("begin", "gradients", "update", "end", "evaluation", "save", "after")
 FAULTS = (*["kill"] * 8, "raise", "node", "node", "drain")  # a new node takes long for its imports

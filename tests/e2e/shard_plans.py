@@ -31,13 +31,18 @@ def plan_of(seed: int, sharding: str, shape: tuple[int, int], **fixed) -> dict:
     plan |= {"average": False, "calls": 1}  # the first is not covered, and Trainer cannot do the second
     if kind:
         plan["precision"] = plan["precision"].replace("fp16", "fp32")
+    if kind == "sharded_lightning":
+        plan |= {name: chance.random() < 0.5 for name in ("consolidated", "swaps", "declares", "tests")}
+        plan["calls"] += not plan["resumes"] and chance.random() < 0.4
+        plan["precision"] = chance.choice(("fp32", "fp32", "bf16", "bf16-true"))
+        plan["batch_norm"] &= plan["precision"] != "bf16-true"
     if sharding.startswith("zero"):
         plan["plateau"] = False  # Trainer cannot do this with DeepSpeed
         plan["batch_norm"] &= plan["precision"] == "fp32"
     plan["faults"].sort(key=lambda it: it["step"])
     has_snapshot = plan["faults"][0]["step"] > 3 and plan["faults"][0]["kind"] != "node"  # after the first fault
     for number, fault in enumerate(plan["faults"]):
-        fault |= {"kills_writer": False, "call": 0}
+        fault |= {"kills_writer": False, "call": (plan["calls"] - 1) * (number > 1)}
         if kind == "titan" and fault["place"] in ("evaluation", "save"):
             fault["place"] = "save" if plan["by_epoch"] else "gradients"
         if fault["kind"] in ("kill", "node") and sharding != "ddp" and chance.random() < 0.5:

@@ -125,6 +125,38 @@ def test_tensor_parallelism_on_another_mesh_is_refused_by_name(jobs):
     assert "it has another mesh, or other placements" in node.text()
 
 
+def test_seeded_faults_change_no_training_of_lightning_with_fsdp2(jobs):
+    """The first fault is in the first epoch, whose hooks have changed the model before its first step."""
+    jobs.daemon()
+    plan = plan_of(2, "sharded_lightning:fsdp2", (1, 2), accumulation=2, samples=48, consolidated=True, swaps=True)
+    plan["faults"] = [{"kind": "kill", "call": 0, "step": 3, "place": "copy", "rank": 1}]
+    assert differences(jobs, [plan]) == []
+
+
+@SLOW
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("shape", "shardings"), [((1, 2), ("fsdp2", "tp")), ((3, 1), ("fsdp2", "fsdp2")), ((2, 2), ("hsdp", "2d"))]
+)
+def test_seeded_faults_change_no_training_of_lightning_with_any_sharding(jobs, shape, shardings):
+    jobs.daemon()
+    plans = [plan_of(SEED + at, f"sharded_lightning:{it}", shape) for at, it in enumerate(shardings)]
+    assert differences(jobs, plans) == []
+
+
+@SLOW
+@pytest.mark.skipif(not find_spec("lightning"), reason="needs lightning: make test-packages")
+def test_lightning_under_its_other_name_resumes_and_names_an_average(jobs):
+    jobs.daemon()
+    worker = ("-m", "tests.e2e.workers.sharded_lightning_user", "lightning.pytorch", str(jobs.directory))
+    options = ("--rescue", "--start-method=zygote", "--preload=lightning,torch._dynamo,torch.distributed.fsdp")
+    node = jobs.launch("a", "1", nproc=2, options=options, worker=worker, restarts=3, env={"OMP_NUM_THREADS": "1"})
+    assert node.ends() == 0
+    assert len({(jobs.directory / it / "result").read_text() for it in ("whole", "killed", "averaged")}) == 1
+    assert re.search("resuming from the snapshot of step [45] in memory", node.text())
+    assert re.search("--rescue cannot save this training: .*it changes Average.weights", node.text())
+
+
 def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):
     worker = ("-m", SCRIPT, sharding, str(jobs.directory / "out"), *words)
     options = ("--rescue", "--start-method=zygote", "--preload=transformers.trainer", *options)

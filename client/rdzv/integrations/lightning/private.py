@@ -25,6 +25,8 @@ NAMES = PrivateNames(
         "trainer._signal_connector._sigterm_notifier_fn",
         "trainer.fit_loop.epoch_loop._results.update_metrics",
         "trainer.fit_loop.epoch_loop.advance",
+        "trainer.fit_loop.epoch_loop.val_loop.run",
+        "trainer.fit_loop.on_advance_start",
         "trainer.fit_loop.on_run_end",
         "trainer.save_checkpoint",
         "trainer.strategy.optimizer_step",

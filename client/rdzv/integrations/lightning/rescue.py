@@ -22,6 +22,8 @@ from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.training import Description, Training, outermost, start_workers
 from rdzv.rescue.writer import WithoutCollectives
+from rdzv.state import tensors
+from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
@@ -107,8 +109,10 @@ def _obstacle(trainer: Any) -> str:
     strategies = {it.__name__ for it in type(trainer.strategy).__mro__}
     if "DeepSpeedStrategy" in strategies:
         return "DeepSpeed keeps the state of its optimizer"
-    if strategies.isdisjoint(("DDPStrategy", "SingleDeviceStrategy")):
-        return f"its model is sharded, or its strategy is not DDP ({type(trainer.strategy).__name__})"
+    if "FSDPStrategy" in strategies:
+        return "its model is sharded by FSDP1 (FSDPStrategy), and only FSDP2 is covered (ModelParallelStrategy)"
+    if strategies.isdisjoint(("DDPStrategy", "SingleDeviceStrategy", "ModelParallelStrategy")):
+        return f"its strategy is not covered ({type(trainer.strategy).__name__})"
     if not trainer.lightning_module.automatic_optimization:
         return "its optimisation is manual"
     for callback in trainer.callbacks:
@@ -145,23 +149,19 @@ class RescueCallback:
         self._sums: dict[str, Any] = {}  # over this epoch, of values that this process has not logged yet
         self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
-        self._has_begun = self._has_validated = False
+        self._has_begun = self._must_resume = self._has_validated = False
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
         self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
 
     def on_fit_start(self, *_: Any) -> None:
-        fit_loop = self._trainer.fit_loop
-        if self.training.saved is not None:
-            fit_loop.load_state_dict(self.training.saved_rank_state()["framework"]["position"]["loop"])
-            if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
-                fit_loop._load_combined_loader_states()
-                iter(fit_loop._data_fetcher)
-            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
+        self._put_position()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
+            (trainer.fit_loop, "on_advance_start", self._begin_epoch),
             (self._epoch, "advance", self._advance),
             (self._epoch, "on_advance_end", self._after_batch),
+            (self._epoch.val_loop, "run", self._validate),
             (trainer.strategy, "optimizer_step", self._update),
             (trainer.fit_loop, "on_run_end", self._finish),
             (trainer, "save_checkpoint", self._save),
@@ -244,14 +244,19 @@ class RescueCallback:
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
     def extra_state(self, _: Any) -> dict[str, Any]:
-        added = {}
-        if hooks := list(self._hooks("on_save_checkpoint")):
+        added, is_sharded = {}, self.training.is_sharded
+        # A snapshot is made in each step. So hooks, which may also write files, run only if one reads what they add.
+        is_wanted = not is_sharded or any(self._hooks("on_load_checkpoint"))
+        if is_wanted and (hooks := list(self._hooks("on_save_checkpoint"))):
             stock = set(checkpoint := self._skeleton())
             with WithoutCollectives():
                 for hook in hooks:
                     hook(checkpoint)
             added = {name: it for name, it in checkpoint.items() if name not in stock}
-        return {"added": added, "savers": self._read_savers()}
+        extra = {"added": added, "savers": self._read_savers()}
+        if is_sharded and not all(map(tensors.is_small, tensors.leaves(added))):
+            raise Refused("on_save_checkpoint adds large tensors, which the snapshot of a sharded model does not have")
+        return dict(snapshot(extra)) if is_sharded else extra  # another thread stores it during the next step
 
     def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
         for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
@@ -275,6 +280,16 @@ class RescueCallback:
         device = self._trainer.strategy.root_device
         moved = {name: it.to(device, copy=True) if isinstance(it, Tensor) else it for name, it in states.items()}
         vars(metric).update(moved, _computed=None)
+
+    def _put_position(self) -> None:
+        """Call this when the strategy is set up and the rescue is chosen."""
+        fit_loop = self._trainer.fit_loop
+        if self.training.saved is not None:
+            fit_loop.load_state_dict(self.training.saved_rank_state()["framework"]["position"]["loop"])
+            if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
+                fit_loop._load_combined_loader_states()
+                iter(fit_loop._data_fetcher)
+            warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
@@ -337,18 +352,30 @@ class RescueCallback:
             self._callback.load_state_dict(own["batch"] | {"is_begun": True})
             if own["position"]["data"] and trainer.datamodule is not None:
                 trainer.datamodule.load_state_dict(own["position"]["data"])
+        if trainer.strategy.restore_checkpoint_after_setup:  # `on_fit_start` has passed
+            self._put_position()
+
+    def _begin_epoch(self, stock: Callable[[], None]) -> None:
+        """Attributes are carried once they differ from those of the beginning. So that precedes the hooks of the first
+        epoch, which another round may not run."""
+        if not self._has_begun:
+            self._begin()
+        stock()
 
     def _begin(self) -> None:
-        """Call this after the module's own `on_train_start`."""
-        trainer, module, saved = self._trainer, self._trainer.lightning_module, self.training.saved
+        trainer, module = self._trainer, self._trainer.lightning_module
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         others = [it for it in trainer.callbacks if it is not self]
         holders = [("model", module), ("the model", SimpleNamespace(hparams=module.hparams))]
         holders += ((type(it).__name__, it) for it in others)
         self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
-        if saved is None:
-            return
+        self._must_resume = self.training.saved is not None
+
+    def _resume(self) -> None:
+        """Call this before the first batch of the replayed step."""
+        trainer, saved, self._must_resume = self._trainer, self.training.saved, False
+        assert saved is not None
         self._void = self.training.record.begun_since(saved["step"])
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
@@ -363,8 +390,8 @@ class RescueCallback:
     def _advance(self, stock: Callable[..., None], *more: Any) -> None:
         """A batch begins, and is not yet read from its loader."""
         trainer = self._trainer
-        if not self._has_begun:
-            self._begin()
+        if self._must_resume:
+            self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
             self.training.begin_step(None)
             self._callback.numbers_steps = not self.training.has_ended_before
@@ -387,7 +414,13 @@ class RescueCallback:
         self.training.finalize_snapshot()
         if self._callback.must_stop and self.training.save_now() and self._leaves:
             leave()
+        if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
+            self.training.wait_for_copy()
         stock(*more)
+
+    def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        self.training.wait_for_copy()
+        return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
         if self.training.is_replaying:

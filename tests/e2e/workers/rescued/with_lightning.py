@@ -94,8 +94,12 @@ class Faults(lightning.Callback):
             self.case.at("save", trainer.global_step)
 
 
-def train(case):
-    model = Model(case)
+def weights_in(path):
+    return torch.load(path, weights_only=False)["state_dict"]
+
+
+def train(case, kind=Model, strategy=lambda: "ddp", read=weights_in, finish=lambda _, model: model.state_dict()):
+    model = kind(case)
     torch.manual_seed(case["seed"] + rank())
     options = {"batch_size": 4, "num_workers": case["loaders"], "persistent_workers": case["persistent"]}
     results = []
@@ -111,13 +115,15 @@ def train(case):
 
             callbacks.append(RendezvousCallback())
         precision = {"precision": "bf16-mixed"} if case["precision"] == "bf16" else {}
+        if case["precision"] == "bf16-true":
+            precision = {"precision": "bf16-true"}
         if case["precision"] == "fp16":  # the first steps overflow
             scaler = torch.amp.GradScaler("cpu", init_scale=2.0**126, growth_interval=3, backoff_factor=2.0**-20)
             precision = {"plugins": [MixedPrecision("16-mixed", "cpu", scaler)]}
         trainer = lightning.Trainer(
             default_root_dir=case.output,
             accelerator="cpu",
-            strategy="ddp",
+            strategy=strategy(),
             devices=case["per_node"],
             num_nodes=case["nodes"],
             max_epochs=3,
@@ -134,9 +140,9 @@ def train(case):
         validation = torch.utils.data.DataLoader(Samples(48, 2), **options)
         trainer.fit(model, loader, validation, ckpt_path="last" if case["resumes"] else None)
         torch.distributed.barrier()
-        kept = {path.name: digest(torch.load(path, weights_only=False)["state_dict"]) for path in folder.glob("*.ckpt")}
+        kept = {path.name: digest(read(path)) for path in folder.glob("*.ckpt")}
         best_name = best.best_model_path.rpartition("/")[2]
-        results.append({"weights": digest(model.state_dict()), "steps": trainer.global_step, "best": best_name})
-        results[-1]["kept"] = kept
+        results.append({"steps": trainer.global_step, "best": best_name, "kept": kept})
+        results[-1]["weights"] = digest(finish(trainer, model))
         case.at("after", 10**6)
     return {"calls": results}
