@@ -56,16 +56,19 @@ class Parts:
             return f"its optimizer {type(self.optimizer).__name__} has its own kind of state"
         if any(type(it).get_extra_state is not Module.get_extra_state for it in self._model.layers.values()):
             return "a module has a state of its own (get_extra_state)"
-        if any(map(_is_offloaded, filter(shards.is_distributed, self.weights.values()))):
-            return "FSDP2 with offload is not covered"
         if any(map(shards.is_distributed, self._model.module.buffers())):
             return "a buffer of its model is a DTensor"
+        return self.obstacle_of_tensors() or ("" if self.trained else "its model has no weights to train")
+
+    def obstacle_of_tensors(self) -> str:
+        if any(map(_is_offloaded, filter(shards.is_distributed, self.weights.values()))):
+            return "FSDP2 with offload is not covered"
         found = locals_of(self.weights.values())
         if odd := [it for it in found if not tensors.is_plain(it)]:
             return f"its shards are no plain tensors ({', '.join(sorted({type(it).__name__ for it in odd}))})"
         if kinds := {it.device.type for it in found} - {"cpu", "cuda"}:
             return f"the device {kinds.pop()} is not tested"
-        return "" if self.trained else "its model has no weights to train"
+        return ""
 
     def outline(self) -> bytes:
         """Return a digest that differs between the stages of a pipeline."""
