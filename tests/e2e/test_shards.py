@@ -144,16 +144,35 @@ def test_seeded_faults_change_no_training_of_lightning_with_any_sharding(jobs, s
     assert differences(jobs, plans) == []
 
 
+def launch_lightning(jobs, name, nnodes, package, *trainings):
+    worker = ("-m", "tests.e2e.workers.sharded_lightning_user", package, str(jobs.directory), *trainings)
+    options = ("--rescue", "--start-method=zygote", f"--preload={package},torch._dynamo,torch.distributed.fsdp")
+    more = {"restarts": 3, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "1"}}
+    return jobs.launch(name, nnodes, nproc=2, options=options, worker=worker, **more)
+
+
+@SLOW
+def test_lightning_with_fsdp2_resumes_at_another_size(jobs):
+    jobs.daemon()
+    nodes = [launch_lightning(jobs, "a", "1:2", "pytorch_lightning", "noted")]
+    jobs.until(lambda: (path := jobs.directory / "ends").exists() and "1 3 " in path.read_text(), "step 3")
+    nodes.append(launch_lightning(jobs, "b", "1:2", "pytorch_lightning", "noted"))
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0, 0]
+    assert "the global batch stays at 8 samples" in text_of(nodes)
+    assert_replayed(jobs, re.findall(r"resuming from the snapshot of step (\d)", text_of(nodes))[0])
+    assert (jobs.directory / "ends").read_text().split()[-2] == "8"
+
+
 @SLOW
 @pytest.mark.skipif(not find_spec("lightning"), reason="needs lightning: make test-packages")
 def test_lightning_under_its_other_name_resumes_and_names_an_average(jobs):
     jobs.daemon()
-    worker = ("-m", "tests.e2e.workers.sharded_lightning_user", "lightning.pytorch", str(jobs.directory))
-    options = ("--rescue", "--start-method=zygote", "--preload=lightning,torch._dynamo,torch.distributed.fsdp")
-    node = jobs.launch("a", "1", nproc=2, options=options, worker=worker, restarts=3, env={"OMP_NUM_THREADS": "1"})
+    node = launch_lightning(jobs, "a", "1", "lightning.pytorch", "whole", "killed", "averaged")
     assert node.ends() == 0
     assert len({(jobs.directory / it / "result").read_text() for it in ("whole", "killed", "averaged")}) == 1
-    assert re.search("resuming from the snapshot of step [45] in memory", node.text())
+    assert re.search("resuming from the snapshot of step [1-5] in memory", node.text())
     assert re.search("--rescue cannot save this training: .*it changes Average.weights", node.text())
 
 

@@ -1,8 +1,10 @@
-"""PACKAGE FOLDER: three equal trainings with Lightning and FSDP2. One is killed, and one has an average.
+"""PACKAGE FOLDER NAME...: equal trainings with Lightning and FSDP2, on two workers for each node.
 
-The whole module is sharded, and a sharded layer counts its calls.
+The whole module is sharded, and a sharded layer counts its calls. `killed` fails once, and `averaged` has an average.
+`noted` appends ROUND STEP DIGEST to the file `ends`, and waits after step 3 for the order `go`.
 """
 
+import hashlib
 import importlib
 import os
 import signal
@@ -60,16 +62,30 @@ class Average(lightning.Callback):
             mean.lerp_(it.detach(), 0.1)
 
 
-for name, callbacks in {"whole": [], "killed": [Kill()], "averaged": [Average()]}.items():
+class Note(lightning.Callback):
+    def on_train_batch_end(self, trainer, module, *_):
+        state = trainer.optimizers[0].state
+        found = [it for weight in module.parameters() for it in (weight, state[weight]["exp_avg"])]
+        digest = hashlib.sha256(repr([it.full_tensor().tolist() for it in found]).encode()).hexdigest()[:10]
+        if trainer.is_global_zero:
+            with (folder / "ends").open("a") as file:
+                file.write(f"{os.environ['RENDEZVOUSD_ROUND']} {trainer.global_step} {digest}\n")
+        while trainer.global_step == 3 and not (folder / "orders" / "go").exists():
+            time.sleep(0.01)
+
+
+size = int(os.environ["WORLD_SIZE"])
+for name in sys.argv[3:]:
     torch.manual_seed(0)
     model, loader = Model(), torch.utils.data.DataLoader(torch.randn(32, 4), 4, shuffle=True)
     lightning.Trainer(
         default_root_dir=folder / name,
         accelerator="cpu",
         devices=2,
-        strategy=lightning.strategies.ModelParallelStrategy(2, 1),
+        num_nodes=size // 2,
+        strategy=lightning.strategies.ModelParallelStrategy(size, 1),
         max_epochs=2,
-        callbacks=callbacks,
+        callbacks={"whole": [], "killed": [Kill()], "averaged": [Average()], "noted": [Note()]}[name],
         enable_progress_bar=False,
     ).fit(model, loader)
     weights = [it.full_tensor().tolist() for it in model.parameters()]
