@@ -60,8 +60,8 @@ def test_deepspeed_still_loads_its_best_checkpoint_after_it_has_resumed(jobs):
     assert differences(jobs, [plan_of(21, "zero3", (2, 2), early=False, lora=True, faults=faults)]) == []
 
 
-def run_loop(jobs, name, size, *words, options=("--rescue",)):
-    worker = ("-m", "tests.e2e.workers.sharded_loop", str(jobs.directory / name), *words)
+def run_loop(jobs, name, size, *words, options=("--rescue",), script="sharded_loop"):
+    worker = ("-m", f"tests.e2e.workers.{script}", str(jobs.directory / name), *words)
     more = {"restarts": 9, "env": {"OMP_NUM_THREADS": "1"}, "run_id": name}
     node = jobs.launch(name, "1", nproc=size, options=(*WARM, *options), worker=worker, **more)
     assert node.ends() == 0
@@ -75,6 +75,105 @@ def test_kills_change_no_sharded_loop(jobs, size, sharding):
     after, steps = run_loop(jobs, "killed", size, sharding, "update-2", "evaluation-6", "evaluation-8", "end-18")
     assert after == result
     assert len(steps) <= 18 + 4 * 2
+
+
+@pytest.mark.parametrize(("size", "sharding"), [(2, "tp"), slow(4, "2d"), slow(4, "apart"), slow(4, "hsdp")])
+def test_kills_give_each_rank_its_own_elements_back_with_any_placement(jobs, size, sharding):
+    jobs.daemon()
+    result, _ = run_loop(jobs, "plain", size, sharding, options=(), script="parallel_loop")
+    after, steps = run_loop(jobs, "killed", size, sharding, "update-5", "evaluation-8", script="parallel_loop")
+    assert after == result
+    assert len(steps) <= 12 + 2 * 2
+
+
+def launch_parallel(jobs, name, size, *words):
+    worker = ("-m", "tests.e2e.workers.parallel_loop", str(jobs.directory / "out"), *words)
+    more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "1"}}
+    return jobs.launch(name, "1:2", nproc=size, options=(*WARM, "--rescue"), worker=worker, **more)
+
+
+def grow_parallel(jobs, size, *words):
+    """Let a second node join after step 6, and return the lines of both."""
+    nodes = [launch_parallel(jobs, "a", size, *words, "stop-6")]
+    jobs.until(lambda: (path := jobs.directory / "out/steps").exists() and "6" in path.read_text().split(), "step 6")
+    nodes.append(launch_parallel(jobs, "b", size, *words, "stop-6"))
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0, 0]
+    return text_of(nodes)
+
+
+@SLOW
+@pytest.mark.parametrize("sharding", ["fsdp2", "columns"])
+def test_at_another_size_fsdp2_gets_what_a_distributed_checkpoint_would_give(jobs, sharding):
+    jobs.daemon()
+    grow_parallel(jobs, 2, sharding, "oracle")
+    assert (jobs.directory / "out/compared").read_text().split()[1:] == ["True"]
+
+
+@SLOW
+def test_tensor_parallelism_at_another_size_is_refused_by_name(jobs):
+    jobs.daemon()
+    assert "is not used: only 2 workers can load it" in grow_parallel(jobs, 2, "2d")
+
+
+@SLOW
+def test_tensor_parallelism_on_another_mesh_is_refused_by_name(jobs):
+    jobs.daemon()
+    node = launch_parallel(jobs, "a", 4, "2d", "update-5", "widens")
+    assert node.ends() == 0
+    assert "it has another mesh, or other placements" in node.text()
+
+
+def test_seeded_faults_change_no_training_of_lightning_with_fsdp2(jobs):
+    """The first fault is in the first epoch, whose hooks have changed the model before its first step."""
+    jobs.daemon()
+    plan = plan_of(2, "sharded_lightning:fsdp2", (1, 2), accumulation=2, samples=48, consolidated=True, swaps=True)
+    plan["faults"] = [{"kind": "kill", "call": 0, "step": 3, "place": "copy", "rank": 1}]
+    assert differences(jobs, [plan]) == []
+
+
+@SLOW
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("shape", "shardings"), [((1, 2), ("fsdp2", "tp")), ((3, 1), ("fsdp2", "fsdp2")), ((2, 2), ("hsdp", "2d"))]
+)
+def test_seeded_faults_change_no_training_of_lightning_with_any_sharding(jobs, shape, shardings):
+    jobs.daemon()
+    plans = [plan_of(SEED + at, f"sharded_lightning:{it}", shape) for at, it in enumerate(shardings)]
+    assert differences(jobs, plans) == []
+
+
+def launch_lightning(jobs, name, nnodes, package, *trainings):
+    worker = ("-m", "tests.e2e.workers.sharded_lightning_user", package, str(jobs.directory), *trainings)
+    options = ("--rescue", "--start-method=zygote", f"--preload={package},torch._dynamo,torch.distributed.fsdp")
+    more = {"restarts": 3, "env": {"OMP_NUM_THREADS": "1"}, "conf": {"last_call_timeout": "1"}}
+    return jobs.launch(name, nnodes, nproc=2, options=options, worker=worker, **more)
+
+
+@SLOW
+def test_lightning_with_fsdp2_resumes_at_another_size(jobs):
+    jobs.daemon()
+    nodes = [launch_lightning(jobs, "a", "1:2", "pytorch_lightning", "noted")]
+    jobs.until(lambda: (path := jobs.directory / "ends").exists() and "1 3 " in path.read_text(), "step 3")
+    nodes.append(launch_lightning(jobs, "b", "1:2", "pytorch_lightning", "noted"))
+    nodes[0].prints("the workers stop after this step")
+    jobs.order("go")
+    assert [it.ends() for it in nodes] == [0, 0]
+    assert "the global batch stays at 8 samples" in text_of(nodes)
+    assert_replayed(jobs, re.findall(r"resuming from the snapshot of step (\d)", text_of(nodes))[0])
+    assert (jobs.directory / "ends").read_text().split()[-2] == "8"
+
+
+@SLOW
+@pytest.mark.skipif(not find_spec("lightning"), reason="needs lightning: make test-packages")
+def test_lightning_under_its_other_name_resumes_and_names_an_average(jobs):
+    jobs.daemon()
+    node = launch_lightning(jobs, "a", "1", "lightning.pytorch", "whole", "killed", "averaged")
+    assert node.ends() == 0
+    assert len({(jobs.directory / it / "result").read_text() for it in ("whole", "killed", "averaged")}) == 1
+    assert re.search("resuming from the snapshot of step [1-5] in memory", node.text())
+    assert re.search("--rescue cannot save this training: .*it changes Average.weights", node.text())
 
 
 def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):

@@ -55,7 +55,8 @@ def table_of(found: Mapping[Key, Tensor]) -> tuple[list[Entry], int]:
 
 
 def _begin(tensor: Tensor) -> tuple[int, ...]:
-    region = shards.shard_of("", tensor).region if shards.is_distributed(tensor) else None
+    has_place = shards.is_distributed(tensor) and not any(it.is_partial() for it in tensor.placements)
+    region = shards.shard_of("", tensor).region if has_place else None
     return (0,) * tensor.ndim if region is None else tuple(begin for begin, _ in region)
 
 
