@@ -4,6 +4,7 @@ Invariants:
 
 - Whole state: all ranks resume from the state that one round had after one step, and each gets its own shard of it.
 - Two steps: if each shard is still on some node, the round resumes at most one step before the last finished one.
+- Dropped for good: no round resumes from a state that was computed before a drop.
 - Few files: a shard goes through the folder only if a rank that needs it does not have it.
 """
 
@@ -47,11 +48,15 @@ class History:
         self.nodes = [Node() for _ in range(self.parts * self.chance.choice((1, 2)))]
         self.left_out: list[Node] = []
         self.folder: list[Shard] = []
+        self.away: list[Node] = []  # they keep their slots, and may return
         self.step, self.floor = 0, 0
+        self.generations, self.dropped_round = choice.Generations(), 0
 
     def run(self) -> None:
         for number in range(1, ROUNDS):
             self.train(number, *self.resume())
+            if self.chance.random() < 0.15:
+                self.drop(number)
             self.disturb()
 
     def resume(self) -> tuple[int, list[int | None]]:
@@ -59,7 +64,7 @@ class History:
         promised = [it for node in self.left_out for it in node.held()]
         held = [[it.label for it in node.held()] for node in self.nodes]
         found = choice.Found(held=held, filed=[it.label for it in self.folder], promised=[it.label for it in promised])
-        plan, safe = choice.choose(found), [None] * len(self.nodes)
+        plan, safe = choice.choose(found.without_dropped(self.generations)), [None] * len(self.nodes)
         self.step = 0 if plan is None else plan.name.step
         assert self.step >= self.floor, "Two steps"
         if plan is not None:
@@ -70,10 +75,19 @@ class History:
             self.folder += [it for it in promised if it.label in plan.awaited]
             loaded = [self.load(plan, rank) for rank in range(len(self.nodes))]
             assert len({it.state for row in loaded for it in row}) == 1, "Whole state"
+            assert loaded[0][0].state[0] > self.dropped_round, "Dropped for good"
             safe = [node.slots.index(row[0]) if at in plan.in_memory else None
                     for at, (node, row) in enumerate(zip(self.nodes, loaded, strict=True))]  # fmt: skip
-        self.left_out = []
-        return choice.next_generation(found), safe
+        self.away, self.left_out = [*self.away, *self.left_out], []
+        self.generations = self.generations.after_begin(choice.last_generation(found.all()))
+        return self.generations.last, safe
+
+    def drop(self, number: int) -> None:
+        """Some nodes have sat out the rounds that have failed."""
+        seen = choice.last_generation(it.label for it in self.nodes[0].held())
+        self.left_out += [it for it in self.nodes[1:] if self.chance.random() < 0.6]
+        self.generations, self.dropped_round = self.generations.after_drop(seen), number
+        self.nodes, self.folder, self.floor = [Node() for _ in self.nodes], [], 0
 
     def load(self, plan: choice.Plan, rank: int) -> list[Shard]:
         if plan.shards[0].world_size != len(self.nodes):
@@ -126,7 +140,9 @@ class History:
         if kind == "gpu":
             self.left_out.append(self.nodes[at])
         if kind in ("gpu", "host"):
-            self.nodes[at] = Node()
+            self.nodes[at] = self.away.pop() if self.away and self.chance.random() < 0.5 else Node()
+        if self.away and self.chance.random() < 0.3:  # a slow write ends
+            self.folder += self.chance.choice(self.away).held()
         if kind == "host":  # it may have had the only copy
             self.floor = 0
         if kind == "ranks":
@@ -164,6 +180,8 @@ BUGS = {
     "a copy overwrites the newest snapshot": ((choice.free_slot, "(safe, written)", "(written,)"), "Two steps"),
     "a copy overwrites what is being written": ((choice.free_slot, "(safe, written)", "(safe,)"), "Whole state"),
     "all shards go through the folder": ((choice._plan, "not in_memory.issuperset(it.ranks) and ", ""), "Few files"),
+    "a node brings a dropped snapshot back": ((choice.Generations.kept, "> self.dropped", "> 0"), "Dropped for good"),
+    "generations begin again": ((choice.Generations.after_begin, "max(self.last, seen)", "seen"), "Two steps"),
 }
 
 

@@ -4,15 +4,20 @@ import asyncio
 import errno
 import logging
 import os
+import shutil
 import threading
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from rdzv.node.launcher.slots import Slots
-from rdzv.rescue.shards import copier, finding, image, label, memory, pace, slots
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.shards import copier, finding, generations, image, label, memory, pace, slots
+from rdzv.rescue.shards.choice import Generations
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import Keeper, Start
 from rdzv.rescue.shards.parts import Parts
@@ -259,6 +264,67 @@ def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
     assert all(it.label() for it in slots.of_this_worker())
     assert asyncio.run(launcher.drop(rank.files.training))
     assert rank.found() is None
+
+
+@contextmanager
+def sitting_out():
+    """The job goes on with a spare, and this node keeps its slots. Yield the launcher of the spare."""
+    spare = Slots(pytest.fail)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(
+            slots, "of_this_worker", partial(list, [slots.Slot(fd) for fd in spare.connect(0, {}, after=0)])
+        )
+        yield spare
+    spare.close()
+
+
+def next_round(training, steps):
+    """Return a rank that has begun at step 0, and has written its last step."""
+    it = Rank(training, finding.Search(training, Exchange()).start(resumes=False))
+    it.step(steps)
+    assert it.keeper.keep_now(steps, lambda: {"ranks": {0: {}}})
+    assert it.keeper.file_now()
+    return it
+
+
+@pytest.mark.parametrize("way", ["memory", "folder"])
+@pytest.mark.parametrize("end", ["drop", "void"])
+def test_a_node_that_sat_out_brings_no_dropped_snapshot_back(rank, launcher, end, way):
+    rank.step(6)
+    rank.keeper.file_now()
+    training, held = rank.files.training, [(it, own) for it in slots.of_this_worker() if (own := it.label())]
+    with sitting_out() as spare:
+        if end == "drop":
+            asyncio.run(spare.drop(training))
+        else:
+            finding.Search(training, Exchange()).void()
+    if way == "folder":  # its write was slow
+        rank.files.write(*held[0])
+        lose_host()
+    assert rank.found() is None
+    with sitting_out():
+        later = next_round(training, 2)
+    assert later.found() == 2
+
+
+def test_a_snapshot_that_no_round_has_seen_is_older_than_those_of_later_rounds(rank):
+    rank.step(6)
+    rank.keeper.file_now()
+    shutil.rmtree(rank.files.path)  # it has given way to a checkpoint
+    with sitting_out():
+        later = next_round(rank.files.training, 2)
+    assert later.found() == 2
+
+
+def test_snapshots_without_a_record_of_their_generation_are_used_and_can_be_dropped(rank, launcher, tmp_path):
+    rank.step(2)
+    rank.keeper.file_now()
+    next(tmp_path.glob("it.generation-*")).unlink()
+    assert rank.found() == 2
+    asyncio.run(launcher.drop(rank.files.training))
+    assert generations.read(rank.files.training) == Generations(last=1, dropped=1)
+    Folder(tmp_path / "it").remove()
+    assert not tmp_path.exists()
 
 
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):

@@ -9,6 +9,7 @@ NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
 NAME.batch    the global batch of a trainer
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
+NAME.generation-*  see rdzv.rescue.shards.generations
 NAME.draws-*  see rdzv.rescue.draws
 NAME.*.tmp    a rescue that is being written
 
@@ -24,6 +25,7 @@ import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -155,7 +157,8 @@ class Folder:
     def remove(self) -> None:
         """Remove all files of this training, and the folder if no other one has files there."""
         self._remove_temporary()
-        for path in (*map(self.file, _ENDINGS), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.draws-*")):
+        numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in ("draws", "generation"))
+        for path in chain(map(self.file, _ENDINGS), *numbered):
             remove(path)
         with suppress(OSError):
             self.stem.parent.rmdir()

@@ -418,6 +418,10 @@ def shards_not_written(why: str) -> str:
     return f"cannot write this node's shards to the shared folder: {why}"
 
 
+def drop_not_recorded(why: str) -> str:
+    return f"cannot record that the snapshots are dropped, so another node may bring one back: {why}"
+
+
 def rescue_dropped(path: str) -> str:
     return f"the last rescue is dropped: two rounds failed without a new step; it is now {path}"
 

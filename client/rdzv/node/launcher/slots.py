@@ -20,7 +20,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import pace
+from rdzv.rescue.shards import choice, pace
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label
 from rdzv.rescue.shards.slots import Slot
@@ -78,11 +78,14 @@ class Slots:
     async def drop(self, training: str) -> bool:
         """Remove the snapshots of a training. Return whether this node had one."""
         every = (slot for slots in self._slots.values() for slot in slots)
-        held = [slot for slot in every if (it := slot.label()) is not None and it.training == training]
+        held = {slot: it for slot in every if (it := slot.label()) is not None and it.training == training}
         for slot in held:
             slot.erase()
-        with suppress(TimeoutError):
-            await run_blocking(Files(training).clear, within_s=FILES_S)
+        try:
+            await run_blocking(lambda: Files(training).drop(choice.last_generation(held.values())), within_s=FILES_S)
+        except (OSError, TimeoutError) as error:
+            if held:
+                self._warn(messages.drop_not_recorded(messages.problem(error) or "the file system does not respond"))
         return bool(held)
 
     def close(self) -> None:

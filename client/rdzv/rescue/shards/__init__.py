@@ -10,6 +10,7 @@ choice.py    which snapshot a round resumes from, and which slot may be overwrit
 pace.py      how many slots fit, and how often a copy and a write are made; pure
 slots.py     the memory of a slot
 files.py     snapshots in the shared folder
+generations.py  records which of them are dropped, for nodes that return with one
 memory.py    the memory that is left on the node
 
 In a worker:

@@ -10,6 +10,29 @@ from rdzv.rescue.shards.label import Label, Name
 
 
 @dataclass(frozen=True, kw_only=True)
+class Generations:
+    """What the folder has recorded of a training. `seen` is the last generation of the shards at hand.
+
+    Rule "Dropped for good": Each round records a generation that is greater than all before. A drop records the last
+    one, and no round resumes from a snapshot of that generation or an earlier one.
+    Why: A node that sits out keeps its slots, and returns with snapshots that the job has dropped or overtaken.
+    Checked in tests/sim/test_shards.py.
+    """
+
+    last: int = 0
+    dropped: int = 0
+
+    def after_begin(self, seen: int) -> Generations:
+        return Generations(last=max(self.last, seen) + 1, dropped=self.dropped)
+
+    def after_drop(self, seen: int) -> Generations:
+        return Generations(last=max(self.last, seen), dropped=max(self.last, seen))
+
+    def kept(self, labels: Iterable[Label]) -> list[Label]:
+        return [it for it in labels if it.name.generation > self.dropped]
+
+
+@dataclass(frozen=True, kw_only=True)
 class Found:
     """The shards of one training at the beginning of a round."""
 
@@ -19,6 +42,10 @@ class Found:
 
     def all(self) -> list[Label]:
         return [*(it for row in self.held for it in row), *self.filed, *self.promised]
+
+    def without_dropped(self, generations: Generations) -> Found:
+        kept = generations.kept
+        return Found(held=list(map(kept, self.held)), filed=kept(self.filed), promised=kept(self.promised))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,8 +93,8 @@ def newest_complete(labels: Iterable[Label]) -> Label | None:
     return next((it[0] for _, it in sorted(_by_name(labels).items(), reverse=True) if is_complete(it)), None)
 
 
-def next_generation(found: Found) -> int:
-    return 1 + max((it.name.generation for it in found.all()), default=0)
+def last_generation(labels: Iterable[Label]) -> int:
+    return max((it.name.generation for it in labels), default=0)
 
 
 def free_slot(count: int, *, safe: int | None, written: int | None) -> int | None:

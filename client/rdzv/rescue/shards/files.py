@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv.publishing import flush
-from rdzv.rescue.shards import label
+from rdzv.rescue.shards import generations, label
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state.errors import Refused
@@ -127,8 +127,18 @@ class Files:
     def discard(self, name: Name) -> None:
         shutil.rmtree(self.path / str(name), ignore_errors=True)
 
-    def clear(self) -> None:
-        shutil.rmtree(self.path, ignore_errors=True)
+    def begin_generation(self, seen: int) -> int:
+        """Return the generation of this round's snapshots. `seen`: see `Generations`."""
+        with suppress(OSError):  # the job must train on
+            return generations.change(self.training, lambda it: it.after_begin(seen)).last
+        return seen + 1
+
+    def drop(self, seen: int) -> None:
+        """Remove all snapshots, and void those that other nodes still have. Raises OSError."""
+        try:
+            generations.change(self.training, lambda it: it.after_drop(seen))
+        finally:
+            shutil.rmtree(self.path, ignore_errors=True)
 
     def _label_in(self, path: Path) -> Label:
         """Raises Refused and OSError."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,8 +11,8 @@ from typing import Any
 
 from rdzv.rescue import launcher, reading
 from rdzv.rescue.folder import stamp_of
-from rdzv.rescue.shards import choice, slots
-from rdzv.rescue.shards.choice import Found, Plan
+from rdzv.rescue.shards import choice, generations, slots
+from rdzv.rescue.shards.choice import Found, Generations, Plan
 from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.keeper import Start
@@ -61,8 +62,9 @@ class Search:
 
     def __init__(self, training: str, ranks: Exchange) -> None:
         self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
-        found = self._look()
-        self._generation = choice.next_generation(found)
+        found, recorded = self._look()
+        self._seen = max(recorded.last, choice.last_generation(found.all()))
+        found = found.without_dropped(recorded)
         self.newest: Resumed | None = None
         self._filed = choice.newest_complete(found.filed)
         rejected: set[Name] = set()
@@ -84,10 +86,10 @@ class Search:
 
     def start(self, *, resumes: bool) -> Start:
         if self.newest is None or not resumes:
-            return Start(generation=self._generation)
+            return Start(seen=self._seen)
         is_filed = self._filed is not None and self._filed.name <= self.newest.plan.name
         filed_step = self._filed.name.step if self._filed is not None and is_filed else 0
-        return Start(generation=self._generation, safe=self.newest.slot, filed_step=filed_step)
+        return Start(seen=self._seen, safe=self.newest.slot, filed_step=filed_step)
 
     def void(self) -> None:
         """Remove all snapshots of this training."""
@@ -95,16 +97,28 @@ class Search:
             if (it := slot.label()) is not None and it.training == self._files.training:
                 slot.erase()
         if exchange.rank() == 0:
-            self._files.clear()
+            try:
+                self._files.drop(self._seen)
+            except OSError as error:
+                launcher.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
 
-    def _look(self) -> Found:
+    def _look(self) -> tuple[Found, Generations]:
         held = [it for slot in self._slots if (it := slot.label()) is not None and it.training == self._files.training]
         shared = None
         if exchange.rank() == 0:  # the promises first: a launcher withdraws its own after it has written
             promised = self._files.promised()
-            shared = promised, self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
+            filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
+            shared = promised, filed, self._recorded()
         rows = self._ranks.values((held, shared))
-        return Found(held=[row[0] for row in rows], promised=rows[0][1][0], filed=rows[0][1][1])
+        promised, filed, recorded = rows[0][1]
+        return Found(held=[row[0] for row in rows], promised=promised, filed=filed), recorded
+
+    def _recorded(self) -> Generations:
+        try:
+            return generations.read(self._files.training)
+        except OSError as error:
+            _not_used(f"no snapshot is used: cannot read which ones are dropped ({reason(error)})")
+            return Generations(dropped=sys.maxsize)
 
     def _fetch(self, plan: Plan) -> Resumed | None:
         """Return None on all ranks if a shard is missing or wrong on any."""

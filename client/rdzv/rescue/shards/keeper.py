@@ -39,7 +39,7 @@ from rdzv.state.exchange import Exchange
 class Start:
     """What a round has found."""
 
-    generation: int = 1
+    seen: int = 0  # the last generation
     safe: int | None = None  # the slot that this rank resumes from
     filed_step: int = 0
 
@@ -77,6 +77,7 @@ class Keeper:
             raise Refused("its model is sharded, and a launcher of an older release holds no shards")
         self.replicas = tuple(at for at, it in enumerate(identities) if it == identities[exchange.rank()])
         self._shard_count, self._is_portable, self._token = len(set(identities)), all(portables), tokens[0]
+        self._generation = ranks.values(files.begin_generation(start.seen) if exchange.rank() == 0 else 0)[0]
         self._copier, self._writes = Copier(parts), Writes(files, exchange.rank())
         self._thread = ThreadPoolExecutor(1, "rdzv-shard-copy")
         self._copy: tuple[int, Future[Label | None]] | None = None  # until the next agreement
@@ -172,7 +173,7 @@ class Keeper:
             return
         began_at = time.monotonic()
         self._copies, self._skipped = self._copies + 1, 0
-        name = Name(generation=self._start.generation, number=self._copies, step=step, token=self._token)
+        name = Name(generation=self._generation, number=self._copies, step=step, token=self._token)
         label = Label(
             name=name,
             training=self._files.training,

@@ -23,10 +23,10 @@ _PREFIX = struct.Struct("<8sIII")
 class Name:
     """Names a snapshot. A greater one is newer, without any clock."""
 
-    generation: int  # greater than all that its round has found
+    generation: int  # of its round; see `Generations`
     number: int  # of the copy in this round
     step: int
-    token: str  # random: a round that has not seen the snapshots of another one may take the same generation
+    token: str  # random: a round that cannot record its generation may share it with another one
 
     def __str__(self) -> str:
         return f"{self.generation}-{self.number}-step-{self.step}-{self.token}"
