@@ -15,6 +15,7 @@ import pytest
 import torch
 
 from rdzv.node.launcher.slots import Slots
+from rdzv.rescue import room
 from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards import copier, finding, generations, image, label, memory, pace, slots
 from rdzv.rescue.shards.choice import Generations
@@ -169,8 +170,47 @@ def test_a_full_folder_is_named_once_and_the_slots_go_on(rank, monkeypatch, capl
     for _ in range(9):
         rank.step()
         rank.keeper._writes.wait()
-    assert caplog.text.count("If a host dies, the job repeats") == 1
+    assert caplog.text.count("If a node dies or leaves, the job repeats") == 1
     assert (rank.found(), rank.files.labels()) == (9, [])
+
+
+def small_disk(monkeypatch, size):
+    monkeypatch.setattr(Files, "free_bytes", lambda it: size - it.written_bytes())
+
+
+def test_a_launcher_that_leaves_keeps_the_room_of_the_checkpoints(rank, launcher, monkeypatch, caplog):
+    small_disk(monkeypatch, 600_000)  # for two and a half snapshots
+    rank.step(2)
+    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert not rank.keeper.can_be_filed()
+    asyncio.run(launcher.promise())
+    with sitting_out():
+        monkeypatch.setattr(finding, "QUIET_S", 0)
+        assert rank.found() is None
+    assert "the node that has left cannot write its shards" in caplog.text
+    asyncio.run(launcher.leave())
+    assert rank.files.written_bytes() == 0
+    assert "with room for checkpoints" in launcher.warnings[0]
+
+
+def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(rank, monkeypatch):
+    rank.step()
+    rank.keeper.wait()
+    slot = slots.of_this_worker()[0]
+    small_disk(monkeypatch, 3 * 4 * slot.label().end)
+    for at in range(4):
+        slot.commit(replace(slot.label(), ranks=(at,), world_size=4))
+        rank.files.write(slot, slot.label())
+    with pytest.raises(Refused, match="room for checkpoints"):
+        rank.files.require_room(replace(slot.label(), name=replace(slot.label().name, number=2)))
+
+
+def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank, monkeypatch):
+    (rank.files.path / "1-1-step-1-0").mkdir(parents=True)
+    rank.step()
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    room.give_way()
+    assert not rank.files.path.exists()
 
 
 def test_without_memory_no_slot_is_filled(rank, monkeypatch):

@@ -20,7 +20,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
 from rdzv.node.launcher.worker_links import PLACE
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import choice, pace
+from rdzv.rescue.shards import choice, generations, pace
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label
 from rdzv.rescue.shards.slots import Slot
@@ -126,6 +126,7 @@ class Slots:
 
         try:
             for slot, it in shards if Folder(Path(files.training)).read() else ():  # otherwise the job has succeeded
-                files.write(slot, it, note_progress)
+                if generations.read(files.training).kept([it]):
+                    files.write(slot, it, note_progress)
         finally:
             files.withdraw(self._name)

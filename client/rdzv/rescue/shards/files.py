@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv.publishing import flush
-from rdzv.rescue.shards import generations, label
+from rdzv.rescue.shards import generations, label, pace
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state.errors import Refused
@@ -53,9 +53,11 @@ class Files:
         return found
 
     def write(self, slot: Slot, shard: Label, on_progress: Callable[[], object] = lambda: None) -> None:
-        """Copy a slot to its file, unless that exists. Raises OSError, and Refused if the slot changes meanwhile."""
+        """Copy a slot to its file, unless that exists. Raises OSError, and Refused if the folder lacks room or the slot
+        changes meanwhile."""
         if self.has(shard):
             return
+        self.require_room(shard)
         target = self.of(shard)
         target.parent.mkdir(parents=True, exist_ok=True)
         temporary = target.with_suffix(f".{secrets.token_hex(4)}.tmp")
@@ -87,10 +89,19 @@ class Files:
         if found.checksum != checksum:
             raise Refused(f"the checksum of {self.of(shard)} is wrong")
 
-    def written_bytes(self) -> int:
-        """Return the size of the files of all snapshots, with those that are being written."""
+    def require_room(self, shard: Label) -> None:
+        """Raises Refused if the rest of this shard's snapshot would take the room of checkpoints, and OSError."""
+        needed = pace.room_needed(shard.snapshot_bytes)
+        if self.free_bytes() >= needed:
+            return
+        needed -= min(self.written_bytes(shard.name), shard.snapshot_bytes)  # other nodes may have begun
+        if (free := self.free_bytes()) < needed:
+            raise Refused(f"it has {free / 1e9:.2f} GB left, and needs {needed / 1e9:.2f} GB with room for checkpoints")
+
+    def written_bytes(self, name: Name | None = None) -> int:
+        """Return the size of the files of one snapshot or of all, with those that are being written."""
         total = 0
-        for path in self._glob("*/*"):
+        for path in self._glob(f"{name or '*'}/*"):
             with suppress(OSError):
                 total += path.stat().st_size
         return total

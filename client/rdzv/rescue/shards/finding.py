@@ -22,6 +22,7 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
+QUIET_S = 2.0  # after this, a lack of room is taken for the reason
 AWAIT_S = 300.0  # in all; the other ranks wait in a collective
 POLL_S = 0.05
 
@@ -146,9 +147,18 @@ class Search:
         while missing := [it for it in missing if not self._files.has(it)]:
             if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
                 written, grown_at = now, time.monotonic()
+            elif time.monotonic() > grown_at + QUIET_S:
+                self._require_room(missing[0])
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
                 raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
             time.sleep(POLL_S)
+
+    def _require_room(self, shard: Label) -> None:
+        """Raises Refused."""
+        try:
+            self._files.require_room(shard)
+        except Refused as why:
+            raise Refused(f"the node that has left cannot write its shards to {self._files.path}: {why}") from None
 
     def _load(self, plan: Plan) -> Resumed:
         rank, shard, slot = exchange.rank(), plan.shard_of(exchange.rank()), None

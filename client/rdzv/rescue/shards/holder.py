@@ -67,7 +67,7 @@ class ShardHolder(Holder):
         with phase(RESCUE), self._or_give_up():
             self._mark()
             is_copied = self._keeper.keep_now(rescue.step, _small_state(rescue))
-            is_saved = is_copied and (not is_final or self._keeper.file_now())
+            is_saved = is_copied and (self._keeper.file_now() if is_final else self._keeper.can_be_filed())
         if is_saved and exchange.rank() == 0:
             launcher.send("saved", rescue.step, "" if is_final else f"all ranks have copied step {rescue.step}")
         return is_saved

@@ -145,6 +145,18 @@ class Keeper:
         self._agree()
         return self._safe is not before
 
+    def can_be_filed(self) -> bool:
+        """Return whether the folder has room for the newest snapshot, which launchers write if they leave."""
+        why = ""
+        try:
+            if self._safe is not None and exchange.rank() == 0:
+                self._files.require_room(self._safe.label)
+        except (OSError, Refused) as error:
+            why = reason(error)
+        if why := self._first(why):
+            launcher.log_on_rank_0(f"a node that leaves cannot write its shards to {self._files.path}: {why}")
+        return not why
+
     def file_now(self) -> bool:
         """Return whether the folder has the newest snapshot. Raises Refused on all ranks."""
         self._finish_write()
@@ -212,10 +224,11 @@ class Keeper:
         rows = self._ranks.values((count, 2 * workers * size, (free or 0) + own, size))
         self._count, needed, free, _ = min(rows)
         self._snapshot_bytes = self._shard_count * max(row[-1] for row in rows)
+        self._give_way()
         if not self._count:
             raise Refused(
-                f"two copies of a node's shards take {needed / 1e9:.1f} GB, which is more than half of the "
-                f"{free / 1e9:.1f} GB of memory that it has left"
+                f"two copies of a node's shards take {needed / 1e9:.2f} GB, which is more than half of the "
+                f"{free / 1e9:.2f} GB of memory that it has left"
             )
         if self._count < pace.SLOTS:
             launcher.log_on_rank_0(
@@ -292,7 +305,12 @@ class Keeper:
     def _begin_write(self) -> None:
         if self._safe is not None and self._safe.label.name != self._filed:
             self._written = self._safe
-            self._writes.begin(self._slots[self._safe.slot], self._safe.label, self._snapshot_bytes)
+            self._writes.begin(self._slots[self._safe.slot], self._safe.label)
+
+    def _give_way(self) -> None:
+        """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
+        if exchange.rank() == 0:
+            room.keep_free_of(self._files.path, pace.room_needed(self._snapshot_bytes) - self._snapshot_bytes)
 
     def _finish_write(self) -> None:
         self._writes.wait()
@@ -301,14 +319,13 @@ class Keeper:
 
     def _end_write(self, name: Name, *, has_failed: bool) -> None:
         self._written = None
+        self._give_way()
         if not has_failed:
             self._filed, self._filed_step = name, name.step
-            if exchange.rank() == 0:
-                room.keep_free_of(self._files.path, pace.room_needed(self._snapshot_bytes) - self._snapshot_bytes)
         elif (why := self._first(self._writes.problem)) and not self._has_warned:
             launcher.log_on_rank_0(
-                f"cannot write the shards to {self._files.path}: {why}. If a host dies, the job repeats the steps "
-                "since its last write or checkpoint"
+                f"cannot write the shards to {self._files.path}: {why}. If a node dies or leaves, the job repeats the "
+                "steps since its last write or checkpoint"
             )
         self._has_warned = has_failed
         self._writes.tidy(name, is_complete=not has_failed)

@@ -46,6 +46,11 @@ class Label:
     end: int = 0
     checksum: int | None = None  # CRC-32 of the body, in a file
 
+    @property
+    def snapshot_bytes(self) -> int:
+        """Return the size of the files of its snapshot, if all shards are as large as this one."""
+        return self.end * self.world_size // len(self.ranks)
+
 
 def encode(label: Label) -> bytes:
     """Return the used part of a head. Raises Refused."""

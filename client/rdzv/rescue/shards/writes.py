@@ -11,7 +11,7 @@ from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.label import Label, Name
 from rdzv.rescue.shards.slots import Slot
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import reason
 
 
 class Writes:
@@ -31,11 +31,11 @@ class Writes:
     def is_resting(self) -> bool:
         return time.monotonic() < self._rests_until
 
-    def begin(self, slot: Slot, label: Label, snapshot_bytes: int) -> None:
+    def begin(self, slot: Slot, label: Label) -> None:
         """Of several replicas, the first one writes."""
         self.problem = ""
         if label.ranks[0] == self._rank:
-            self._start(threading.Thread(target=self._write, args=(slot, label, snapshot_bytes)))
+            self._start(threading.Thread(target=self._write, args=(slot, label)))
 
     def tidy(self, name: Name, *, is_complete: bool) -> None:
         """Remove what the write of this snapshot has made useless, after it has ended on all ranks."""
@@ -51,17 +51,11 @@ class Writes:
         self._thread, thread.name, thread.daemon = thread, "rdzv-shard-write", True
         thread.start()
 
-    def _write(self, slot: Slot, label: Label, snapshot_bytes: int) -> None:
+    def _write(self, slot: Slot, label: Label) -> None:
         began_at = time.monotonic()
         try:
-            self._check_room(snapshot_bytes)
             Image(slot.fd, label).require_finite()  # or it would replace the last good snapshot
             self._files.write(slot, label)
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
         self._rests_until = time.monotonic() + pace.rest_s(time.monotonic() - began_at, has_failed=bool(self.problem))
-
-    def _check_room(self, snapshot_bytes: int) -> None:
-        """Raises Refused."""
-        if (free := self._files.free_bytes()) < (needed := pace.room_needed(snapshot_bytes)):
-            raise Refused(f"it has {free / 1e9:.1f} GB left, and needs {needed / 1e9:.1f} GB with room for checkpoints")
