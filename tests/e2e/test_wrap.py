@@ -189,6 +189,46 @@ def test_a_command_without_a_launcher_gets_a_warning(jobs: JobHarness, script: s
     assert f"rdzvrun: warning: {wrapper.NEVER}" in node.text()
 
 
+def test_a_launch_in_the_background_needs_no_wait(jobs: JobHarness) -> None:
+    jobs.order("rank-0", "exit 7")
+    node = wrap(jobs, f"(sleep 0.2; {LAUNCH} shows.py; {LAUNCH} {TRAIN}) &")
+    assert node.ends() == 7
+    assert len(shown(node)) == 1
+    assert not jobs.alive()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("when", ["waits", "trains"])
+def test_a_signal_ends_what_the_command_has_left_in_the_background(jobs: JobHarness, when: str) -> None:
+    node = wrap(jobs, f"(sleep {600 * (when == 'waits')}; {LAUNCH} saves.py; sleep 600) &")
+    printed(node, "waiting up to 60 s for a launch by sh" if when == "waits" else "trains")
+    node.send(signal.SIGTERM)
+    assert node.ends() == 143
+    assert not jobs.alive()
+
+
+@pytest.mark.slow
+def test_a_helper_in_the_background_is_named_and_not_waited_for(jobs: JobHarness) -> None:
+    node = wrap(jobs, f"(until [ -e end ]; do sleep 0.1; done) & {LAUNCH} shows.py")
+    assert node.ends() == 0
+    assert "the command has left sh (pid" in node.text()
+    assert "waiting up to" not in node.text()
+    (jobs.directory / "end").touch()
+    until(lambda: not jobs.alive(), "the helper ends")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["", "&"])
+def test_an_overwritten_pythonpath_is_named_at_once_also_after_a_first_launch(jobs: JobHarness, end: str) -> None:
+    line = f"{TORCHRUN} --standalone saves.py"
+    node = wrap(jobs, f"{TORCHRUN} --standalone shows.py; export PYTHONPATH=src; {line} {end}", env={})
+    printed(node, wrapper.LOST_PATH)
+    printed(node, "trains")
+    node.send(signal.SIGTERM)
+    node.ends()
+    until(lambda: not jobs.alive(), "no process is left")
+
+
 def test_the_warning_does_not_wait_for_the_end_of_the_command(jobs: JobHarness) -> None:
     code = "import rdzv.run, rdzv.node.wrap.wrapper as it; it.PATIENCE_S = 0; exit(rdzv.run.main())"
     printed(jobs.start("a", sys.executable, "-c", code, "--wrap", "sleep", "600"), wrapper.NOT_YET)

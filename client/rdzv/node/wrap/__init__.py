@@ -7,6 +7,7 @@ forward neither signals nor exit codes, so each escort has a socket to the wrapp
 
 wrapper.py      the `rdzvrun` that the user has started: runs the command, and forwards signals
 course.py       its decisions. Pure
+others.py       finds what the command leaves in the background, and workers of another launcher
 settings.py     checks its options, and holds what the escorts need of them
 escort.py       starts one launcher, and connects it to the wrapper and the stand-in
 translation.py  the launcher's command line, from the other launcher's options and ours. Pure

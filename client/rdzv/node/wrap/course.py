@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from rendezvousd.common.exit_codes import USAGE
 
@@ -33,6 +33,13 @@ def refusal(course: Course, options: Collection[str]) -> tuple[int, str] | None:
         option = f"--{named[0].replace('_', '-')}"
         return USAGE, f"the command starts two launchers at once, and {option} would make them one job: wrap each one"
     return None
+
+
+def after_stop(course: Course, number: int) -> Course:
+    """Return the course after the first signal that stops this node. If it ends the wait for a launch in the
+    background, the command's own code would report a success."""
+    is_waiting = outcome(course) is not None
+    return replace(course, stopped_by=number, command_code=128 + number if is_waiting else course.command_code)
 
 
 def outcome(course: Course) -> int | None:

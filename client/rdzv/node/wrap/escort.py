@@ -19,7 +19,7 @@ from rdzv.node.wrap.translation import Request
 from rendezvousd.common.exit_codes import USAGE
 
 NO_WRAPPER = (
-    "the `rdzvrun --wrap` of this command has ended: let the command wait for its launchers, "
+    "the `rdzvrun --wrap` of this command has ended: end the script with `wait`, "
     f"or remove an old {variables.SETTINGS} from .deepspeed_env"
 )
 
