@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.torch(False), pytest.mark.slow, pytest.mark.system(san
 
 
 @contextlib.contextmanager
-def small_disk(directory: Path):
+def small_disk(directory: Path, size: str = "1m"):
     """Mount it in a new namespace. Yield the command that runs another one there."""
     directory.mkdir()
-    script = 'mount -t tmpfs -o size=1m small "$0" && echo && read -r _'
+    script = f'mount -t tmpfs -o size={size} small "$0" && echo && read -r _'
     command = ["unshare", "--mount", "sh", "-c", script, directory]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
         assert holder.stdout.readline()
