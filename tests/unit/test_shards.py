@@ -411,6 +411,7 @@ def test_another_shape_is_refused(rank):
         (5, 0.08, 1.0, 5),
         (5, 0.04, 1.0, 2),
         (5, 0.001, 1.0, 1),
+        (5, 0.009, 0.12, 5),
     ],
 )
 def test_steps_wait_for_two_percent_of_their_time(present, wait_s, step_s, wanted):

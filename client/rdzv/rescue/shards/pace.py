@@ -24,7 +24,8 @@ def slots_that_fit(shard_bytes: int, workers: int, free_bytes: int) -> int:
 def interval(present: int, wait_s: float, step_s: float) -> int:
     """Return the steps from one copy to the next. `wait_s`: what a copy costs the training thread. `step_s`: the time
     of a step without that. The interval shrinks only by half or more, so that noise does not change it."""
-    needed = 1 if wait_s <= FREE_S else math.ceil(wait_s / (WAIT_SHARE * max(step_s, 1e-4)))
+    is_free = wait_s <= (FREE_S if present == 1 else FREE_S / 2)
+    needed = 1 if is_free else math.ceil(wait_s / (WAIT_SHARE * max(step_s, 1e-4)))
     return needed if needed > present or 2 * needed <= present else present
 
 
