@@ -4,15 +4,21 @@ import asyncio
 import errno
 import logging
 import os
+import shutil
 import threading
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from rdzv.node.launcher.slots import Slots
-from rdzv.rescue.shards import copier, finding, image, label, memory, pace, slots
+from rdzv.rescue import room
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.shards import copier, finding, generations, image, label, memory, pace, slots
+from rdzv.rescue.shards.choice import Generations
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import Keeper, Start
 from rdzv.rescue.shards.parts import Parts
@@ -164,8 +170,47 @@ def test_a_full_folder_is_named_once_and_the_slots_go_on(rank, monkeypatch, capl
     for _ in range(9):
         rank.step()
         rank.keeper._writes.wait()
-    assert caplog.text.count("If a host dies, the job repeats") == 1
+    assert caplog.text.count("If a node dies or leaves, the job repeats") == 1
     assert (rank.found(), rank.files.labels()) == (9, [])
+
+
+def small_disk(monkeypatch, size):
+    monkeypatch.setattr(Files, "free_bytes", lambda it: size - it.written_bytes())
+
+
+def test_a_launcher_that_leaves_keeps_the_room_of_the_checkpoints(rank, launcher, monkeypatch, caplog):
+    small_disk(monkeypatch, 600_000)  # for two and a half snapshots
+    rank.step(2)
+    assert rank.keeper.keep_now(2, lambda: {"ranks": {0: {}}})
+    assert not rank.keeper.can_be_filed()
+    asyncio.run(launcher.promise())
+    with sitting_out():
+        monkeypatch.setattr(finding, "QUIET_S", 0)
+        assert rank.found() is None
+    assert "the node that has left cannot write its shards" in caplog.text
+    asyncio.run(launcher.leave())
+    assert rank.files.written_bytes() == 0
+    assert "with room for checkpoints" in launcher.warnings[0]
+
+
+def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(rank, monkeypatch):
+    rank.step()
+    rank.keeper.wait()
+    slot = slots.of_this_worker()[0]
+    small_disk(monkeypatch, 3 * 4 * slot.label().end)
+    for at in range(4):
+        slot.commit(replace(slot.label(), ranks=(at,), world_size=4))
+        rank.files.write(slot, slot.label())
+    with pytest.raises(Refused, match="room for checkpoints"):
+        rank.files.require_room(replace(slot.label(), name=replace(slot.label().name, number=2)))
+
+
+def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank, monkeypatch):
+    (rank.files.path / "1-1-step-1-0").mkdir(parents=True)
+    rank.step()
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    room.give_way()
+    assert not rank.files.path.exists()
 
 
 def test_without_memory_no_slot_is_filled(rank, monkeypatch):
@@ -261,6 +306,67 @@ def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
     assert rank.found() is None
 
 
+@contextmanager
+def sitting_out():
+    """The job goes on with a spare, and this node keeps its slots. Yield the launcher of the spare."""
+    spare = Slots(pytest.fail)
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(
+            slots, "of_this_worker", partial(list, [slots.Slot(fd) for fd in spare.connect(0, {}, after=0)])
+        )
+        yield spare
+    spare.close()
+
+
+def next_round(training, steps):
+    """Return a rank that has begun at step 0, and has written its last step."""
+    it = Rank(training, finding.Search(training, Exchange()).start(resumes=False))
+    it.step(steps)
+    assert it.keeper.keep_now(steps, lambda: {"ranks": {0: {}}})
+    assert it.keeper.file_now()
+    return it
+
+
+@pytest.mark.parametrize("way", ["memory", "folder"])
+@pytest.mark.parametrize("end", ["drop", "void"])
+def test_a_node_that_sat_out_brings_no_dropped_snapshot_back(rank, launcher, end, way):
+    rank.step(6)
+    rank.keeper.file_now()
+    training, held = rank.files.training, [(it, own) for it in slots.of_this_worker() if (own := it.label())]
+    with sitting_out() as spare:
+        if end == "drop":
+            asyncio.run(spare.drop(training))
+        else:
+            finding.Search(training, Exchange()).void()
+    if way == "folder":  # its write was slow
+        rank.files.write(*held[0])
+        lose_host()
+    assert rank.found() is None
+    with sitting_out():
+        later = next_round(training, 2)
+    assert later.found() == 2
+
+
+def test_a_snapshot_that_no_round_has_seen_is_older_than_those_of_later_rounds(rank):
+    rank.step(6)
+    rank.keeper.file_now()
+    shutil.rmtree(rank.files.path)  # it has given way to a checkpoint
+    with sitting_out():
+        later = next_round(rank.files.training, 2)
+    assert later.found() == 2
+
+
+def test_snapshots_without_a_record_of_their_generation_are_used_and_can_be_dropped(rank, launcher, tmp_path):
+    rank.step(2)
+    rank.keeper.file_now()
+    next(tmp_path.glob("it.generation-*")).unlink()
+    assert rank.found() == 2
+    asyncio.run(launcher.drop(rank.files.training))
+    assert generations.read(rank.files.training) == Generations(last=1, dropped=1)
+    Folder(tmp_path / "it").remove()
+    assert not tmp_path.exists()
+
+
 def test_a_slot_that_changes_during_its_write_gives_no_file(rank):
     rank.step()
     rank.keeper.wait()
@@ -305,6 +411,7 @@ def test_another_shape_is_refused(rank):
         (5, 0.08, 1.0, 5),
         (5, 0.04, 1.0, 2),
         (5, 0.001, 1.0, 1),
+        (5, 0.009, 0.12, 5),
     ],
 )
 def test_steps_wait_for_two_percent_of_their_time(present, wait_s, step_s, wanted):

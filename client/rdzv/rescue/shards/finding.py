@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import sys
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -10,8 +11,8 @@ from typing import Any
 
 from rdzv.rescue import launcher, reading
 from rdzv.rescue.folder import stamp_of
-from rdzv.rescue.shards import choice, slots
-from rdzv.rescue.shards.choice import Found, Plan
+from rdzv.rescue.shards import choice, generations, slots
+from rdzv.rescue.shards.choice import Found, Generations, Plan
 from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.keeper import Start
@@ -21,6 +22,7 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
 
 STALL_S = 15.0  # without progress of a launcher that has promised a shard
+QUIET_S = 2.0  # after this, a lack of room is taken for the reason
 AWAIT_S = 300.0  # in all; the other ranks wait in a collective
 POLL_S = 0.05
 
@@ -65,8 +67,9 @@ class Search:
 
     def __init__(self, training: str, ranks: Exchange) -> None:
         self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
-        found = self._look()
-        self._generation = choice.next_generation(found)
+        found, recorded = self._look()
+        self._seen = max(recorded.last, choice.last_generation(found.all()))
+        found = found.without_dropped(recorded)
         self.newest: Resumed | None = None
         self._filed = choice.newest_complete(found.filed)
         rejected: set[Name] = set()
@@ -88,10 +91,10 @@ class Search:
 
     def start(self, *, resumes: bool) -> Start:
         if self.newest is None or not resumes:
-            return Start(generation=self._generation)
+            return Start(seen=self._seen)
         is_filed = self._filed is not None and self._filed.name <= self.newest.plan.name
         filed_step = self._filed.name.step if self._filed is not None and is_filed else 0
-        return Start(generation=self._generation, safe=self.newest.slot, filed_step=filed_step)
+        return Start(seen=self._seen, safe=self.newest.slot, filed_step=filed_step)
 
     def void(self) -> None:
         """Remove all snapshots of this training."""
@@ -99,16 +102,28 @@ class Search:
             if (it := slot.label()) is not None and it.training == self._files.training:
                 slot.erase()
         if exchange.rank() == 0:
-            self._files.clear()
+            try:
+                self._files.drop(self._seen)
+            except OSError as error:
+                launcher.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
 
-    def _look(self) -> Found:
+    def _look(self) -> tuple[Found, Generations]:
         held = [it for slot in self._slots if (it := slot.label()) is not None and it.training == self._files.training]
         shared = None
         if exchange.rank() == 0:  # the promises first: a launcher withdraws its own after it has written
             promised = self._files.promised()
-            shared = promised, self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
+            filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
+            shared = promised, filed, self._recorded()
         rows = self._ranks.values((held, shared))
-        return Found(held=[row[0] for row in rows], promised=rows[0][1][0], filed=rows[0][1][1])
+        promised, filed, recorded = rows[0][1]
+        return Found(held=[row[0] for row in rows], promised=promised, filed=filed), recorded
+
+    def _recorded(self) -> Generations:
+        try:
+            return generations.read(self._files.training)
+        except OSError as error:
+            _not_used(f"no snapshot is used: cannot read which ones are dropped ({reason(error)})")
+            return Generations(dropped=sys.maxsize)
 
     def _fetch(self, plan: Plan) -> Resumed | None:
         """Return None on all ranks if a shard is missing or wrong on any."""
@@ -136,9 +151,18 @@ class Search:
         while missing := [it for it in missing if not self._files.has(it)]:
             if (now := self._files.written_bytes()) != written:  # a launcher writes its older shards first
                 written, grown_at = now, time.monotonic()
+            elif time.monotonic() > grown_at + QUIET_S:
+                self._require_room(missing[0])
             if time.monotonic() > min(grown_at + STALL_S, began_at + AWAIT_S):
                 raise Refused(f"the node that has left with the shard of rank {missing[0].ranks[0]} has not written it")
             time.sleep(POLL_S)
+
+    def _require_room(self, shard: Label) -> None:
+        """Raises Refused."""
+        try:
+            self._files.require_room(shard)
+        except Refused as why:
+            raise Refused(f"the node that has left cannot write its shards to {self._files.path}: {why}") from None
 
     def _load(self, plan: Plan) -> Resumed:
         rank, shard, slot = exchange.rank(), plan.shard_of(exchange.rank()), None
