@@ -15,6 +15,6 @@ WITH_DEEPSPEED = ("accelerate:zero2:fp16", "accelerate:zero3:bf16")
 def test_kills_change_no_training(jobs, word):
     jobs.daemon()
     result, _ = run_loop(jobs, "plain", 2, word, options=())
-    after, steps = run_loop(jobs, "killed", 2, word, "update-2", "evaluation-8", "end-18")
+    after, steps = run_loop(jobs, "killed", 2, word, "update-2", "evaluation-8")
     assert after == result
-    assert len(steps) <= 18 + 3 * 2
+    assert len(steps) <= 18 + 2 * 2

@@ -22,7 +22,7 @@ from rdzv.rescue.continuation import Position, position_in
 from rdzv.rescue.shards.finding import Resumed
 from rdzv.rescue.shards.parts import Key, Parts, locals_of
 from rdzv.rescue.shards.points.offer import Offer, packed, unpacked
-from rdzv.state import shards, tensors
+from rdzv.state import exchange, shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import RankStates
 
@@ -57,7 +57,10 @@ class _Flat(Parts):
         return fingerprints.digest([(key, it.shape) for key, it in self.weights.items()]).encode()
 
     def identity(self) -> bytes:
-        """Ranks with other keys, like those of a data loader, are no replicas."""
+        """Only ranks of HSDP are replicas, and only if they have the same keys. A data loader has one for each rank."""
+        found = filter(shards.is_distributed, self.weights.values())
+        if not all(shards.is_chunk(it) and it.device_mesh.size() == exchange.size() for it in found):
+            return str(exchange.rank()).encode()
         regions = {key: shards.shard_of(key, it).region for key, it in self.weights.items()}
         return fingerprints.digest((regions, sorted(self.others))).encode()
 
@@ -127,7 +130,9 @@ class _Reader:
     """Reads a snapshot as a `FileSystemReader` reads a folder."""
 
     def __init__(self, snapshot: Resumed) -> None:
-        self._images, self._paths, self._values = list(snapshot.images()), {}, {}
+        self._images = list(snapshot.images())
+        self._paths: dict[str, tuple[Any, ...]] = {}
+        self._values: dict[str, Any] = {}
         for image in (*self._images, snapshot.own):  # the last one counts
             small = reading.read(io.BytesIO(image.small))
             self._paths |= {key: tuple(it) for key, it in small["paths"].items()}

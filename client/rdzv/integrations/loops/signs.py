@@ -70,14 +70,15 @@ class Signs:
         self._steps, self._loop, self._thread = steps, loop, (os.getpid(), threading.get_ident())
         self._is_inside = False  # of a method that calls itself for each layer
         self.depth = 0  # of updates: a scaler, a wrapper or a subclass calls another one
-        for kind, name, method in (
+        stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (Module, "train", self._train),
             (Module, "state_dict", self._state_dict),
             (Module, "__getstate__", self._pickled),
             (DataLoader, "__iter__", self._iterate),
             *([(torch.autograd, "backward", self._backward)] if has_several_optimizers else []),
             (torch.amp.GradScaler, "step", self._scaled_step),
-        ):
+        )
+        for kind, name, method in stand_ins:
             _stand_ins(kind, name).append(method)
             stack.callback(_stand_ins(kind, name).remove, method)
         stack.callback(register_optimizer_step_pre_hook(_uncompiled(self._before_step)).remove)

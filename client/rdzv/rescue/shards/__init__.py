@@ -5,24 +5,24 @@ step into a *slot*: memory that its launcher holds. The shards of all ranks from
 
 Without torch, so that the launcher can use them:
 
-label.py     what a shard is of, and its format
-choice.py    which snapshot a round resumes from, and which slot may be overwritten; pure
-pace.py      how many slots fit, and how often a copy and a write are made; pure
-slots.py     the memory of a slot
-files.py     snapshots in the shared folder
+label.py        what a shard is of, and its format
+choice.py       which snapshot a round resumes from, and which slot may be overwritten; pure
+pace.py         how many slots fit, and how often a copy and a write are made; pure
+slots.py        the memory of a slot
+files.py        snapshots in the shared folder
 generations.py  records which of them are dropped, for nodes that return with one
-memory.py    the memory that is left on the node
+memory.py       the memory that is left on the node
 
 In a worker:
 
-parts.py     the tensors that a rank has of the weights and of the optimizer's state
-image.py     where these tensors are in a slot
-copier.py    copies them beside the next step
-samples.py   notices that they have changed meanwhile
-writes.py    writes a slot to the folder in the background
-keeper.py    lets all ranks agree on these, once in each step
-finding.py   finds, fetches and checks the snapshot that a round resumes from
-holder.py    stands for rdzv.rescue.holder.Holder
-state.py     stands for rdzv.rescue.training_state.TrainingState
-points/      a loop with `rdzv.rescue_point()`
+parts.py        the tensors that a rank has of the weights and of the optimizer's state
+image.py        where these tensors are in a slot
+copier.py       copies them beside the next step
+samples.py      notices that they have changed meanwhile
+writes.py       writes a slot to the folder in the background
+keeper.py       lets all ranks agree on these, once in each step
+finding.py      finds, fetches and checks the snapshot that a round resumes from
+holder.py       stands for rdzv.rescue.holder.Holder
+state.py        stands for rdzv.rescue.training_state.TrainingState
+points/         a loop with `rdzv.rescue_point()`
 """
