@@ -48,7 +48,7 @@ def test_seeded_faults_change_no_training_with_any_sharding(jobs, shape):
 @pytest.mark.skipif(not find_spec("torchtitan"), reason="needs build/packages and the newest torch on PYTHONPATH")
 def test_seeded_faults_change_no_training_of_torchtitan(jobs):
     jobs.daemon()
-    plans = [plan_of(SEED + at, it, (1, 2)) for at, it in enumerate(("titan:fsdp2", "titan:ddp", "titan:fsdp2"))]
+    plans = [plan_of(SEED + at, it, (1, 2)) for at, it in enumerate(("titan:fsdp2", "titan:ddp", "titan:tp"))]
     assert differences(jobs, plans) == []
 
 

@@ -54,13 +54,14 @@ def train(case):
         write_inputs(inputs)
     torch.distributed.barrier()
     replicas = size if case["sharding"] == "ddp" else 1
+    width = 2 if case["sharding"] == "tp" else 1
     words = f"""--model.name llama3 --model.flavor debugmodel --job.dump_folder {case.output}
         --model.hf_assets_path {inputs}
         --training.dataset c4_test --training.dataset_path {inputs}/texts --training.local_batch_size 1
         --training.global_batch_size {size * case["accumulation"]} --training.seq_len 32 --training.steps 14
         --training.mixed_precision_param {"bfloat16" if case["precision"] == "bf16" else "float32"}
         --lr_scheduler.warmup_steps 3 --metrics.log_freq 100 --debug.seed {case["seed"]} --checkpoint.interval 6
-        --parallelism.data_parallel_replicate_degree {replicas}"""
+        --parallelism.data_parallel_replicate_degree {replicas} --parallelism.tensor_parallel_degree {width}"""
     trainer = torchtitan.train.Trainer(
         ConfigManager().parse_args(words.split() + ["--checkpoint.enable"] * case["by_epoch"])
     )
