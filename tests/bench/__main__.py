@@ -14,6 +14,7 @@ import rendezvousd
 from tests.bench import (
     ask,
     durable,
+    failure,
     gpu,
     host_loss,
     plot,
@@ -28,6 +29,7 @@ from tests.bench import (
 )
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
+from tests.paths import ROOT
 
 OTHERS = {
     **real_scripts.BENCHES,
@@ -39,10 +41,10 @@ OTHERS = {
     **gpu.BENCHES,
     **rescue.BENCHES,
 }
-PUBLIC = rescue.PUBLIC_BENCHES | public_programs.BENCHES
+PUBLIC = public_programs.BENCHES
 HELP = """\
 benchmarks:
-  failure     a worker or a node dies -> back at the same step, with --rescue and under torchrun (50 minutes)
+  failure     a node or a worker dies -> back at the same step, with --rescue and under torchrun (12 minutes a program)
   sft         worker SIGKILL -> first step of TRL's SFT script, with the parts of this time; time and memory of learning
   torchtitan  the same for torchtitan's debug model
   deepspeed   the same for TRL's DPO script with DeepSpeed
@@ -74,6 +76,7 @@ benchmarks:
   shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
   all         each of them except the first four, which need the newest torch (make bench-programs)
+  saved       measure nothing; print the saved results of failure, and draw them with --plot
 
 The launchers take turns, so that both meet the same machine. Medians, all values and ratios are printed. Run it on a
 quiet machine.
@@ -91,7 +94,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "names",
         nargs="+",
-        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, *PUBLIC, "all"],
+        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, "failure", *PUBLIC, "all", "saved"],
         metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
@@ -113,11 +116,33 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         help="scale, watch: simulated nodes; may be repeated (1000 and 10000)",
     )
     parser.add_argument("--idle", type=float, default=20.0, metavar="S", help="scale, watch: seconds of idling (20)")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write everything that was measured to FILE")
-    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the result of failure as an SVG file")
+    parser.add_argument(
+        "--program",
+        action="append",
+        choices=list(public_programs.PROGRAMS),
+        help="failure: measure only this program; may be repeated",
+    )
+    parser.add_argument(
+        "--period", type=float, default=300.0, metavar="S", help="failure, saved: seconds between two checkpoints (300)"
+    )
+    parser.add_argument(
+        "--results",
+        type=Path,
+        default=ROOT / "build" / "failure.jsonl",
+        metavar="FILE",
+        help="failure, saved: each recovery is appended to FILE, and the newest of a case counts (build/failure.jsonl)",
+    )
+    parser.add_argument(
+        "--sharding", action="append", choices=rescue.SHARDINGS, help="shards: measure only this one; may be repeated"
+    )
+    parser.add_argument("--small", action="store_true", help="shards: use a tiny model, to test the benchmark")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the saved results of failure as an SVG file")
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
+    if options.period <= 0:
+        parser.error("--period must be positive")
     return options
 
 
@@ -125,6 +150,37 @@ def _compile_packages() -> None:
     """Compile all modules, as pip does for users. `make test` compiles only those that the tests import."""
     for path in (*rdzv.__path__, *rendezvousd.__path__, sysconfig.get_path("purelib")):
         compileall.compile_dir(path, quiet=2, workers=0)
+
+
+def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict[str, object]) -> bool:
+    """Run one benchmark, and add its results. Return False, or raise BenchFailed, if it could not be measured."""
+    if name == "failure":
+        sides = [it for it in failure.SIDES if it in (options.side or failure.SIDES)]
+        return failure.run(options.program or public_programs.PROGRAMS, sides, options.period, options.results)
+    if name == "scale":
+        tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
+    elif name == "watch":
+        tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
+    elif name == "shards":
+        cases += rescue.shards(options.repeat, options.sharding or rescue.SHARDINGS, is_small=options.small)
+    elif bench := OTHERS.get(name) or PUBLIC.get(name):
+        cases += bench(options.repeat)
+    elif name != "saved":
+        cases += scenarios.run(name, options.repeat, options.peer_repeat, options.side)
+    return True
+
+
+def _show_saved(options: argparse.Namespace) -> bool:
+    """Print the saved costs of a failure, and draw them if asked to. Return False if there are too few for that."""
+    costs = failure.load(options.results, options.period)
+    if not costs:
+        print(f"{options.results} has no result with a period of {options.period:g} s", file=sys.stderr)
+        return False
+    print("\n".join(failure.table(costs)))
+    if options.plot and not plot.draw(costs, options.plot):
+        print(f"{options.plot} is not drawn: no program has both faults under both launchers", file=sys.stderr)
+        return False
+    return True
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -137,6 +193,8 @@ def main(arguments: list[str] | None = None) -> int:
         if "all" in options.names
         else list(dict.fromkeys(options.names))
     )
+    if names == ["saved"]:
+        return int(not _show_saved(options))
     _compile_packages()
     cases: list[Case] = []
     tables: dict[str, object] = {}
@@ -144,25 +202,16 @@ def main(arguments: list[str] | None = None) -> int:
     failed = False
     for name in names:
         try:
-            if name == "scale":
-                measured = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
-                tables["scale"] = measured
-            elif name == "watch":
-                tables["watch"] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
-            elif bench := OTHERS.get(name) or PUBLIC.get(name):
-                cases += bench(options.repeat)
-            else:
-                cases += scenarios.run(name, options.repeat, options.peer_repeat, options.side)
-        except BenchFailed as failure:
-            print(f"{name}: could not be measured: {failure}", file=sys.stderr)
+            failed |= not _run(name, options, cases, tables)
+        except BenchFailed as error:
+            print(f"{name}: could not be measured: {error}", file=sys.stderr)
             failed = True
     print()
     print("\n".join(line for case in cases for line in case.lines()))
     if options.json:
         write_json(options.json, cases, tables)
-    if options.plot and not plot.draw(cases, options.plot):
-        print(f"{options.plot} is not drawn: it needs the result of failure", file=sys.stderr)
-        failed = True
+    if options.plot or {"failure", "saved"} & set(names):
+        failed |= not _show_saved(options)
     return int(failed)
 
 

@@ -4,38 +4,47 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.bench.rescue import FAULTS, PARTS, title_of
+from tests.bench.failure import FAULTS, PARTS
 
-NAMES = {"sft": "SFT, DDP", "torchtitan": "torchtitan, FSDP2", "deepspeed": "DPO, DeepSpeed"}
+NAMES = {"sft": "TRL SFT\nDDP", "torchtitan": "torchtitan\nFSDP2", "deepspeed": "TRL DPO\nDeepSpeed ZeRO-1"}
 SIDES = {"torchrun": "torchrun", "ours": "rdzvrun --rescue"}
-COLOURS = ("#bf8700", "#2da44e", "#0969da", "#8c959f")  # of PARTS
+COLOURS = ("#bf8700", "#2da44e", "#0969da", "#afb8c1")  # of PARTS
+PITCH = 2.6  # from one program to the next, in rows
 
 
-def draw(cases, path: Path) -> bool:
-    """Write the plot. Return False if the cases have no complete measurement."""
-    by_title = {case.title: case for case in cases if case.values.keys() >= SIDES.keys()}
-    if any(title_of(name, fault, part) not in by_title for name in NAMES for part in PARTS for fault in FAULTS):
+def draw(costs, path: Path) -> bool:
+    """Write the plot of the programs that have all their costs. Return False if there is none."""
+    programs = [it for it in NAMES if all((it, fault, side) in costs for fault in FAULTS for side in SIDES)]
+    if not programs:
         return False
     from matplotlib import figure, rc_context  # only `make bench` installs it
 
-    rows = [(name, side) for name in NAMES for side in SIDES]
     with rc_context({"svg.fonttype": "none", "svg.hashsalt": "", "font.family": "sans-serif", "font.size": 11}):
-        plot = figure.Figure(figsize=(8.5, 5.6), layout="constrained")
+        plot = figure.Figure(figsize=(8.5, 1.5 + 1.4 * len(programs)), layout="constrained")
         for axes, fault in zip(plot.subplots(len(FAULTS), sharex=True), FAULTS, strict=True):
-            for row, (name, side) in enumerate(rows):
-                times = [by_title[title_of(name, fault, part)].median(side) for part in PARTS]
-                for at, (part, colour) in enumerate(zip(PARTS, COLOURS, strict=True)):
-                    is_first = (row, fault) == (0, FAULTS[0])
-                    axes.barh(row, times[at], 0.7, left=sum(times[:at]), color=colour, label=part * is_first)
-                parts = " + ".join(f"{it:.1f}" for it in times)
-                text = f"{sum(times):.1f} s = {parts}" if side == "ours" else f"{sum(times):.0f} s"
-                axes.annotate(text, (sum(times), row), (5, 0), textcoords="offset points", va="center")
-            axes.set_yticks(range(len(rows)), [f"{NAMES[name]}: {SIDES[side]}" for name, side in rows])
-            axes.set_title(fault, loc="left", fontsize=11)
-            axes.invert_yaxis()
-            axes.margins(x=0.08)
-            axes.spines[["top", "right"]].set_visible(False)
+            _draw_fault(axes, {it: {side: costs[it, fault, side] for side in SIDES} for it in programs})
+            axes.set_title(fault.capitalize(), loc="left", fontsize=11, fontweight="bold")
         axes.set_xlabel("seconds from the fault until the job is back at its step")
-        plot.legend(loc="outside upper center", ncols=len(PARTS), frameon=False)
+        plot.legend(axes.containers[0], PARTS, loc="outside upper center", ncols=len(PARTS), frameon=False)
         plot.savefig(path, metadata={"Date": None, "Creator": None})
     return True
+
+
+def _draw_fault(axes, costs):
+    """Draw two bars for each program. `costs` is by program and side."""
+    ticks = {}
+    for at, (program, pair) in enumerate(costs.items()):
+        for offset, (side, cost) in enumerate(pair.items()):
+            row, times = at * PITCH + offset, [cost.seconds[it] for it in PARTS]
+            ticks[row] = SIDES[side]
+            axes.barh(row, times, 0.8, left=[sum(times[:it]) for it in range(len(times))], color=COLOURS)
+            share = 100 * cost.total_s / pair["torchrun"].total_s
+            text = f"{cost.total_s:.1f} s, {share:.1f} % of torchrun's" if side == "ours" else f"{cost.total_s:.0f} s"
+            axes.annotate(text, (cost.total_s, row), (5, 0), textcoords="offset points", va="center")
+        beside = {"xycoords": ("axes fraction", "data"), "textcoords": "offset points", "va": "center"}
+        axes.annotate(NAMES[program], (0, at * PITCH + 0.5), (-215, 0), **beside)
+    axes.set_yticks(list(ticks), list(ticks.values()), color="#57606a")
+    axes.tick_params(axis="y", length=0)
+    axes.invert_yaxis()
+    axes.margins(x=0.1)
+    axes.spines[["top", "right"]].set_visible(False)

@@ -11,13 +11,12 @@ from pathlib import Path
 
 import psutil
 
-from rendezvousd.v1 import rendezvous_pb2 as pb
 from tests.bench.harness import BenchFailed, scenario, sigkill, wait_for
-from tests.bench.real_scripts import BOUND_S, new_case, node_mb, settle, wait_for_state
+from tests.bench.real_scripts import BOUND_S, new_case, node_mb, settle, startups, wait_for_state
 from tests.bench.sides import Ours, Torchrun
-from tests.e2e.harness import ask
 
 TOKENIZER = "distilbert/distilgpt2"
+TEXTS = 1000
 KILLS = 3  # under rdzvrun, at least
 PHASES = ("stop", "rendezvous", "start", "imports")
 OWN = "stop, rendezvous, start and imports"
@@ -88,7 +87,7 @@ def write_inputs(folder):
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder / "model")
     tokenizer.save_pretrained(folder / "model")
     draw, words = random.Random(0), sorted(it for it in tokenizer.get_vocab() if it.isascii() and it.isalpha())
-    texts = [" ".join(draw.choices(words, k=8)) for _ in range(1000)]
+    texts = [" ".join(draw.choices(words, k=8)) for _ in range(TEXTS)]
     tokenizer.train_new_from_iterator(texts, 2000).save_pretrained(folder / "small")
     for name, rows in (
         ("texts", [{"text": it} for it in texts]),
@@ -130,8 +129,7 @@ def _kill_worker(scene):
 
 def _add_phases(case, side, took_s):
     """Add the times that `rdzvctl startup` shows, and the rest."""
-    reply = ask(f"127.0.0.1:{side.port}", "GetStartups", pb.GetJobRequest(run_id="bench"), pb.GetStartupsReply)
-    startup = reply.nodes[0].startup
+    startup = startups(side)[0].startup
     seconds = {name: getattr(startup, f"{name}_ms") / 1000 for name in PHASES}
     own_s = sum(seconds.values())
     for name, value in {**seconds, OWN: own_s, "set-up and first step": took_s - own_s}.items():

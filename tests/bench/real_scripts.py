@@ -132,11 +132,15 @@ def settle(side, nodes=1):
 def wait_for_state(side, state, nodes=1):
     give_up_at = time.time() + BOUND_S
     while time.time() < give_up_at:
-        reply = ask(f"127.0.0.1:{side.port}", "GetStartups", pb.GetJobRequest(run_id="bench"), pb.GetStartupsReply)
-        if [it.startup.learning for it in reply.nodes] == [state] * nodes:
+        found = startups(side)
+        if [it.startup.learning for it in found] == [state] * nodes:
             return time.time()
         time.sleep(0.5)
-    raise BenchFailed(f"the zygotes are not {state}: {reply}")
+    raise BenchFailed(f"the zygotes are not {state}: {found}")
+
+
+def startups(side):
+    return ask(f"127.0.0.1:{side.port}", "GetStartups", pb.GetJobRequest(run_id="bench"), pb.GetStartupsReply).nodes
 
 
 def node_mb(scene):

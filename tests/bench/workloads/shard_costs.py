@@ -1,4 +1,4 @@
-"""What the copy of shards costs with GPT-2 124M: SHARDING EVENTS. It writes costs.json beside that file.
+"""What the copy of shards costs with GPT-2: SHARDING 124M|tiny EVENTS. It writes costs.json beside that file.
 
 All steps are real ones. The first two copies also allocate their slots, and are left out.
 """
@@ -16,7 +16,8 @@ import transformers
 from rdzv.rescue.shards import copier, holder, keeper, slots
 from tests.e2e.workers import sharding_on_cpu
 
-SHARDING, FOLDER = sys.argv[1], Path(sys.argv[2]).parent
+SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
+SIZES = {"124M": {}, "tiny": {"n_embd": 32, "n_layer": 2, "n_head": 2}}
 WARM, STEPS, SAVES = 4, 13, 3
 waits, cpu, steps, saves, plain = Counter(), Counter(), [], [], []
 
@@ -90,7 +91,7 @@ arguments = transformers.TrainingArguments(
     **sharding,
 )
 rows, costs = [{"input_ids": [1] * 128, "labels": [1] * 128}] * 100, Costs()
-model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**SIZES[MODEL]))
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[costs])
 trainer.train()
 if arguments.should_save:
