@@ -377,6 +377,18 @@ main()"""
     play(story, tmp_path, text)
 
 
+def test_a_spare_reads_the_module_that_a_starter_runs(tmp_path):
+    install(tmp_path, late="")
+    script(tmp_path / "own.py", ["def main():", "    import late", "    print(__name__)", "main()"])
+
+    async def story(node):
+        node.supervisor.learn_from_source()
+        assert await node.learned() == {}
+        assert ((it := await node.run()).stdout, it.ran) == ("__main__\n", [])
+
+    play(story, tmp_path, "import runpy\nrunpy.run_module('own', run_name='__main__')")
+
+
 def test_a_preloaded_module_keeps_its_exit_functions_and_its_output(tmp_path):
     opens = "import os, sys; sys.stdout = open(os.environ['TMPDIR'] + '/out', 'w')"
     install(tmp_path, exits="from atexit import register\ndef later(): register(print, 'bye')", opens=opens)

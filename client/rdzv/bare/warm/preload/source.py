@@ -24,20 +24,20 @@ FILES_MAX = 2000
 
 def add_imports(task: Task, script: str, module: str | None) -> None:
     """Add the imports of a script or of `-m module` to a task, with those of its modules that are not learned."""
-    reader = _Reader(task, module)
+    reader = _Reader(task)
     if module is None:
         reader.read(os.path.join(script, "__main__.py") if os.path.isdir(script) else script, "")
     else:
-        reader.follow(f"{module}.__main__")
+        reader.run_as_main(module)
     while reader.functions:  # they run after the top of all modules
         function, reader.package, reader.aliases = reader.functions.pop(0)
         reader.generic_visit(function)
 
 
 class _Reader(ast.NodeVisitor):
-    def __init__(self, task: Task, main: str | None) -> None:
+    def __init__(self, task: Task) -> None:
         self._task = task
-        self._main = {package_of(main or "")} - TESTED  # its import may run the training
+        self._main: set[str] = set()  # the import of these packages may run the training
         self._listed = {*task["vouched"], *task["trusted"]}
         self._files: set[str] = set()
         self._steps: set[tuple[str, ...]] = set()
@@ -69,6 +69,11 @@ class _Reader(ast.NodeVisitor):
             folders = list(spec.submodule_search_locations or ())
             if spec.origin is not None and spec.origin.endswith(".py"):
                 self.read(spec.origin, name if folders else name.rpartition(".")[0])
+
+    def run_as_main(self, module: str) -> None:
+        """Read what `-m module` runs."""
+        self._main |= {package_of(module)} - TESTED
+        self.follow(f"{module}.__main__")
 
     def _add(self, module: str, names: Sequence[str] = ()) -> None:
         if not module or "__main__" in (*module.split("."), *names) or (module, *names) in self._steps:
@@ -104,6 +109,12 @@ class _Reader(ast.NodeVisitor):
                 self._add(f"{base}.{module or ''}".strip("."), [it.name for it in names if it.name != "*"])
             case ast.Attribute(value=ast.Name(id=name), attr=attribute) if name in self.aliases:
                 self._add(self.aliases[name], [attribute])  # such as transformers.Trainer, which is imported lazily
+            case ast.Call(
+                func=ast.Attribute(attr="run_module") | ast.Name(id="run_module"),
+                args=[ast.Constant(value=str(module)), *_],
+            ):  # of runpy, in a starter
+                self.run_as_main(module)
+                self.generic_visit(node)
             case ast.FunctionDef() | ast.AsyncFunctionDef():
                 self.functions.append((node, self.package, self.aliases))
             case ast.If(test=ast.Name(id="TYPE_CHECKING") | ast.Attribute(attr="TYPE_CHECKING")):
