@@ -142,6 +142,8 @@ def _measure(program, side_name, inputs, period_s, results):
         job = _Job(scene, Ours(options=("--rescue",), **common) if side_name == "ours" else Torchrun(**common))
         step_ms = job.train(period_s / 2)
         for fault in (NODE, WORKER):
+            if fault == WORKER:
+                job.settle()  # a worker that resumes has made new imports
             found = job.recover_from(fault, START_BOUND_S + period_s)
             cost = Cost(program, fault, side_name, period_s, step_ms=step_ms, machine=machine(), **found)
             with results.open("a") as file:
@@ -187,20 +189,26 @@ class _Job:
         for index in self._nodes:
             self._side.node(self._scene, index, "2")
         self._wait("a first step", lambda: self._round.steps)
-        began_at = time.time()
+        began_at, bound_s = time.time(), START_BOUND_S + seconds
         self._note_first_step(is_from_checkpoint=True)
         self._side.node(self._scene, 2, "2")
         self._nodes.append(2)
-        self._wait("the spare", lambda: time.time() > began_at + seconds / 2, seconds)
+        self.settle()
+        timed_at = self._wait("the timed steps", lambda: time.time() > began_at + seconds / 2, seconds)
         steps = self._round.steps
-        self._wait("the fault", lambda: time.time() > began_at + seconds, seconds)
-        return 1000 * seconds / 2 / max(1, self._round.steps - steps)
+        ended_at = self._wait(
+            "the fault", lambda: time.time() > began_at + seconds and self._round.steps > steps, bound_s
+        )
+        return 1000 * (ended_at - timed_at) / (self._round.steps - steps)
+
+    def settle(self):
+        """Wait until all zygotes have learned their imports."""
+        if isinstance(self._side, Ours):
+            settle(self._side, len(self._nodes))
 
     def recover_from(self, fault, bound_s):
         """Cause the fault, and wait until the job is back at its step. Return the fields of Cost that this shows."""
         is_ours = isinstance(self._side, Ours)
-        if is_ours:
-            settle(self._side, len(self._nodes))
         workers = self._workers()
         victim = max(workers)  # not node 0: torchrun does not survive the host of its rendezvous
         self._read()

@@ -19,6 +19,7 @@ from tests.e2e.workers import sharding_on_cpu
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
 SIZES = {"124M": {}, "tiny": {"n_embd": 32, "n_layer": 2, "n_head": 2}}
 WARM, STEPS, SAVES = 4, 13, 3
+STEPS_S, LEAST_STEPS = 110.0, WARM + 3  # slow steps end sooner than at STEPS
 waits, cpu, steps, saves, plain = Counter(), Counter(), [], [], []
 
 
@@ -48,8 +49,11 @@ timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.st
 class Costs(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
         steps.append(time.perf_counter())
-        if state.global_step == STEPS:
+        is_late = torch.tensor(int(state.global_step >= LEAST_STEPS and steps[-1] - steps[0] > STEPS_S))
+        torch.distributed.broadcast(is_late, 0)
+        if state.global_step == STEPS or is_late:
             self.compare(trainer.callback_handler.callbacks[-1].training)
+            control.should_training_stop = True
 
     def compare(self, training):
         training.wait_for_copy()
@@ -95,7 +99,7 @@ model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**SIZES[MODEL]))
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[costs])
 trainer.train()
 if arguments.should_save:
-    counted = range(WARM, STEPS)
+    counted = range(WARM, len(steps) - 1)
     waited = [waits[it] for it in counted]
     results = [
         (
