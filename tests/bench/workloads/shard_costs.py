@@ -1,4 +1,4 @@
-"""What the copy of shards costs with GPT-2 124M: SHARDING EVENTS. It writes costs.json beside that file.
+"""What the copy of shards costs with GPT-2: SHARDING 124M|tiny EVENTS. It writes costs.json beside that file.
 
 All steps are real ones. The first two copies also allocate their slots, and are left out.
 """
@@ -16,8 +16,10 @@ import transformers
 from rdzv.rescue.shards import copier, holder, keeper, slots
 from tests.e2e.workers import sharding_on_cpu
 
-SHARDING, FOLDER = sys.argv[1], Path(sys.argv[2]).parent
+SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
+SIZES = {"124M": {}, "tiny": {"n_embd": 32, "n_layer": 2, "n_head": 2}}
 WARM, STEPS, SAVES = 4, 13, 3
+STEPS_S, LEAST_STEPS = 110.0, WARM + 3  # slow steps end sooner than at STEPS
 waits, cpu, steps, saves, plain = Counter(), Counter(), [], [], []
 
 
@@ -47,8 +49,11 @@ timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.st
 class Costs(transformers.TrainerCallback):
     def on_step_begin(self, args, state, control, **_):
         steps.append(time.perf_counter())
-        if state.global_step == STEPS:
+        is_late = torch.tensor(int(state.global_step >= LEAST_STEPS and steps[-1] - steps[0] > STEPS_S))
+        torch.distributed.broadcast(is_late, 0)
+        if state.global_step == STEPS or is_late:
             self.compare(trainer.callback_handler.callbacks[-1].training)
+            control.should_training_stop = True
 
     def compare(self, training):
         training.wait_for_copy()
@@ -90,11 +95,11 @@ arguments = transformers.TrainingArguments(
     **sharding,
 )
 rows, costs = [{"input_ids": [1] * 128, "labels": [1] * 128}] * 100, Costs()
-model = transformers.GPT2LMHeadModel(transformers.GPT2Config())
+model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**SIZES[MODEL]))
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=[costs])
 trainer.train()
 if arguments.should_save:
-    counted = range(WARM, STEPS)
+    counted = range(WARM, len(steps) - 1)
     waited = [waits[it] for it in counted]
     results = [
         (
