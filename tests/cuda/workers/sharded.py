@@ -1,6 +1,8 @@
-"""Eight steps with the keeper of shards. In the first round, rank 1 misses the all-reduce of step 5: kill or abort.
+"""Eight steps with the holder of shards. In the first round, rank 1 misses the all-reduce of step 5: kill or abort.
 
 Kernels do nothing, so the update copies the summed gradient. After step N the weights are 2 N, and N is a wrong sum.
+With `update`, that all-reduce is a part of the update, as in DeepSpeed.
+With `subgroup`, it uses another group, as FSDP2 may.
 """
 
 import os
@@ -8,27 +10,37 @@ import signal
 import sys
 import threading
 import time
+from pathlib import Path
 from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
 
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.holder import Rescue
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.finding import Search
+from rdzv.rescue.shards.holder import ShardHolder
 from rdzv.rescue.shards.keeper import Keeper
 from rdzv.rescue.shards.parts import Parts
+from rdzv.rescue.writer import Contents
+from rdzv.state.changes import Probe
 from rdzv.state.exchange import Exchange
 from rdzv.state.modules import ModuleTensors
 
 rank, training = int(os.environ["RANK"]), os.path.join(os.environ["HARNESS_DIR"], "training")
 torch.cuda.set_device(gpu := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
 dist.init_process_group("nccl")
+group = dist.new_group() if "subgroup" in sys.argv else dist.group.WORLD
 
 
 class OnGpu(Parts):
     def obstacle(self):
         return ""
+
+    def identity(self):
+        return b"replicas, so the shard of rank 0 alone would be a snapshot"
 
 
 model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)}), Exchange(), 0
@@ -38,17 +50,29 @@ if search.newest is not None:
     print(f"resumes from step {done}: {search.newest.own.tensor(('weights', '')).tolist()}\n", end="")
 parts = OnGpu(ModuleTensors(model), SimpleNamespace(param_groups=[{"params": [model["weights"]]}], state={}))
 keeper = Keeper(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
+holder = ShardHolder(Folder(Path(training)), ModuleTensors(model), ranks, keeper)
+
+
+def summed(step):
+    is_due = step == 5 and os.environ["RENDEZVOUSD_ROUND"] == "1"
+    if is_due and rank == 1:
+        time.sleep(0.5 if "kill" in sys.argv else 999)
+        os.kill(os.getpid(), signal.SIGKILL)
+    dist.all_reduce(tensor := torch.full((4,), float(step)).to(gpu), group=group)
+    if is_due and "abort" in sys.argv:
+        threading.Timer(0.5, group.abort).start()
+    return tensor
+
+
+def read():
+    return Contents({"": {"ranks": {0: {}, 1: {}}}}, finite=[])
+
+
 for step in range(done + 1, 9):
-    if step == 5 and os.environ["RENDEZVOUSD_ROUND"] == "1":
-        if rank == 1:
-            time.sleep(0.5 if sys.argv[1] == "kill" else 999)
-            os.kill(os.getpid(), signal.SIGKILL)
-        elif sys.argv[1] == "abort":
-            threading.Timer(0.5, dist.group.WORLD.abort).start()
-    dist.all_reduce(gradient := torch.full((4,), float(step)).to(gpu))
-    keeper.before_update()
-    model["weights"].data.copy_(gradient)
-    keeper.mark()
-    keeper.end_step(step, lambda: {"ranks": {rank: {}}})
-keeper.close()
+    gradient = None if "update" in sys.argv else summed(step)
+    holder.begin_update(lambda _: None)
+    model["weights"].data.copy_(summed(step) if gradient is None else gradient)
+    holder.end_update(Rescue(step=step, target=Path(training), probe=Probe((), ()), read=read))
+    holder.end_step()
+holder.close()
 dist.destroy_process_group()

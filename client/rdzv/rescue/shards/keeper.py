@@ -253,6 +253,7 @@ class Keeper:
             wait_us=int(1e6 * statistics.median(self._waits)) if is_timed else 0,
             step_us=int(1e6 * statistics.median(self._steps)) if is_timed else 0,
         )
+        self._ranks.collectives.confirm()  # after an abort of another group, the peers may never come
         status = _Status(*self._ranks.greatest(mine))
         if status.has_error:
             why = self._first(reason(error) if isinstance(error, Exception) else "")
