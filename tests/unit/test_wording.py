@@ -114,6 +114,7 @@ LINES: dict[str, list[str]] = {
     "not_rescued": [
         WARNINGS + messages.not_rescued(it) for it in (messages.NO_ANSWER, messages.STALLED, messages.NO_WRITER)
     ],
+    "drop_not_recorded": [WARNINGS + messages.drop_not_recorded("Read-only file system")],
     "shards_not_written": [WARNINGS + messages.shards_not_written(messages.STALLED)],
     "rescue_dropped": [WARNINGS + messages.rescue_dropped("out/.rescue/ckpt.pt.dropped")],
     "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],

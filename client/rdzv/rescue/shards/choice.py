@@ -11,13 +11,7 @@ from rdzv.rescue.shards.label import Label, Name
 
 @dataclass(frozen=True, kw_only=True)
 class Generations:
-    """What the folder has recorded of a training. `seen` is the last generation of the shards at hand.
-
-    Rule "Dropped for good": Each round records a generation that is greater than all before. A drop records the last
-    one, and no round resumes from a snapshot of that generation or an earlier one.
-    Why: A node that sits out keeps its slots, and returns with snapshots that the job has dropped or overtaken.
-    Checked in tests/sim/test_shards.py.
-    """
+    """What the folder has recorded of a training. `seen` is the last generation of the shards at hand."""
 
     last: int = 0
     dropped: int = 0
@@ -29,6 +23,13 @@ class Generations:
         return Generations(last=max(self.last, seen), dropped=max(self.last, seen))
 
     def kept(self, labels: Iterable[Label]) -> list[Label]:
+        """Return the shards that are not dropped.
+
+        Rule "Dropped for good": Each round records a generation that is greater than all before. A drop records the
+        last one, and no round resumes from a snapshot of that generation or an earlier one.
+        Why: A node that sits out keeps its slots, and returns with snapshots that the job has dropped or overtaken.
+        Checked in tests/sim/test_shards.py.
+        """
         return [it for it in labels if it.name.generation > self.dropped]
 
 
