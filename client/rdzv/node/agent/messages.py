@@ -419,7 +419,7 @@ def shards_not_written(why: str) -> str:
 
 
 def drop_not_recorded(why: str) -> str:
-    return f"cannot record that the snapshots are dropped, so another node may bring one back: {why}"
+    return f"cannot record that the snapshots are dropped: {why}; another node may bring one back"
 
 
 def rescue_dropped(path: str) -> str:
