@@ -2,7 +2,7 @@
 
 import copy
 import pickle
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import count, cycle, islice
 
 import pytest
@@ -82,7 +82,7 @@ class Job:
             holder.close()
         for module, name, value in (
             (calls, "_present", calls._Present()),
-            (calls, "_numbers", count()),
+            (calls, "_numbers", defaultdict(count)),
             (training, "_calls", Counter()),
             (resuming, "_used", []),
             (resuming, "_trained", []),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -34,7 +35,8 @@ class _Present:
     loop: Loop | None = None  # None: it cannot be rescued
 
 
-_present, _numbers = _Present(), count()
+_present = _Present()
+_numbers: defaultdict[str, Iterator[int]] = defaultdict(count)  # of the loops in a working directory
 os.register_at_fork(after_in_child=lambda: vars(_present).update(source=None, loop=None))
 
 
@@ -194,7 +196,7 @@ def _choose(source: Source, iterable: object, caller: Caller) -> Loop | None:
 
 def _describe(declared: Declared, iterable: object, details: Mapping[str, str]) -> Description:
     """Other jobs and other loops have the same working directory, so each loop gets a made-up folder in it."""
-    name = f"{fingerprints.digest(os.environ.get('TORCHELASTIC_RUN_ID'))}/loop-{next(_numbers)}"
+    name = f"{fingerprints.digest(os.environ.get('TORCHELASTIC_RUN_ID'))}/loop-{next(_numbers[os.getcwd()])}"
     settings = {"the trainer": "a loop", "the state": declared.outline()}
     for at, optimizer in enumerate(declared.optimizers):
         settings |= fingerprints.settings_of(getattr(optimizer, "defaults", {}), f"optimizer{at or ''}.")

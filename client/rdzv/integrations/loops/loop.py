@@ -133,7 +133,7 @@ class Loop:
     @_on_device
     def begin_epoch(self, number: int, item: int | None) -> None:
         self.end_pass(self._pass)  # after a `break`, the script may still have its iterator
-        self.steps.end_step(is_agreed=False)
+        self.steps.end_step(is_agreed=True)
         self._require_replay()
         if (resumed := self.resumed) is not None:
             self._put(_mine(resumed.epoch_began), with_loaders=False)

@@ -95,8 +95,8 @@ class Points:
         stops = self._is_asked_to_stop()
         self._offer(holder, target, state, position, is_due=stops or self._keeper.is_due)
         if stops:
-            if holder.save_now():
-                self._save(target, state, position)
+            if holder.save_now() and self._save(target, state, position):
+                self._search.void()
             stopping.leave()
         holder.end_step()
         holder.guard.pause()
@@ -124,7 +124,7 @@ class Points:
             raise Refused("its ranks give different paths to rdzv.rescue_point()")
         folder = self._folder = self._agree_on_folder(target)
         launcher.send("uses", text=str(folder.stem))
-        search = offered.search if offered is not None else Search(str(folder.stem), self._ranks)
+        search = self._search = offered.search if offered is not None else Search(str(folder.stem), self._ranks)
         resumes = all(self._ranks.values(offered is not None and offered.is_taken))
         if search.newest is not None:
             self._compare(search.newest.saved["point"], position, is_taken=resumes)
@@ -207,13 +207,14 @@ class Points:
             with suppress(OSError):
                 self._folder.write(lineage=job.present().lineage, **fields)
 
-    def _save(self, target: Path, state: Any, position: Position) -> None:
-        """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot."""
+    def _save(self, target: Path, state: Any, position: Position) -> bool:
+        """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot. Return
+        whether it is at its path."""
         assert self._folder is not None
+        problem, is_first = "", exchange.rank() == 0
         with reporting.phase(RESCUE):
             try:
                 with ExitStack() as stack:
-                    is_first = exchange.rank() == 0
                     mine = stack.enter_context(self._folder.publish(target, **vars(position))) if is_first else None
                     self.kind.save(state, new := self._ranks.values(mine)[0])
                     self._ranks.values(None)
@@ -222,10 +223,11 @@ class Points:
                         for it in (*new.rglob("*"), new):
                             flush(it)
             except (OSError, Refused) as error:
+                problem = reason(error)
                 launcher.log_on_rank_0(
-                    f"cannot replace {target}, so only this job and its requeues get the snapshot: {reason(error)}"
+                    f"cannot replace {target}, so only this job and its requeues get the snapshot: {problem}"
                 )
-            self._ranks.values(None)
+            return not any(self._ranks.values(problem))
 
 
 def _require_kinds(old: Path, new: Path) -> None:
