@@ -205,7 +205,7 @@ def test_a_loader_with_a_state_loads_it(job):
     assert len(second.samples.loaded) == 2 * len(second.trained)
 
 
-@pytest.mark.parametrize("place", ["average", "evaluation", "begin"])
+@pytest.mark.parametrize("place", ["average", "after average", "evaluation", "begin"])
 @pytest.mark.parametrize("kind", ["module", "part", "tensor"])
 def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
     seen = []
@@ -226,6 +226,7 @@ def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
             script.at("average")
             average = state.large if script.average is None else script.average[0].weight
             average.data.mul_(0.5).add_(script.model[0].weight.data.sum())
+            script.at("after average")
             script.model.eval()
             seen.append((state.step, average.sum().item()))
             script.at("evaluation")
@@ -235,6 +236,132 @@ def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
 
     assert job.resume(run, (place, 8), make).trained[0] == (1, 1)
     assert len(set(seen)) == 3 * BATCHES
+
+
+class Average(torch.nn.Module):
+    def __init__(self, model):
+        super().__init__()
+        self.copy, self.updates = copy.deepcopy(model), 0
+
+    def update(self, model):
+        self.updates += 1
+        self.copy[0].weight.data.lerp_(model[0].weight.data, 1 / (1 + self.updates))
+
+
+@pytest.mark.parametrize("place", ["begin", "between", "end"])
+def test_averages_that_count_their_updates_survive_an_exception_after_them(job, caplog, place):
+    """A collective for the log raises there."""
+
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        script.state.first, script.state.second = Average(script.model), Average(script.model)
+        return script
+
+    def run(script):
+        def tail():
+            script.state.first.update(script.model)
+            script.at("between")
+            script.state.second.update(script.model)
+            script.at("end")
+
+        script.by_epochs(tail=tail)
+
+    assert job.resume(run, (place, 8), make).trained[0] == (1, 1)
+    assert len(caplog.messages) == 1
+
+
+def test_an_average_that_changes_after_a_break_is_not_rescued(job):
+    def run(script):
+        script.state.average = Average(script.model)
+        for _ in rdzv.epochs(script.state, range(2)):
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch)
+                break
+            script.state.average.update(script.model)
+
+    job.fail(run, Script(("begin", 1)))
+    assert job.answer[0] == "holds nothing"
+
+
+@pytest.mark.parametrize("evaluates", [False, True])
+def test_the_code_after_a_break_gets_the_original_sum_of_losses(job, caplog, evaluates):
+    seen = set()
+
+    def run(script):
+        state = script.state
+        for epoch in rdzv.epochs(state, range(2)):
+            for i, batch in rdzv.batches(state, script.loader):
+                loss = script.model(batch).sin().sum().item()
+                script.learn(batch)
+                state.total += loss
+                if i == 1:
+                    break
+            seen.add((epoch, state.total))
+            if evaluates:
+                list(rdzv.batches(state, range(2)))
+
+    job.resume(run, ("begin", 2), lambda breaks_at=None: Script(breaks_at, total=0.0))
+    assert (len(seen), len(caplog.messages)) == (2, 1)
+
+
+def test_a_scheduler_that_follows_the_loss_gets_its_original_result(job, caplog):
+    def run(script):
+        schedule = script.state.schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(script.optimizer, patience=0)
+        for _, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch)
+            schedule.step(1 / script.state.step if script.trained or script.state.step == 1 else 2)
+            script.trained.append(batch)
+
+    job.resume(run, ("begin", 3))
+    assert "has advanced state.schedule differently" in caplog.messages[1]
+    assert len(caplog.messages) == 2
+
+
+@pytest.mark.parametrize("place", ["begin", "tail"])
+def test_a_script_may_compare_the_scale_of_a_scaler_that_is_not_in_the_state(job, caplog, place):
+    def run(script):
+        state, scaler = script.state, torch.amp.GradScaler("cpu")
+        state.schedule = torch.optim.lr_scheduler.MultiStepLR(script.optimizer, [4])
+        for i, batch in rdzv.batches(state, script.loader):
+            script.at("begin")
+            script.optimizer.zero_grad()
+            scaler.scale(script.model(batch).sin().sum() * (1 if i else torch.inf)).backward()
+            before = scaler.get_scale()
+            scaler.step(script.optimizer)
+            scaler.update()
+            state.step += 1
+            script.at("tail")
+            if scaler.get_scale() >= before:
+                state.schedule.step()
+
+    job.resume(run, (place, 3))
+    assert len(caplog.messages) == 1
+
+
+def test_a_scheduler_may_advance_before_the_update(job, caplog):
+    def run(script):
+        script.state.schedule = torch.optim.lr_scheduler.ExponentialLR(script.optimizer, 0.9)
+        for _, batch in rdzv.batches(script.state, script.loader):
+            if script.state.step:
+                script.state.schedule.step()
+            script.learn(batch)
+
+    job.resume(run, ("begin", 3))
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("steps", [BATCHES + 2, 2 * BATCHES + 2])
+def test_an_epoch_may_add_a_group_to_the_optimizer(job, steps):
+    def run(script):
+        script.optimizer = script.state.optimizer = torch.optim.Adam(script.model[2].parameters(), lr=0.1)
+        for epoch in rdzv.epochs(script.state, range(3)):
+            if epoch == 1:
+                script.optimizer.add_param_group({"params": script.model[0].parameters(), "lr": 0.01})
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.model.zero_grad()
+                script.learn(batch)
+
+    job.resume(run, ("begin", steps))
 
 
 def test_weights_that_are_swapped_for_an_evaluation_are_not_rescued(job):

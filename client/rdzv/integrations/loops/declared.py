@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from types import SimpleNamespace
 from typing import Any
@@ -59,6 +59,7 @@ class Declared:
         self._fixed.add(name)
         if not (trained := [key.split(".") for key, it in module.named_parameters() if id(it) in optimized]):
             setattr(self.holder, name, module)
+            self.holders.append((f"state.{name}", module))  # an average may count its updates in an attribute
             return
         if _has_copy(module, optimized):
             self.holders.append((f"state.{name}", module))
@@ -111,22 +112,34 @@ class Declared:
         found = self._source.values()
         return {name: it for name, it in saved.items() if name != "step" and not _only_counts(found.get(name))}
 
+    def counters(self) -> dict[str, Any]:
+        """Return the step and the schedulers, in the form of `read`."""
+        found = self._source.values().items()
+        return self.read({name for name, it in found if name == "step" or _is_scheduler(it)})
+
     def generators(self) -> list[object]:
         return [it for it in self._source.values().values() if values.generator_functions(it) is not None]
 
     def rates(self) -> list[float]:
         return rates_in(self.optimizer.param_groups)
 
+    def put_settings(self, saved: Iterable[Mapping[str, Any]]) -> None:
+        """Put back settings of the optimizer's groups, such as the learning rate."""
+        for group, settings in zip(self.optimizer.param_groups, saved, strict=False):
+            group |= {name: values.fill_content(group.get(name), values.snapshot(it)) for name, it in settings.items()}
+
     def trained(self) -> list[Tensor]:
         return modules.optimized(self.optimizers) if self.engine is None else self._of_engine
 
-    def untrained(self) -> list[Tensor]:
-        """Return the large state that no optimizer changes, such as an average of the weights."""
+    def untrained(self) -> dict[str, list[Tensor]]:
+        """Return the large state that no optimizer changes, such as an average of the weights, by its name in a
+        rescue."""
         self.lend()
-        found, trained = list[Tensor](), set(map(id, self.trained()))
-        for it in (self.model, *vars(self.holder).values()):
-            found += it.parameters() if isinstance(it, Module) else tensors.leaves(values.read_content(it))
-        return [it for it in found if id(it) not in trained]
+        found, trained = {}, set(map(id, self.trained()))
+        for name, value in {"": self.model, **{f"state.{key}": it for key, it in vars(self.holder).items()}}.items():
+            parts = value.parameters() if isinstance(value, Module) else tensors.leaves(values.read_content(value))
+            found[name] = [it for it in parts if id(it) not in trained]
+        return found
 
     def lend(self) -> None:
         """Give the holder the present large values, because the script may have replaced them."""
@@ -140,12 +153,14 @@ class Declared:
                 self._large.add(name)
                 self._source.put(name, value)
 
-    def read(self) -> dict[str, Any]:
-        """Return a copy of the small values. Raises Refused."""
+    def read(self, names: Container[str] | None = None) -> dict[str, Any]:
+        """Return a copy of the small values, or of those with these names. Raises Refused."""
         if self._parts != self._present_parts():
             raise Refused("it has replaced a module or an optimizer of its rdzv.State")
         found = {}
         for name, value in self._source.values().items():
+            if names is not None and name not in names:
+                continue
             if name not in self._fixed and name not in self._large and (value is None or value is not self.skipped):
                 kind, content = self._content(name, value)
                 if hasattr(value, "__next__") or all(map(tensors.is_small, tensors.leaves(content))):
@@ -190,9 +205,11 @@ class Declared:
 
 def _only_counts(value: object) -> bool:
     """Return whether this is a scheduler, a gradient scaler or a loader."""
-    return values.has_state_dict(value) and (
-        _is_loader(value) or any(hasattr(value, it) for it in ("optimizer", "optimizers", "get_scale"))
-    )
+    return _is_scheduler(value) or (values.has_state_dict(value) and (_is_loader(value) or hasattr(value, "get_scale")))
+
+
+def _is_scheduler(value: object) -> bool:
+    return values.has_state_dict(value) and (hasattr(value, "optimizer") or hasattr(value, "optimizers"))
 
 
 def _is_loader(value: object) -> bool:

@@ -17,7 +17,7 @@ from torch.nn import Module
 
 from rdzv import reporting, stopping
 from rdzv.integrations.loops import notices, samplers
-from rdzv.integrations.loops.declared import Declared
+from rdzv.integrations.loops.declared import Declared, rates_in
 from rdzv.integrations.loops.passes import END, Pass
 from rdzv.integrations.loops.signs import Signs
 from rdzv.integrations.loops.step import Step, range_in
@@ -104,6 +104,8 @@ class Loop:
             launcher.log_on_rank_0("the optimizer has a scheduler that is not in the rdzv.State, so no rescue has it")
         if (resumed := self.resumed) is not None:
             self._own, self._passes = self.training.saved_rank_state()["framework"], resumed.passes
+            if resumed.size == exchange.size():  # a rank may have left out more batches than the writer
+                vars(resumed).update(self._own.get("batches", {}))
             self._orders = samplers.Orders(_mine(resumed.pass_began)["orders"])
             self._processes.earlier = list(self._own["processes"])
         self._stack.enter_context(outermost())
@@ -121,6 +123,7 @@ class Loop:
         """Save the last step, unless the script has changed its state since."""
         if has_run_out:
             self.steps.end_step(is_agreed=True)
+            self.steps.exchange_values()
         self.leave()
         is_whole = not self.steps.is_locked and self._left is not None and self._left.is_unchanged()
         if self.training.is_armed and not self.training.is_true_on_any_rank(not is_whole):
@@ -134,6 +137,7 @@ class Loop:
     def begin_epoch(self, number: int, item: int | None) -> None:
         self.end_pass(self._pass)  # after a `break`, the script may still have its iterator
         self.steps.end_step(is_agreed=True)
+        self.steps.exchange_values()  # an evaluation on some ranks may have ended the step there
         self._require_replay()
         if (resumed := self.resumed) is not None:
             self._put(_mine(resumed.epoch_began), with_loaders=False)
@@ -199,7 +203,7 @@ class Loop:
         if present is None or present is not self._pass:
             return
         steps = self.steps
-        steps.before_read()
+        steps.leave_body()
         self.training.wait_for_copy()
         if not steps.has_updated:
             steps.present = None  # its batches have only added to the gradients
@@ -224,10 +228,10 @@ class Loop:
         size, start, self._has_resumed = exchange.size(), self._own["start"], True
         position = start["position"] if size == resumed.size else start["position"] | {"state": None, "previous": {}}
         present.resume(began, position, lambda length: resumed.first_at(length, size), can_skip=self._own["can_skip"])
+        self.steps.put_groups()
         self._put({"random": start["position"]["random"], "values": start["values"]}, with_loaders=True)
-        groups = self._declared.optimizer.param_groups, self.steps.saved["optimizer"]["param_groups"]
-        for group, saved in zip(*groups, strict=False):  # the beginning of the epoch may have advanced a scheduler
-            group["lr"] = values.fill_content(group.get("lr"), values.snapshot(saved.get("lr")))
+        rates = start.get("rates") or rates_in(self.steps.saved["optimizer"]["param_groups"])
+        self._declared.put_settings({"lr": it} for it in rates)  # the epoch's beginning may have advanced a scheduler
         if size != resumed.size:
             places = (resumed.first, resumed.length), (present.index, present.length)
             notices.name_other_size((resumed.size, size), *places)
@@ -255,6 +259,7 @@ class Loop:
 
     def _begin_step(self, present: Pass) -> Step:
         self._start = self.steps.read(lambda: {"position": present.position(), "values": self._declared.read()})
+        self._start["rates"] = [values.snapshot(it.get("lr")) for it in self._declared.optimizer.param_groups]
         self._marks.take()
         self._asked, self._mark, known = 0, None, self.steps.last or self.steps.resumed
         step = Step(
@@ -287,6 +292,7 @@ class Loop:
     def position(self) -> dict[str, Any]:
         return {
             "start": self._start,
+            "batches": {name: getattr(self.steps.present, name) for name in ("first", "last", "length")},
             "earlier": self._earlier,
             "can_skip": self._pass is not None and self._pass.can_skip,
             "processes": [*self._processes.started, *self._processes.earlier],

@@ -88,6 +88,14 @@ def name_late_values(before: Mapping[str, Any], now: Mapping[str, Any]) -> None:
         )
 
 
+def name_other_counters(names: Sequence[str]) -> None:
+    if names:
+        launcher.log_on_rank_0(
+            f"the repeated step has advanced {listed([f'state.{it}' for it in names])} differently, so the original "
+            f"result is restored. If a plain counter decides that, later steps differ: {CURE}"
+        )
+
+
 def name_half_step() -> None:
     launcher.log_on_rank_0(
         "the rescue was taken between two updates of one batch. If the later ones use a result of the updated weights "

@@ -28,6 +28,9 @@ class Updates(Protocol):
 
     def after_update(self, scaler: Any, optimizer: Any) -> None: ...
 
+    def before_scale(self, scaler: Any) -> None:
+        """The script is about to read the scale of this GradScaler."""
+
     def after_closure(self) -> None:
         """The optimizer has run forward passes inside its update."""
 
@@ -77,6 +80,7 @@ class Signs:
             (DataLoader, "__iter__", self._iterate),
             *([(torch.autograd, "backward", self._backward)] if has_several_optimizers else []),
             (torch.amp.GradScaler, "step", self._scaled_step),
+            (torch.amp.GradScaler, "get_scale", self._get_scale),
         )
         for kind, name, method in stand_ins:
             _stand_ins(kind, name).append(method)
@@ -113,6 +117,11 @@ class Signs:
         self._steps.after_update(scaler, optimizer)
         self.depth -= 1
         return result
+
+    def _get_scale(self, stock: Callable[..., Any], scaler: Any) -> Any:
+        if not self.depth and self._is_here():
+            self._steps.before_scale(scaler)
+        return stock(scaler)
 
     def _backward(self, stock: Callable[..., Any], *args: Any, **named: Any) -> Any:
         if not self.depth and self._is_here():

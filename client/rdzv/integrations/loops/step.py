@@ -1,4 +1,4 @@
-"""What a rescue knows of its step. It is the same on all ranks."""
+"""What a rescue knows of its step. It has the batch numbers of its writer, and all else is the same on all ranks."""
 
 from __future__ import annotations
 
@@ -35,9 +35,13 @@ class Step:
     ends_pass: bool = False
     updates: int = 0  # calls of optimizers before its snapshot. 0: that was taken at the end of the tail
     scalers: list[Any] = field(default_factory=list)  # for each call: None, or a GradScaler's state and its verdict
-    has_changed: bool = False  # the snapshot has a change that the tail made before an evaluation or a save
+    has_changed: bool = False  # the snapshot has what the tail changed before an evaluation, a save or an exception
+    changed: list[str] = field(default_factory=list)  # the names of that large state
+    was_left: bool = False  # the script has left the pass in its tail
     has_ended: bool = False  # the snapshot has the whole tail
     rates: list[float] = field(default_factory=list)  # the learning rates after the tail
+    counters: dict[str, Any] = field(default_factory=dict)  # the step and the schedulers after the tail
+    settings: list[dict[str, Any]] = field(default_factory=list)  # of the optimizer's groups after the tail
     values: list[Any] | None = None  # of each rank after the tail, as far as they could depend on a loss
 
     def is_before(self, steps: range) -> bool:

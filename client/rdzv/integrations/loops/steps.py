@@ -3,15 +3,16 @@
 The snapshot of a step is taken right after its update, with the small state of just before. The replayed step restores
 both there, so the script's own tail advances its schedulers and counters again. The tail may also change large state,
 like an average. The snapshot follows that before an evaluation or a save, and when the script asks for the next batch.
-The replayed step puts it back at the same places. It has another loss, so the ranks exchange the script's own values
-again after the tail.
+The replayed step puts it back at the same places, or after its tail if it does not reach them. It has another loss, so
+the small state is read again after the tail, and the ranks exchange the script's own values.
 
-The script may evaluate on one rank, and `break` cannot be told from an exception. So neither uses a collective.
+The script may evaluate on one rank, and `break` cannot be told from an exception. So neither uses a collective, and
+the exchange after a `break` waits for the end of the epoch.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any, Protocol
 
@@ -27,7 +28,7 @@ from rdzv.integrations.loops.step import Step
 from rdzv.integrations.loops.tail import Tail
 from rdzv.rescue import launcher, reading
 from rdzv.rescue.training import Training
-from rdzv.state import exchange, modules, torch_private
+from rdzv.state import exchange, modules, torch_private, values
 from rdzv.state.errors import Refused, reason
 from rdzv.state.modules import ModuleTensors
 from rendezvousd.common.text import listed
@@ -62,6 +63,9 @@ class Steps:
         self._calls, self._calls_max = 0, len(declared.optimizers)  # of optimizers in one body
         self._pauses: set[int] = set()  # calls after which the body computes the gradients for the next one
         self._tail: Tail | None = None  # None: the step has no snapshot yet
+        self._after: dict[str, Any] | None = None  # what `_end_tail` has read in the present step
+        self._left: Tail | None = None  # of the moment at which the script has left the present step's body
+        self._unsent: dict[str, Any] | None = None  # own values after the last step, until they are exchanged
         self._values: tuple[Step, Callable[[], list[Any]]] | None = None  # of all ranks, after the tail of this step
         self._restored: dict[str, Any] | None = None  # own values at the replayed update, if the rescue has no later
         self._has_named_copy = False
@@ -79,16 +83,33 @@ class Steps:
         declared.lend()
         if self.resumed is not None and self.saved is not None:
             # Without the end of the tail, the replayed step may never come back to this object.
-            training.saved = self.saved | {"settled": 1 + self.resumed.has_ended}
+            training.saved = self.saved | {"settled": 1 + (self.resumed.has_ended and not self._ends_alone())}
         if declared.engine is not None:
             optimizer = deepspeed.follow(declared.engine, stack, self._wait_for_copy, self._after_engine)
         elif declared.is_sharded and len(declared.optimizers) > 1:
             optimizer = PartsOfSeveral(ModuleTensors(declared.model), optimizer)
         training.begin(self, declared.model, optimizer, declared.holders, "")
         if training.is_armed and self.resumed is not None and self.saved is not None:
-            training.state.put_optimizer(self.saved)  # the script may save a checkpoint before its first update
+            if self._has_saved_groups():  # otherwise the script may still add one
+                training.state.put_optimizer(self.saved)  # the script may save a checkpoint before its first update
             self._put_large()
             self._calls_max = max(self._calls_max, self.resumed.updates)
+
+    def _ends_alone(self) -> bool:
+        """Return whether `_restore_tail` restores the end of the replayed step. The `Training` would use a collective
+        for that, and after a `break` only some ranks may go on to another pass."""
+        resumed = self.resumed
+        return resumed is not None and resumed.has_ended and resumed.was_left and not self._declared.is_sharded
+
+    def put_groups(self) -> None:
+        """Give the optimizer the groups that the script has added in the epochs before that of the rescue."""
+        if self.saved is not None and not self._has_saved_groups():
+            self._training.state.put_optimizer(self.saved)
+
+    def _has_saved_groups(self) -> bool:
+        assert self.saved is not None
+        groups = self._declared.optimizer.param_groups, self.saved["optimizer"]["param_groups"]
+        return self._declared.is_sharded or len(groups[0]) == len(groups[1])
 
     def begin_step(self, step: Step) -> None:
         self.present = step
@@ -106,20 +127,28 @@ class Steps:
         if self.is_locked:  # not all its optimizers have made a step
             self._begin_update(step)
             self._end_update(step, updates=0)
-        self._check_restored()
-        step.has_ended, step.rates = True, self._declared.rates()
+        after = self._end_tail()
+        if resumed is not None:  # not earlier, because an exception may have cut the tail short
+            notices.name_other_counters(after["restored"])
+            self._compare_rates(resumed.rates, rates_in(after["settings"]), "after")
+        step.counters, step.settings, step.rates = after["counters"], after["settings"], rates_in(after["settings"])
+        step.has_ended, self.last, self._unsent = True, step, after["values"]
         self._declared.lend()
-        self._training.refresh_snapshot()
+        # The replayed step would evaluate what the script has changed only after its evaluation.
+        if self._left is None or resumed is not None or self._left.is_unchanged():
+            self._training.refresh_snapshot()
         if resumed is not None:
             self._declared.take_back()
-            self._compare_rates(resumed.rates, step.rates, "after")
-            if resumed.values and (own := resumed.values[exchange.rank() % resumed.size]):
-                self._put_values(own)
-        if is_agreed and self.has_own_values:
-            self._values = step, self.gather(self._own_values())
+        if is_agreed:
+            self.exchange_values()
         self._training.finalize_snapshot()
-        self.present, self.last, self._tail, self.saved = None, step, None, None
+        self.present = self._tail = self._after = self._left = self.saved = None
         return True
+
+    def exchange_values(self) -> None:
+        """Exchange the own values after the last step, unless that is done. All ranks are here."""
+        if self._unsent is not None and self.last is not None:
+            self._values, self._unsent = (self.last, self.gather(self._unsent)), None
 
     def read(self, read: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         try:
@@ -158,6 +187,13 @@ class Steps:
         if scaler is not None:
             step.scalers += [None] * (self._calls - 1 - len(step.scalers)) + [[scaler.state_dict(), False]]
         self._begin_update(step)
+
+    def before_scale(self, scaler: Any) -> None:
+        """A script compares the scale before and after an update to find out whether that was skipped."""
+        if self._training.is_replaying and self.resumed is not None and not self.is_locked:
+            known = [it[0] for it in self.resumed.scalers if it is not None]
+            if known and all(it == known[0] for it in known):
+                scaler.load_state_dict(known[0])
 
     def after_closure(self) -> None:
         """Random numbers and buffers have changed since the exchange, and the replayed step makes other passes."""
@@ -220,7 +256,8 @@ class Steps:
             self.count = self.saved["step"]
         elif self._tail is None:
             self.count += 1
-        step.updates, step.span, step.has_changed = updates, max(step.span, step.last + 1 - step.first), False
+        step.updates, step.span = updates, max(step.span, step.last + 1 - step.first)
+        step.has_changed, step.changed = False, []
         self._declared.lend()
         with self._declared.on_device():
             self._training.end_update(self.count)
@@ -235,19 +272,69 @@ class Steps:
 
     def before_read(self) -> None:
         step, resumed = self.present, self.resumed if self.saved is not None else None
-        if step is None or self._tail is None or self.is_locked or not self._training.is_armed:
+        if step is None or self._tail is None or not self._is_in_tail():
             return
         self._check_restored()
         repeats = resumed is not None and resumed.has_ended
         with self._declared.on_device():
-            if (step.has_changed and not repeats) or not self._tail.has_new_average():
+            if (step.has_changed and not repeats) or not (names := self._tail.new_averages()):
                 return
             if resumed is not None and (resumed.has_changed or resumed.has_ended):
                 with reading.alone():
                     self._put_large()
-            step.has_changed, self._tail = True, Tail(self._declared)
+            step.has_changed, step.changed, self._tail = True, names, Tail(self._declared)
             if not repeats:
                 self._training.refresh_snapshot()
+
+    def leave_body(self) -> None:
+        """The script has left its pass, with `break` or an exception."""
+        if self.present is not None and self._is_in_tail():
+            self.present.was_left = True
+            self._end_tail()
+            self.before_read()
+            self._left = Tail(self._declared, watches_weights=True)
+
+    def _is_in_tail(self) -> bool:
+        return self._tail is not None and self._left is None and not self.is_locked and self._training.is_armed
+
+    def _end_tail(self) -> dict[str, Any]:
+        """Return the small state after the loop's body. The replayed step gets the original one first."""
+        if self._after is None:
+            self._check_restored()
+            restored = [] if self.saved is None or self.resumed is None else self._restore_tail(self.resumed)
+            self._after = {
+                "restored": restored,
+                "counters": self.read(self._declared.counters),
+                "settings": modules.settings_of(self._declared.optimizer),
+                "values": self._own_values() if self.has_own_values else None,
+            }
+        return self._after
+
+    def _restore_tail(self, resumed: Step) -> list[str]:
+        """Return the names of the counters that had another result."""
+        step = self.present
+        assert step is not None
+        assert self.saved is not None
+        if self._ends_alone() or (resumed.changed and not resumed.has_ended and not step.has_changed):
+            with self._declared.on_device(), reading.alone():
+                self._put_large(None if resumed.has_ended else resumed.changed)
+                self._tail = Tail(self._declared)
+            self._training.refresh_snapshot()
+        now = self.read(self._declared.counters)
+        ranks = [it["framework"]["values"] for it in self.saved["ranks"] if it]  # a shard has only some
+        names = [
+            name
+            for name, it in resumed.counters.items()
+            if resumed.size == exchange.size()
+            and values.encode(it) != values.encode(now.get(name))
+            and len({values.encode(own.get(name)) for own in ranks}) == 1  # the rescue has only that of its writer
+        ]
+        if names:
+            self._put_values({name: resumed.counters[name] for name in names})
+            self._declared.put_settings(resumed.settings)
+        if resumed.values and (own := resumed.values[exchange.rank() % resumed.size]):
+            self._put_values(own)
+        return names
 
     def before_copy(self, module: Module) -> None:
         if self.saved is None or not self._training.is_replaying or self._has_named_copy:
@@ -276,10 +363,14 @@ class Steps:
         if lost := self._declared.put(saved, with_loaders=False):
             launcher.log_on_rank_0(f"cannot restore {listed(sorted(f'state.{it}' for it in lost))}: the type differs")
 
-    def _put_large(self) -> None:
+    def _put_large(self, names: Container[str] | None = None) -> None:
         assert self.saved is not None
+        saved = dict(self.saved)
+        if names is not None:
+            for kind in ("modules", "tensors"):
+                saved[kind] = {name: it for name, it in saved[kind].items() if name in names}
         self._declared.lend()
-        self._training.state.put_large(self.saved, is_last=False)
+        self._training.state.put_large(saved, is_last=False)
         self._declared.take_back()
 
     def rank_state(self) -> dict[str, Any]:

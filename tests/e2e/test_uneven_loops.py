@@ -1,0 +1,13 @@
+"""`rdzv.batches()` on ranks that take different paths through their loop."""
+
+from tests.e2e.test_shards import SLOW, run_loop
+
+
+@SLOW
+def test_kills_change_no_training(jobs):
+    jobs.daemon()
+    result, _ = run_loop(jobs, "plain", 2, options=(), script="uneven_loop")
+    kills = "log-3", "log-6", "evaluation-8", "begin-11"
+    after, steps = run_loop(jobs, "killed", 2, *kills, script="uneven_loop")
+    assert after == result
+    assert len(steps) == 12 + len(kills)
