@@ -39,9 +39,9 @@ PROGRAMS: list[list[str | Path]] = [
     [sys.executable, slurm.PROGRAMS / "srun.py"],
     [sys.executable, slurm.PROGRAMS / "sbatch.py"],
 ]
-# of other programs: torchx, srun, tests.bench, tests.chaos and examples/frameworks/on_ray.py
+# of other programs: torchx, srun, axolotl, tests.bench, tests.chaos and examples/frameworks/on_ray.py
 OTHERS = {"scheduler", "script", "nodes", "gpus", "overlap", "repeat", "faults", "idle"}
-OTHERS |= {"program", "side", "period", "plot", "sharding"}
+OTHERS |= {"program", "side", "period", "plot", "sharding", "launcher"}
 OPTION = re.compile(r"(?<![\w#-])--([a-z][a-z_-]*[a-z])")
 TEXTS = (*PAGES, "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "tests/README.md")
 LINK = re.compile(r"\]\(([^)#]*)(?:#([^)]*))?\)")

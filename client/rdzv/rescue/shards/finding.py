@@ -6,7 +6,7 @@ import io
 import sys
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import Any
 
 from rdzv.rescue import launcher, reading
@@ -16,7 +16,7 @@ from rdzv.rescue.shards.choice import Found, Generations, Plan
 from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.keeper import Start
-from rdzv.rescue.shards.label import Label, Name
+from rdzv.rescue.shards.label import Label, Name, from_fields, to_fields
 from rdzv.state import exchange
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange
@@ -63,7 +63,10 @@ class Resumed:
 
 
 class Search:
-    """All ranks make this at the beginning of a training. `newest` is None if no snapshot can be used."""
+    """All ranks make this at the beginning of a training. `newest` is None if no snapshot can be used.
+
+    `ranks` gets only values that JSON can hold.
+    """
 
     def __init__(self, training: str, ranks: Exchange) -> None:
         self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
@@ -113,10 +116,11 @@ class Search:
         if exchange.rank() == 0:  # the promises first: a launcher withdraws its own after it has written
             promised = self._files.promised()
             filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
-            shared = promised, filed, self._recorded()
-        rows = self._ranks.values((held, shared))
-        promised, filed, recorded = rows[0][1]
-        return Found(held=[row[0] for row in rows], promised=promised, filed=filed), recorded
+            shared = _fields(promised), _fields(filed), asdict(self._recorded())
+        rows = self._ranks.values((_fields(held), shared))
+        promises, files, recorded = rows[0][1]
+        found = Found(held=[_labels(row[0]) for row in rows], promised=_labels(promises), filed=_labels(files))
+        return found, Generations(**recorded)
 
     def _recorded(self) -> Generations:
         try:
@@ -185,6 +189,14 @@ class Search:
 
     def _slot_of(self, name: Name) -> int:
         return next(at for at, slot in enumerate(self._slots) if (it := slot.label()) is not None and it.name == name)
+
+
+def _fields(labels: list[Label]) -> list[dict[str, Any]]:
+    return [to_fields(it) for it in labels]
+
+
+def _labels(fields: list[dict[str, Any]]) -> list[Label]:
+    return [from_fields(it) for it in fields]
 
 
 def _not_used(why: str) -> None:

@@ -10,6 +10,7 @@ import json
 import struct
 import zlib
 from dataclasses import dataclass
+from typing import Any
 
 from rdzv.state.errors import Refused
 
@@ -54,7 +55,7 @@ class Label:
 
 def encode(label: Label) -> bytes:
     """Return the used part of a head. Raises Refused."""
-    text = json.dumps(vars(label) | {"name": vars(label.name)}, separators=(",", ":")).encode()
+    text = json.dumps(to_fields(label), separators=(",", ":")).encode()
     if _PREFIX.size + len(text) > HEAD:
         raise Refused(f"{len(label.ranks)} replicas of a shard are too many")
     return _PREFIX.pack(MAGIC, VERSION, len(text), zlib.crc32(text)) + text
@@ -69,5 +70,13 @@ def decode(head: bytes) -> Label | None:
         return None
     if version != VERSION:
         raise Refused(f"it has version {version} of the format, and this rendezvousd reads {VERSION}")
-    fields = json.loads(text)
+    return from_fields(json.loads(text))
+
+
+def to_fields(label: Label) -> dict[str, Any]:
+    """Return a label as values for JSON."""
+    return vars(label) | {"name": vars(label.name)}
+
+
+def from_fields(fields: dict[str, Any]) -> Label:
     return Label(**fields | {"name": Name(**fields["name"]), "ranks": tuple(fields["ranks"])})

@@ -9,8 +9,8 @@ from __future__ import annotations
 import atexit
 import io
 import itertools
+import json
 import os
-import pickle
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -29,19 +29,20 @@ from rdzv.state.exchange import Exchange
 
 
 class _ThroughStore(Exchange):
-    """A collective would use a GPU, which the script may not have chosen yet."""
+    """A collective would use a GPU, which the script may not have chosen yet. Values are JSON, because the store can
+    be open to the network."""
 
     _numbers = itertools.count()
 
     def values(self, mine: Any) -> list[Any]:
         store, key = torch_private.default_store(), f"rdzv/rescue/offer/{next(self._numbers)}"
         keys, limit = [f"{key}/{at}" for at in range(exchange.size())], timedelta(seconds=2 * AWAIT_S)
-        store.set(keys[exchange.rank()], pickle.dumps(mine))
+        store.set(keys[exchange.rank()], json.dumps(mine))
         if exchange.rank() == 0:
             store.wait(keys, limit)
-            store.set(key, pickle.dumps([pickle.loads(store.get(it)) for it in keys]))
+            store.set(key, json.dumps([json.loads(store.get(it)) for it in keys]))
         store.wait([key], limit)
-        return list(pickle.loads(store.get(key)))
+        return list(json.loads(store.get(key)))
 
 
 @dataclass(kw_only=True)
