@@ -130,7 +130,7 @@ class Imports:
         self.importer.stamps.close()
         self.importer.hidden.show_all()
         if task["reads_source"]:
-            source.add_imports(task, self._command.file, self._command.module)
+            source.add_imports(task, self._command.file, self._command.module, self._command.args)
         self.importer.run(task, "--preload-later")
         self.importer.hide()
         self.importer.stamps.watch()

@@ -10,11 +10,11 @@ from importlib.machinery import PathFinder
 
 from .hooks import lineage, package_of
 from .installed import is_users
-from .tested import TESTED, is_listed
+from .tested import IMPORTED_LATE, TESTED, is_listed
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterator, Sequence
     from importlib.machinery import ModuleSpec
 
     from .lesson import Task
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 FILES_MAX = 2000
 
 
-def add_imports(task: Task, script: str, module: str | None) -> None:
+def add_imports(task: Task, script: str, module: str | None, args: Sequence[str]) -> None:
     """Add the imports of a script or of `-m module` to a task, with those of its modules that are not learned."""
     reader = _Reader(task)
     if module is None:
@@ -32,6 +32,7 @@ def add_imports(task: Task, script: str, module: str | None) -> None:
     while reader.functions:  # they run after the top of all modules
         function, reader.package, reader.aliases = reader.functions.pop(0)
         reader.generic_visit(function)
+    reader.add_late_imports(args)
 
 
 class _Reader(ast.NodeVisitor):
@@ -62,18 +63,23 @@ class _Reader(ast.NodeVisitor):
 
     def follow(self, module: str) -> None:
         """Read a module and its packages, as far as they exist."""
-        folders: Sequence[str] | None = None
-        for name in lineage(module):
-            if (spec := PathFinder.find_spec(name.rpartition(".")[2], folders) or _editable(name)) is None:
-                return
-            folders = list(spec.submodule_search_locations or ())
+        for name, spec in _specs(module):
             if spec.origin is not None and spec.origin.endswith(".py"):
-                self.read(spec.origin, name if folders else name.rpartition(".")[0])
+                self.read(spec.origin, name if spec.submodule_search_locations else name.rpartition(".")[0])
 
     def run_as_main(self, module: str) -> None:
         """Read what `-m module` runs."""
         self._main |= {package_of(module)} - TESTED
         self.follow(f"{module}.__main__")
+
+    def add_late_imports(self, args: Sequence[str]) -> None:
+        """Add those of the packages that the script imports, or that an option names, as `--deepspeed` does."""
+        imported = {package_of(step[0]) for step in self._steps}
+        for module in IMPORTED_LATE:
+            package = package_of(module)
+            if is_listed(package, ()) and (package in imported or any(it.startswith(f"--{package}") for it in args)):
+                for name, _ in _specs(module):  # another version may have only some of its packages
+                    self._add(name)
 
     def _add(self, module: str, names: Sequence[str] = ()) -> None:
         if not module or "__main__" in (*module.split("."), *names) or (module, *names) in self._steps:
@@ -143,6 +149,16 @@ class _Reader(ast.NodeVisitor):
 
 def _is_environ(node: ast.expr) -> bool:
     return getattr(node, "attr", getattr(node, "id", "")) == "environ"
+
+
+def _specs(module: str) -> Iterator[tuple[str, ModuleSpec]]:
+    """Yield the packages of a module and then the module, as far as they exist. Nothing is imported."""
+    folders: Sequence[str] | None = None
+    for name in lineage(module):
+        if (spec := PathFinder.find_spec(name.rpartition(".")[2], folders) or _editable(name)) is None:
+            return
+        folders = list(spec.submodule_search_locations or ())
+        yield name, spec
 
 
 def _editable(name: str) -> ModuleSpec | None:

@@ -19,6 +19,8 @@ _PACKAGES = """
     sklearn tensorboard tiktoken timm tokenizers torch torchdata torchmetrics torchtitan torchvision tqdm transformers
     trl tyro wandb yaml rdzv"""
 TESTED = frozenset(_PACKAGES.split())
+# Slow modules that a package imports during each training. The source of a script does not show them.
+IMPORTED_LATE = ("deepspeed.runtime.zero.muon.muon_optimizer",)  # ZeRO imports it for any optimizer
 # The distributions that have another name than their package.
 _DISTRIBUTIONS = {
     "PIL": ("pillow", "pillow_simd"),
