@@ -33,6 +33,7 @@ NAMES = {
     "batches._dataset": (2, 4),
     "torch:_foreach_copy_": (2, 4),
     "torch.distributed.tensor:DTensor._local_tensor": (2, 5),
+    "torch.distributed.tensor._random:_rng_tracker": (2, 5),
     "batches._next_data": (2, 4),
     "batches._num_yielded": (2, 4),
     "batches._sampler_iter": (2, 4),

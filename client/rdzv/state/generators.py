@@ -11,11 +11,14 @@ from typing import Any, TypeAlias
 
 import torch
 
+from rdzv.state import torch_private
+
 # By library. Checkpoints have these bytes, so their layout must not change.
 States: TypeAlias = dict[str, bytes]
 
 _PYTHON = struct.Struct("<625I?d")  # Mersenne Twister with its position, and the next normal variate if there is one
 _NUMPY = struct.Struct("<2496sI?d")
+_DTENSOR = "dtensor "
 _TWISTER = 2500  # bytes of the words and the position of numpy's generator
 
 _last_of_numpy: dict[bytes, bytes] = {}  # by these bytes
@@ -28,6 +31,8 @@ def read() -> States:
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
     if (numpy := sys.modules.get("numpy.random")) is not None and (state := _of_numpy(numpy)):
         states["numpy"] = state
+    for name, it in torch_private.random_states_of_dtensor().items():
+        states[_DTENSOR + name] = _bytes(it.cpu())
     return states
 
 
@@ -55,6 +60,8 @@ def put(states: States) -> None:
         random.setstate((random.Random.VERSION, tuple(words), gauss if has_gauss else None))
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(_as_tensor(states["cuda"]))
+    for name in (it for it in states if it.startswith(_DTENSOR)):
+        torch_private.random_states_of_dtensor()[name.removeprefix(_DTENSOR)] = _as_tensor(states[name])
     if "numpy" in states:
         import numpy
 

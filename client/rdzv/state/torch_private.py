@@ -220,6 +220,13 @@ def end_checkpoint_process() -> None:
         helper._save_process.join()
 
 
+def random_states_of_dtensor() -> dict[str, torch.Tensor]:
+    """Return the states that random operations on DTensors use, to read or change. Up to torch 2.8, they are not those
+    of the GPU's generator. Empty: there are none."""
+    module = sys.modules.get("torch.distributed.tensor._random") or sys.modules.get("torch.distributed._tensor.random")
+    return getattr(getattr(module, "_rng_tracker", None), "rng_states", {})
+
+
 def forget_unscaling(value: object) -> None:
     """If this is a GradScaler, let it forget that it has unscaled the gradients of the present step."""
     getattr(value, "_per_optimizer_states", {}).clear()
