@@ -352,6 +352,19 @@ def test_the_scripts_own_checkpoint_outlasts_all_rescues(worker, is_fault_of_scr
     assert str(good) in line
 
 
+def test_a_folder_whose_files_the_script_has_overwritten_is_no_rescue(worker):
+    worker.path.mkdir()
+    worker.folder.write()
+    with worker.folder.publish(worker.path) as new:
+        new.mkdir()
+        (new / "scheduler.bin").write_text("rescue")
+    assert worker.folder.last_rescue()
+    time.sleep(0.02)
+    (worker.path / "scheduler.bin").write_text("own")
+    assert worker.folder.after_failure(True) == ""
+    assert (worker.path / "scheduler.bin").read_text() == "own"
+
+
 def damage(path):
     """Zero a part of its largest tensor."""
     with zipfile.ZipFile(path) as archive, path.open("r+b") as file:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import io
 import operator
+import sys
+import threading
+import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
@@ -19,7 +23,7 @@ from torch.distributed.checkpoint.planner import LoadItemType
 from rdzv.integrations.private_names import wrap_method
 from rdzv.rescue import fingerprints, reading
 from rdzv.rescue.continuation import Position, position_in
-from rdzv.rescue.shards.finding import Resumed
+from rdzv.rescue.shards.finding import POLL_S, Resumed
 from rdzv.rescue.shards.parts import Key, Parts, locals_of
 from rdzv.rescue.shards.points.offer import Offer, packed, unpacked
 from rdzv.state import exchange, shards, tensors
@@ -80,6 +84,7 @@ class OfDcp:
     """A `Kind` of rdzv.rescue.shards.points.points."""
 
     name = NAME
+    files = r"__\d+(_\d+\.distcp|\.metadata(\.tmp)?)"
 
     def __init__(self, state: Mapping[str, Any]) -> None:
         self._state, self._keys = state, set(state)
@@ -112,6 +117,8 @@ class OfDcp:
         return {"ranks": {}, "paths": self._flat.paths, "values": packed(self._flat.others)}
 
     def save(self, state: Any, path: Path) -> None:
+        while _is_saving():  # that save would go on in the new folder, and may use the same process group
+            time.sleep(POLL_S)
         try:
             dcp.save(dict(state), checkpoint_id=path)
         except dcp.CheckpointException as error:  # on all ranks
@@ -124,6 +131,12 @@ class OfDcp:
                 with suppress(TypeError, RuntimeError):
                     found.append(hash(value) if isinstance(value, bytes) else operator.index(value))
         return found
+
+
+def _is_saving() -> bool:
+    """Return whether another thread is in torch.distributed.checkpoint, as after `async_save`."""
+    stacks = (traceback.walk_stack(it) for of, it in sys._current_frames().items() if of != threading.get_ident())
+    return any(frame.f_globals.get("__name__", "").startswith(dcp.__name__) for it in stacks for frame, _ in it)
 
 
 class _Reader:

@@ -85,14 +85,16 @@ class Folder:
 
     def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
         """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
-        found = (written or path).stat()
-        self.write(".wrote", **facts | {"path": str(path), "written_ns": found.st_mtime_ns, "size": found.st_size})
+        written_ns, size = _written_ns(written or path), (written or path).stat().st_size
+        self.write(".wrote", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
 
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""
         wrote = self.read(".wrote")
-        stamp = stamp_of(Path(wrote["path"])) if "path" in wrote else None
-        return wrote if stamp is not None and stamp[0] == wrote.get("written_ns") else {}
+        with suppress(OSError):
+            if "path" in wrote and _written_ns(Path(wrote["path"])) == wrote.get("written_ns"):
+                return wrote
+        return {}
 
     @contextmanager
     def publish(self, target: Path, **facts: Any) -> Iterator[Path]:
@@ -156,8 +158,10 @@ class Folder:
             return f"{which} is {wrote['path']}" + f"; the checkpoint that it has replaced is {before}" * has_replaced
         return f"{which} is not in use; it is {dropped}" if os.path.lexists(dropped) else ""
 
-    def remove_placeholder(self) -> None:
-        if isinstance(path := self.read().get("placeholder"), str):
+    def remove_placeholder(self, of_round: str | None = None) -> None:
+        """`of_round`: leave that of any other round, which may be in use."""
+        record = self.read()
+        if isinstance(path := record.get("placeholder"), str) and of_round in (None, record["round"]):
             placeholder.remove(Path(path))
 
     def remove(self) -> None:
@@ -174,6 +178,12 @@ class Folder:
         for ending in (f".{'[0-9a-f]' * 8}.tmp", ".*.new"):
             for path in self.stem.parent.glob(glob.escape(self.stem.name) + ending):
                 remove(path)
+
+
+def _written_ns(path: Path) -> int:
+    """A folder keeps its time if its files are overwritten, as `save_state()` does. Raises OSError."""
+    entries = list(path.iterdir()) if path.is_dir() else []
+    return max(it.lstat().st_mtime_ns for it in [path, *entries])
 
 
 def _set_aside(target: Path, aside: Path) -> None:

@@ -73,6 +73,10 @@ class OfShardedAccelerator:
     """A `Kind` of rdzv.rescue.shards.points.points."""
 
     name = NAME
+    files = (
+        r"(pytorch_model|optimizer|scheduler|sampler|dl_state_dict|custom_checkpoint|scaler|random_states)"
+        r"(_fsdp)?(_\d+)?(_rank\d+)?(\.(bin|pkl|pt))?|latest|zero_to_fp32\.py"
+    )
 
     def __init__(self, accelerator: Any) -> None:
         self._accelerator, self._models = accelerator, list(getattr(accelerator, "_models", ()))

@@ -23,6 +23,7 @@ from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.folder import Folder
+from rdzv.rescue.job import POINTS
 from rendezvousd.common.model import Progress, Snapshots
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ class Rescues:
         self._links = WorkerLinks(RESCUE_SOCKET)
         self.slots = Slots(warn)
         self._snapshots: Snapshots | None = None  # of the present round
+        self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
         self._recorded: tuple[str, ...] = ()
@@ -88,7 +90,7 @@ class Rescues:
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
         """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
         self.ended(local_rank)
-        self._snapshots = None
+        self._snapshots, self._round_uid = None, round_uid
         fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
         return fds + self.slots.connect(local_rank, env, after=after + len(fds))
 
@@ -124,6 +126,9 @@ class Rescues:
         for training in sorted(self._trainings):
             with suppress(OSError, TimeoutError):  # the next round then finds an earlier checkpoint, or says so
                 await run_blocking(_folder(training).repair, within_s=FILES_S)
+        for folder in (it for it in map(_folder, self._of_job) if it.stem.name.startswith(POINTS)):
+            with suppress(OSError, TimeoutError):  # another job would take the placeholder for a checkpoint
+                await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
 
     async def end(self, end: orders.Exit) -> list[str]:
         """Remove the rescues if the job has succeeded. If it has failed, return what the console must print of them."""

@@ -11,6 +11,7 @@ import io
 import itertools
 import json
 import os
+import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -26,6 +27,9 @@ from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards.finding import AWAIT_S, Resumed, Search
 from rdzv.state import exchange, torch_private
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.text import listed
+
+_NUMBER = re.compile(r"\d+")
 
 
 class _ThroughStore(Exchange):
@@ -107,6 +111,9 @@ def _prepare(folder: Folder, point: Mapping[str, Any]) -> bool:
     record = folder.read()
     if not point or point["number"] < record.get("saved_after", 0):  # the script's own checkpoint is newer
         return False
+    if why := in_the_way(point):
+        launcher.not_resumed(f"the snapshot is not used, because {why}")
+        return False
     try:
         if not resuming.written_ns_of(point["path"]):
             folder.write(**record | {"placeholder": point["path"]})
@@ -115,6 +122,25 @@ def _prepare(folder: Folder, point: Mapping[str, Any]) -> bool:
         launcher.not_resumed(f"the snapshot is not used, because {point['path']} cannot be made: {error}")
         return False
     return True
+
+
+def in_the_way(point: Mapping[str, Any]) -> str:
+    """Return which files the script's checkpoints have that a snapshot lacks. Empty: none.
+
+    The script would read those of an earlier step, or do without them. If its path changes, the last two checkpoints
+    with such a name count too, because the last one may be incomplete.
+    """
+    path, earlier = Path(point["path"]), []
+    if point["is_numbered"]:
+        with suppress(OSError):
+            form = _NUMBER.split(path.name)
+            earlier = [it for it in path.parent.iterdir() if _NUMBER.split(it.name) == form and it != path]
+    for folder in (path, *sorted(earlier, key=lambda it: list(map(int, _NUMBER.findall(it.name))))[-2:]):
+        with suppress(OSError):
+            names = [it for it in os.listdir(folder) if not it.startswith((placeholder.FILE, ".nfs"))]
+            if others := sorted(it for it in names if not re.fullmatch(point["files"], it)):
+                return f"{folder} has files that a snapshot would lack: {listed(others)}"
+    return ""
 
 
 def packed(value: Any) -> bytes:

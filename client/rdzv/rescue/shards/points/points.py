@@ -5,8 +5,6 @@ All collectives are in the rescue point. An update only waits for the copy.
 
 from __future__ import annotations
 
-import os
-import re
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -38,13 +36,13 @@ from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.modules import ModuleTensors
-from rendezvousd.common.text import listed
 
 
 class Kind(Protocol):
     """A kind of sharded checkpoint."""
 
     name: str  # snapshots have it
+    files: str  # a regular expression for the entries of its folder
 
     def is_of(self, state: Any) -> bool:
         """Return whether this argument of a rescue point is still of the same training."""
@@ -75,7 +73,8 @@ class Points:
         self._folder: Folder | None = None
         self._has_updated = False  # since the last point; otherwise the script only accumulates gradients
         self._number = self._stop_calls = 0  # of points after an update, in all rounds
-        self._last_step = position.step
+        self._last_step, self._first_target = position.step, target
+        self._checked_at = -LOOK_S
         self._looked = time.monotonic(), 0, str(target), resuming.written_ns_of(str(target))
         try:
             self._begin(target, position)
@@ -93,7 +92,7 @@ class Points:
         if not holder.is_armed:
             return
         stops = self._is_asked_to_stop()
-        self._offer(holder, target, state, position, is_due=stops or self._keeper.is_due)
+        self._offer(holder, target, state, position, stops=stops)
         if stops:
             if holder.save_now() and self._save(target, state, position):
                 self._search.void()
@@ -126,7 +125,7 @@ class Points:
         launcher.send("uses", text=str(folder.stem))
         search = self._search = offered.search if offered is not None else Search(str(folder.stem), self._ranks)
         resumes = all(self._ranks.values(offered is not None and offered.is_taken))
-        if search.newest is not None:
+        if search.newest is not None and (offered is None or offered.snapshot is not None):
             self._compare(search.newest.saved["point"], position, is_taken=resumes)
             self._number = search.newest.saved["point"]["number"] if resumes else 0
         if not resumes:
@@ -169,9 +168,18 @@ class Points:
         if self._holder is not None and self._holder.is_armed:
             self._holder.wait_for_copy(is_update=True)
 
-    def _offer(self, holder: ShardHolder, target: Path, state: Any, position: Position, *, is_due: bool) -> None:
+    def _offer(self, holder: ShardHolder, target: Path, state: Any, position: Position, *, stops: bool) -> None:
+        point = {"kind": self.kind.name, "path": str(target), "number": self._number, **vars(position)}
+        point |= {"files": self.kind.files, "is_numbered": target != self._first_target}
+        is_due = stops or self._keeper.is_due
+
         def rank_state(with_buffers: bool) -> dict[str, Any]:
-            if is_due:  # inside the exchange, so that all ranks give up together
+            """This runs inside the exchange, so that all ranks give up together."""
+            if exchange.rank() == 0 and (stops or time.monotonic() >= self._checked_at + LOOK_S):
+                self._checked_at = time.monotonic()
+                if why := offer.in_the_way(point):
+                    raise Refused(why)
+            if is_due:
                 with self._keeper.timed():
                     self.kind.read(state, target)
             return self.kind.rank_state(with_buffers)
@@ -179,7 +187,6 @@ class Points:
         if (ranks := holder.begin_update(rank_state)) is None:
             return
         last, self._last_step = self._last_step, position.step
-        point = {"kind": self.kind.name, "path": str(target), "number": self._number, **vars(position)}
         point["stride"] = None if last is None or position.step is None else max(1, position.step - last)
         step = self._number if position.step is None else position.step
 
@@ -219,7 +226,6 @@ class Points:
                     self.kind.save(state, new := self._ranks.values(mine)[0])
                     self._ranks.values(None)
                     if is_first:
-                        _require_kinds(target, new)
                         for it in (*new.rglob("*"), new):
                             flush(it)
             except (OSError, Refused) as error:
@@ -228,13 +234,6 @@ class Points:
                     f"cannot replace {target}, so only this job and its requeues get the snapshot: {problem}"
                 )
             return not any(self._ranks.values(problem))
-
-
-def _require_kinds(old: Path, new: Path) -> None:
-    """Raise Refused if a checkpoint has entries that a new one lacks. Their numbers depend on the world size."""
-    kinds = {re.sub(r"\d+", "", it) for it in os.listdir(new)}
-    if others := sorted(it.name for it in old.glob("*") if re.sub(r"\d+", "", it.name) not in kinds):
-        raise Refused(f"it has other files too: {listed(others)}")
 
 
 _followed: list[Points] = []

@@ -1,0 +1,83 @@
+"""What stands between the snapshot of a rescue point and the script's own checkpoints, in one process."""
+
+import asyncio
+import time
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from torch.distributed.tensor import _random
+
+from rdzv import worker
+from rdzv.checkpoints import placeholder
+from rdzv.integrations.accelerate.shards import OfShardedAccelerator
+from rdzv.integrations.dcp import OfDcp
+from rdzv.node.launcher.rescues import Rescues
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.shards.points import offer
+from rdzv.state import generators
+from tests.unit.test_trainings import options
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
+
+OF_DCP = ".metadata .metadata.tmp __0_0.distcp __12_3.distcp __1.metadata"
+OF_FSDP = "pytorch_model_fsdp_0 optimizer_0 pytorch_model_fsdp.bin optimizer.bin scheduler.bin random_states_1.pkl"
+OF_DEEPSPEED = "pytorch_model latest zero_to_fp32.py custom_checkpoint_0.pkl dl_state_dict.bin scaler.pt"
+
+
+@pytest.mark.parametrize(
+    ("kind", "names"), [(OfDcp, OF_DCP), (OfShardedAccelerator, OF_FSDP), (OfShardedAccelerator, OF_DEEPSPEED)]
+)
+@pytest.mark.parametrize("path", ["step-100", "step-107"])
+def test_a_checkpoint_with_other_files_is_in_the_way(tmp_path, kind, names, path):
+    for name in ("step-8", "step-90", "step-100", "logs-1"):
+        (tmp_path / name).mkdir()
+    for name in names.split():
+        (tmp_path / "step-100" / name).touch()
+    (tmp_path / "logs-1/events").touch()
+    point = {"path": str(tmp_path / path), "files": kind.files, "is_numbered": path == "step-107"}
+    assert offer.in_the_way(point) == ""
+    (tmp_path / "step-100/loader.pt").touch()
+    assert offer.in_the_way(point).endswith("step-100 has files that a snapshot would lack: loader.pt")
+    assert offer.in_the_way(point | {"path": str(tmp_path / "step-8"), "is_numbered": False}) == ""
+
+
+def test_a_drain_waits_for_an_asynchronous_save(tmp_path):
+    class Slow(dcp.FileSystemWriter):
+        def write_data(self, *arguments):
+            time.sleep(0.5)
+            return super().write_data(*arguments)
+
+    state = {"weight": torch.ones(2)}
+    saving = dcp.async_save(state, storage_writer=Slow(tmp_path / "own"))
+    time.sleep(0.1)
+    OfDcp(state).save(state, tmp_path / "drain")
+    assert (tmp_path / "own/.metadata").exists()
+    saving.result()
+
+
+@pytest.mark.parametrize(("of_round", "stays"), [("stopped", False), ("later", True)])
+def test_a_launcher_removes_the_placeholder_of_the_round_that_it_has_stopped(tmp_path, monkeypatch, of_round, stays):
+    monkeypatch.setenv(worker.JOB_UID, "job")
+    monkeypatch.setenv(worker.ROUND_UID, of_round)
+    (folder := Folder(tmp_path / ".rescue/points-1")).write(placeholder=str(path := tmp_path / "step-3"))
+    placeholder.make(path)
+
+    async def stop():
+        rescues = Rescues(options("--rescue"), "node", print, print)
+        rescues._of_job, rescues._round_uid = (str(folder.stem),), "stopped"
+        await rescues.repair()
+        rescues.close()
+
+    asyncio.run(stop())
+    assert path.exists() == stays
+
+
+def test_the_random_state_that_older_dtensors_keep_is_put_back(monkeypatch):
+    tracker = SimpleNamespace(rng_states={"parallel-rng": torch.arange(16, dtype=torch.uint8)})
+    monkeypatch.setattr(_random, "_rng_tracker", tracker)
+    saved = generators.read()
+    tracker.rng_states["parallel-rng"] = torch.zeros(16, dtype=torch.uint8)
+    generators.put(saved)
+    assert tracker.rng_states["parallel-rng"].tolist() == list(range(16))
