@@ -23,7 +23,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is")
 
 OF_DCP = ".metadata .metadata.tmp __0_0.distcp __12_3.distcp __1.metadata"
 OF_FSDP = "pytorch_model_fsdp_0 optimizer_0 pytorch_model_fsdp.bin optimizer.bin scheduler.bin random_states_1.pkl"
-OF_DEEPSPEED = "pytorch_model latest zero_to_fp32.py custom_checkpoint_0.pkl dl_state_dict.bin scaler.pt"
+OF_DEEPSPEED = (
+    "pytorch_model latest zero_to_fp32.py zero_to_torch.py custom_checkpoint_0.pkl dl_state_dict.bin scaler.pt"
+)
 
 
 @pytest.mark.parametrize(

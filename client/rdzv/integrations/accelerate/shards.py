@@ -75,7 +75,7 @@ class OfShardedAccelerator:
     name = NAME
     files = (
         r"(pytorch_model|optimizer|scheduler|sampler|dl_state_dict|custom_checkpoint|scaler|random_states)"
-        r"(_fsdp)?(_\d+)?(_rank\d+)?(\.(bin|pkl|pt))?|latest|zero_to_fp32\.py"
+        r"(_fsdp)?(_\d+)?(_rank\d+)?(\.(bin|pkl|pt))?|latest|zero_to_\w+\.py"
     )
 
     def __init__(self, accelerator: Any) -> None:
