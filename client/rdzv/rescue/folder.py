@@ -91,8 +91,9 @@ class Folder:
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""
         wrote = self.read(".wrote")
-        with suppress(OSError):
-            if "path" in wrote and _written_ns(Path(wrote["path"])) == wrote.get("written_ns"):
+        with suppress(OSError, KeyError):
+            path = Path(wrote["path"])
+            if wrote["written_ns"] == (path.stat().st_mtime_ns if wrote["version"] == 1 else _written_ns(path)):
                 return wrote
         return {}
 
