@@ -78,6 +78,15 @@ def test_after_sigterm_another_job_without_the_flag_loads_an_ordinary_checkpoint
 
 
 @SLOW
+def test_no_snapshot_is_taken_inside_an_accumulation(jobs):
+    jobs.daemon()
+    node = launch(jobs, "out", 2, "halves", "update-8", "update-12")  # step 6 has a regular save
+    assert node.ends() == 0
+    assert "resuming from the snapshot of step 10" in node.text()
+    assert_as_without_faults(jobs, "out", 2, "halves")
+
+
+@SLOW
 def test_a_spare_gets_its_shard_from_the_folder(jobs):
     jobs.daemon()
     more = {"folder": "out", "nnodes": "2", "run_id": "job"}

@@ -1,12 +1,15 @@
 """What stands between the snapshot of a rescue point and the script's own checkpoints, in one process."""
 
 import asyncio
+import json
+import os
 import time
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_optimizer_state_dict
 from torch.distributed.tensor import _random
 
 from rdzv import worker
@@ -43,6 +46,23 @@ def test_a_checkpoint_with_other_files_is_in_the_way(tmp_path, kind, names, path
     (tmp_path / "step-100/loader.pt").touch()
     assert offer.in_the_way(point).endswith("step-100 has files that a snapshot would lack: loader.pt")
     assert offer.in_the_way(point | {"path": str(tmp_path / "step-8"), "is_numbered": False}) == ""
+
+
+def test_reading_the_state_before_the_first_update_does_not_advance_the_optimizer():
+    optimizer = torch.optim.Adam((model := torch.nn.Linear(2, 2)).parameters())
+    state = {"optimizer": SimpleNamespace(state_dict=lambda: get_optimizer_state_dict(model, optimizer))}
+    parts = OfDcp(state).begin(None, print)
+    assert "optimizer.state.weight.exp_avg" in parts.paths
+    assert not optimizer.state
+
+
+def test_a_folder_stays_the_rescue_that_release_0_4_has_recorded(tmp_path):
+    (path := tmp_path / "checkpoint").mkdir()
+    (path / "model.bin").touch()
+    os.utime(path, ns=(5, 5))  # its files are written after their entries
+    record = {"version": 1, "job": "job", "round": "round", "path": str(path), "written_ns": 5}
+    (folder := Folder(tmp_path / "training")).file(".wrote").write_text(json.dumps(record))
+    assert folder.last_rescue() == record
 
 
 def test_a_drain_waits_for_an_asynchronous_save(tmp_path):

@@ -9,8 +9,8 @@ import threading
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ import torch.distributed.checkpoint as dcp
 from torch import Tensor
 from torch.distributed.checkpoint import metadata
 from torch.distributed.checkpoint.planner import LoadItemType
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.integrations.private_names import wrap_method
 from rdzv.rescue import fingerprints, reading
@@ -43,7 +44,9 @@ class _Flat(Parts):
 
     def take(self, state: Mapping[str, Any]) -> None:
         planner = dcp.DefaultSavePlanner()
-        planner.set_up_planner({key: it.state_dict() if hasattr(it, "state_dict") else it for key, it in state.items()})
+        with _keeping_optimizers_empty():
+            content = {key: it.state_dict() if hasattr(it, "state_dict") else it for key, it in state.items()}
+        planner.set_up_planner(content)
         self.paths = {key: list(it) for key, it in planner.mappings.items()}
         self.weights = {key: it for key, it in planner.state_dict.items() if _is_large(it)}
         self.others = {key: it for key, it in planner.state_dict.items() if key not in self.weights}
@@ -74,6 +77,19 @@ class _Flat(Parts):
     def check(self, found: Mapping[Key, Tensor]) -> None:
         if why := self.obstacle():
             raise Refused(why)
+
+
+@contextmanager
+def _keeping_optimizers_empty() -> Iterator[None]:
+    """`get_state_dict()` gives an optimizer that has no state one step. Adam would count it in all later ones."""
+    empty: list[torch.optim.Optimizer] = []
+    hook = register_optimizer_step_pre_hook(lambda it, *_: None if it.state else empty.append(it))
+    try:
+        yield
+    finally:
+        hook.remove()
+        for it in empty:
+            it.state.clear()
 
 
 def _is_large(value: object) -> bool:

@@ -1,7 +1,8 @@
 """python -m tests.e2e.workers.sharded_point FOLDER [WORD...]: a sharded loop that resumes from its own checkpoints.
 
 It uses torch.distributed.checkpoint, or Accelerate with a word like `accelerate:zero3`. A word like `update-4` kills
-the last rank once, at this place of step 4. `wait-4` waits there for the file `go`.
+the last rank once, at this place of step 4. `wait-4` waits there for the file `go`. With `halves`, plain SGD makes an
+update only in even steps.
 """
 
 import hashlib
@@ -51,6 +52,8 @@ class WithDcp:
         for part in (model[1], model):
             fully_shard(part, mesh=mesh if "hsdp" in words else mesh["first"])
         self.model, self.optimizer = model, torch.optim.AdamW(model.parameters(), lr=1e-2, foreach=False)
+        if "halves" in words:
+            self.optimizer = torch.optim.SGD(model.parameters(), lr=1e-2, foreach=False)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.9)
         self.state = {"app": self, "scheduler": self.scheduler, "counter": counter}
 
@@ -115,9 +118,10 @@ while counter.step < STEPS:
     counter.step += 1
     run.backward(run.model(torch.randn(4, 4).to(dtype)).float().square().mean())
     pass_place("update")
-    run.optimizer.step()
-    run.optimizer.zero_grad()
-    run.scheduler.step()
+    if "halves" not in words or counter.step % 2 == 0:
+        run.optimizer.step()
+        run.optimizer.zero_grad()
+        run.scheduler.step()
     note("steps", counter.step)
     rdzv.rescue_point(path(), run.state, step=counter.step)
     pass_place("copy")

@@ -138,7 +138,8 @@ class Points:
 
         def before_step(optimizer: Any, *_: object) -> None:
             if any(map(shards.is_distributed, modules.optimized([optimizer]))):
-                self._before_update()
+                # `get_state_dict()` makes a step at a rate of 0 with plain SGD, which ends no accumulation.
+                self._before_update(counts=any(it.get("lr", 1) != 0 for it in optimizer.param_groups))
 
         vars(before_step)["_torchdynamo_disable"] = True
         self._stack.callback(register_optimizer_step_pre_hook(before_step).remove)
@@ -163,8 +164,8 @@ class Points:
         if line and exchange.rank() == 0:
             launcher.not_resumed(line)
 
-    def _before_update(self) -> None:
-        self._has_updated = True
+    def _before_update(self, *, counts: bool = True) -> None:
+        self._has_updated |= counts
         if self._holder is not None and self._holder.is_armed:
             self._holder.wait_for_copy(is_update=True)
 
