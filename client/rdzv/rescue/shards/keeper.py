@@ -304,7 +304,7 @@ class Keeper:
             self._interval,
             pace.interval(self._interval, status.wait_us / 1e6, status.step_us / 1e6),
         )
-        if self._interval >= 2 * before or self._interval < before:
+        if self._interval != before:
             launcher.log_on_rank_0(
                 f"a copy of the shards holds a step of {status.step_us / 1e3:.0f} ms up for "
                 f"{status.wait_us / 1e3:.0f} ms, so one step in {self._interval} is copied. A failure repeats up to "
