@@ -219,7 +219,8 @@ class _Job:
         first_at = self._wait("a first step", lambda: self._round.steps)
         self._note_first_step(is_from_checkpoint=not is_ours)
         back_at = self._wait(f"step {reached}", lambda: self._step() >= reached, bound_s)
-        lines = [it for it in before.lines + self._round.lines if it[0] > fault_at]
+        # An earlier line of a worker may explain the cost, such as one about fewer copies.
+        lines = [it for it in before.lines + self._round.lines if it[0] > fault_at or "rdzv: " in it[2]]
         saving_s = max((float(it[1]) for *_, text in lines if (it := RESCUED.search(text))), default=0.0)
         times = (stopped_at - fault_at - saving_s, saving_s, first_at - stopped_at, back_at - first_at)
         return {
