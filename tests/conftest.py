@@ -65,6 +65,15 @@ def _same_environment():
     os.environ.update(before.items() - os.environ.items())
 
 
+@pytest.fixture(autouse=True)
+def _no_watched_files():
+    """A thread watches the files of each training. A later test's full disk would make it remove them, with a line."""
+    yield
+    if (room := sys.modules.get("rdzv.rescue.room")) is not None:
+        with room._files.lock:
+            room._files.kept.clear()
+
+
 def pytest_addoption(parser):
     parser.addoption("--no-skips", action="store_true", help="fail each test that would be skipped")
 
