@@ -67,7 +67,7 @@ def _fault(chance: random.Random, plan: dict) -> dict:
     workers, kind = plan["nodes"] * plan["per_node"], chance.choice(FAULTS)
     if plan["nodes"] == 1 and kind in ("node", "drain"):
         kind = "kill"  # no node would be left
-    if kind == "drain" and plan["callback"] and plan["kind"] == "trainer":
+    if kind == "drain" and plan["callback"] and plan["kind"] in ("trainer", "sharded"):
         kind = "kill"  # the script has asked for a regular checkpoint then
     survivors = workers - (plan["per_node"] if kind == "node" else 1)
     return {

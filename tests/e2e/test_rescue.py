@@ -64,8 +64,8 @@ def test_seeded_trainings_on_small_disks_end_as_without_the_flag(jobs, seeds):
     assert harm(jobs, [plan_of(it, shape=(1, 2), loaders=0, persistent=False, compile=False) for it in seeds]) == []
 
 
-def launch(jobs, kind, names, *words, nnodes="2", options=(), output="out", **more):
-    worker = ("-m", SCRIPT, kind, str(jobs.directory / output), *words)
+def launch(jobs, kind, names, *words, nnodes="2", options=(), **more):
+    worker = ("-m", SCRIPT, kind, str(jobs.directory / "out"), *words)
     more = {"restarts": 5, "env": {"OMP_NUM_THREADS": "1"}} | more
     return [jobs.launch(it, nnodes, options=("--rescue", *options), worker=worker, **more) for it in names]
 
@@ -168,17 +168,16 @@ def test_a_rescue_after_which_two_rounds_fail_is_dropped(jobs):
 
 @SLOW
 @pytest.mark.parametrize(
-    ("kind", "words", "output", "why"),
+    ("kind", "words", "why"),
     [
-        ("lightning", ["manual"], "out", "its optimisation is manual"),
-        ("lightning", ["gathers"], "out", "a hook of its checkpoints has a collective"),
-        ("trainer", ["no-skip"], "out", "with ignore_data_skip"),
-        ("trainer", [], "out-{node}", "its output folder is not one that all nodes share"),
+        ("lightning", ["manual"], "its optimisation is manual"),
+        ("lightning", ["gathers"], "a hook of its checkpoints has a collective"),
+        ("trainer", ["no-skip"], "with ignore_data_skip"),
     ],
 )
-def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, output, why):
+def test_an_obstacle_is_named_and_the_job_trains(jobs, kind, words, why):
     jobs.daemon()
-    nodes = launch(jobs, kind, "ab", *words, "at=4", output=output)
+    nodes = launch(jobs, kind, "ab", *words, "at=4")
     reach(jobs, 4)
     jobs.until(lambda: printed(nodes, f"--rescue cannot save this training: {why}"), "the line")
     jobs.until(lambda: any(it.progress.step for it in jobs.job().nodes), "progress")

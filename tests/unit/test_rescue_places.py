@@ -31,6 +31,13 @@ def test_the_files_are_beside_the_output_folder(tmp_path):
     assert list((tmp_path / "link").iterdir()) == []
 
 
+def test_no_place_is_used_if_another_node_does_not_see_it(tmp_path):
+    ranks = SimpleNamespace(values=lambda mine: [mine, False])
+    stems = [it and it / "training" for it in places.places_of(tmp_path / "out")]
+    assert places.agree(ranks, stems, takes_rank_0s=True) is None
+    assert list(tmp_path.rglob("*.json")) == []
+
+
 def test_long_names_that_begin_alike_have_their_own_places(tmp_path):
     assert place(tmp_path / f"{'ü' * 120}-1") != place(tmp_path / f"{'ü' * 120}-2")
 

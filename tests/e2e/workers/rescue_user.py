@@ -13,7 +13,7 @@ from pathlib import Path
 
 import torch
 
-KIND, OUTPUT, WORDS = sys.argv[1], Path(sys.argv[2].format(node=os.environ.get("HARNESS_NODE"))), sys.argv[3:]
+KIND, OUTPUT, WORDS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 SAMPLES, EPOCHS, BATCH = 96, 2, 2
 ROUND, SIZE = int(os.environ["RENDEZVOUSD_ROUND"]), int(os.environ["WORLD_SIZE"])
 FOLDER = Path(os.environ["HARNESS_DIR"])

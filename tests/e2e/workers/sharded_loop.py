@@ -92,6 +92,7 @@ for epoch in rdzv.epochs(state, range(3)):
                 state.losses += evaluate()
     state.losses += evaluate()
 pass_place("end")
+dist.barrier()  # under HSDP, rank 0 would write its result without the killed rank
 with torch.no_grad():
     outputs = model(samples).float()
 note("result", f"{hashlib.sha256(outputs.numpy()).hexdigest()} {state.losses!r} {state.total!r} {torch.rand(1).item()}")

@@ -22,6 +22,7 @@ for plan in plans:
         result = trainings[plan["kind"]].train(case)
         dist.barrier()
         if dist.get_rank() == 0:
+            case.output.mkdir(exist_ok=True)
             (case.output / "predictions").write_bytes(bytes(case["predictions"] or 0))
             case.result.write_text(json.dumps(result))
         dist.barrier()
