@@ -17,7 +17,7 @@ from torch.nn import Module
 
 from rdzv import reporting, stopping
 from rdzv.integrations.loops import notices, samplers
-from rdzv.integrations.loops.declared import Declared, rates_in
+from rdzv.integrations.loops.declared import Declared
 from rdzv.integrations.loops.passes import END, Pass
 from rdzv.integrations.loops.signs import Signs
 from rdzv.integrations.loops.step import Step, range_in
@@ -105,7 +105,7 @@ class Loop:
         if (resumed := self.resumed) is not None:
             self._own, self._passes = self.training.saved_rank_state()["framework"], resumed.passes
             if resumed.size == exchange.size():  # a rank may have left out more batches than the writer
-                vars(resumed).update(self._own.get("batches", {}))
+                vars(resumed).update(self._own["batches"])
             self._orders = samplers.Orders(_mine(resumed.pass_began)["orders"])
             self._processes.earlier = list(self._own["processes"])
         self._stack.enter_context(outermost())
@@ -224,14 +224,13 @@ class Loop:
             self._nested -= 1
 
     def _resume(self, present: Pass, resumed: Step, began: Mapping[str, Any]) -> None:
-        assert self.steps.saved is not None
         size, start, self._has_resumed = exchange.size(), self._own["start"], True
         position = start["position"] if size == resumed.size else start["position"] | {"state": None, "previous": {}}
         present.resume(began, position, lambda length: resumed.first_at(length, size), can_skip=self._own["can_skip"])
         self.steps.put_groups()
         self._put({"random": start["position"]["random"], "values": start["values"]}, with_loaders=True)
-        rates = start.get("rates") or rates_in(self.steps.saved["optimizer"]["param_groups"])
-        self._declared.put_settings({"lr": it} for it in rates)  # the epoch's beginning may have advanced a scheduler
+        # The epoch's beginning may have advanced a scheduler.
+        self._declared.put_settings({"lr": it} for it in start["rates"])
         if size != resumed.size:
             places = (resumed.first, resumed.length), (present.index, present.length)
             notices.name_other_size((resumed.size, size), *places)

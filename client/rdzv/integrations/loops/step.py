@@ -35,8 +35,8 @@ class Step:
     ends_pass: bool = False
     updates: int = 0  # calls of optimizers before its snapshot. 0: that was taken at the end of the tail
     scalers: list[Any] = field(default_factory=list)  # for each call: None, or a GradScaler's state and its verdict
-    has_changed: bool = False  # the snapshot has what the tail changed before an evaluation, a save or an exception
-    changed: list[str] = field(default_factory=list)  # the names of that large state
+    # The snapshot has this large state as the tail changed it before an evaluation, a save or an exception.
+    changed: list[str] = field(default_factory=list)
     was_left: bool = False  # the script has left the pass in its tail
     has_ended: bool = False  # the snapshot has the whole tail
     rates: list[float] = field(default_factory=list)  # the learning rates after the tail

@@ -128,10 +128,10 @@ class Steps:
             self._begin_update(step)
             self._end_update(step, updates=0)
         after = self._end_tail()
+        step.counters, step.settings, step.rates = after["counters"], after["settings"], rates_in(after["settings"])
         if resumed is not None:  # not earlier, because an exception may have cut the tail short
             notices.name_other_counters(after["restored"])
-            self._compare_rates(resumed.rates, rates_in(after["settings"]), "after")
-        step.counters, step.settings, step.rates = after["counters"], after["settings"], rates_in(after["settings"])
+            self._compare_rates(resumed.rates, step.rates, "after")
         step.has_ended, self.last, self._unsent = True, step, after["values"]
         self._declared.lend()
         # The replayed step would evaluate what the script has changed only after its evaluation.
@@ -256,8 +256,7 @@ class Steps:
             self.count = self.saved["step"]
         elif self._tail is None:
             self.count += 1
-        step.updates, step.span = updates, max(step.span, step.last + 1 - step.first)
-        step.has_changed, step.changed = False, []
+        step.updates, step.span, step.changed = updates, max(step.span, step.last + 1 - step.first), []
         self._declared.lend()
         with self._declared.on_device():
             self._training.end_update(self.count)
@@ -277,12 +276,12 @@ class Steps:
         self._check_restored()
         repeats = resumed is not None and resumed.has_ended
         with self._declared.on_device():
-            if (step.has_changed and not repeats) or not (names := self._tail.new_averages()):
+            if (step.changed and not repeats) or not (names := self._tail.new_averages()):
                 return
-            if resumed is not None and (resumed.has_changed or resumed.has_ended):
+            if resumed is not None and (resumed.changed or resumed.has_ended):
                 with reading.alone():
                     self._put_large()
-            step.has_changed, step.changed, self._tail = True, names, Tail(self._declared)
+            step.changed, self._tail = names, Tail(self._declared)
             if not repeats:
                 self._training.refresh_snapshot()
 
@@ -315,7 +314,7 @@ class Steps:
         step = self.present
         assert step is not None
         assert self.saved is not None
-        if self._ends_alone() or (resumed.changed and not resumed.has_ended and not step.has_changed):
+        if self._ends_alone() or (resumed.changed and not resumed.has_ended and not step.changed):
             with self._declared.on_device(), reading.alone():
                 self._put_large(None if resumed.has_ended else resumed.changed)
                 self._tail = Tail(self._declared)
