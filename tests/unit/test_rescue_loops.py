@@ -2,7 +2,6 @@
 
 import copy
 import pickle
-from collections import Counter, defaultdict
 from itertools import count, cycle, islice
 
 import pytest
@@ -11,107 +10,11 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv import reporting
-from rdzv.integrations.loops import calls, signs
+from rdzv.integrations.loops import signs
 from rdzv.integrations.loops.step import Step
 from rdzv.integrations.phases import CurrentPhase
-from rdzv.rescue import launcher, resuming, training
+from tests.unit.loop_job import BATCHES, Job, Script
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
-
-BATCHES = 6
-
-
-class Broken(Exception):
-    """A peer has died."""
-
-
-class Samples:
-    def __init__(self):
-        self.loaded = []
-
-    def __len__(self):
-        return 2 * BATCHES
-
-    def __getitem__(self, index):
-        self.loaded.append(index)
-        return torch.full((4,), index / 10) + torch.rand(4)
-
-
-class Script:
-    """One run of a script, which raises Broken at a place of a step."""
-
-    def __init__(self, breaks_at=None, **values):
-        torch.manual_seed(0)
-        self.start = 0  # the epoch after its own checkpoint
-        self.breaks_at, self.trained, self.samples = breaks_at, [], Samples()
-        self.model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3), torch.nn.BatchNorm1d(4))
-        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.1)
-        self.loader = DataLoader(self.samples, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
-        self.state = rdzv.State(model=self.model, optimizer=self.optimizer, **values)
-
-    def at(self, place):
-        if self.breaks_at == (place, self.state.step):
-            raise Broken
-
-    def learn(self, batch):
-        self.at("begin")
-        self.optimizer.zero_grad()
-        (self.model(batch) - batch.sin()).square().mean().backward()
-        self.optimizer.step()
-        self.state.step += 1
-
-    def by_epochs(self, wrap=lambda it: it, tail=lambda: None):
-        for epoch in rdzv.epochs(self.state, range(self.start, 3)):
-            for i, batch in rdzv.batches(self.state, wrap(self.loader)):
-                self.trained.append((epoch, i))
-                self.learn(batch)
-                tail()
-        self.at("after")
-
-    def result(self):
-        states = [it.state_dict() for it in vars(self.state).values() if isinstance(it, torch.nn.Module)]
-        return [{name: it.tolist() for name, it in state.items()} for state in states], torch.rand(1).item()
-
-
-class Job:
-    def __init__(self, messages, monkeypatch):
-        self._messages, self._monkeypatch = messages, monkeypatch
-        self.answer = None
-
-    def restart(self):
-        if (holder := launcher._worker.holder) is not None:
-            holder.close()
-        for module, name, value in (
-            (calls, "_present", calls._Present()),
-            (calls, "_numbers", defaultdict(count)),
-            (training, "_calls", Counter()),
-            (resuming, "_used", []),
-            (resuming, "_trained", []),
-        ):
-            self._monkeypatch.setattr(module, name, value)
-
-    def fail(self, run, script):
-        """Run a script until it breaks, and rescue it."""
-        with pytest.raises(Broken):
-            run(script)
-        if (holder := launcher._worker.holder) is not None:
-            holder.arrive()
-            holder.hold()
-            self.answer = self._messages()[-1]
-            if self.answer[0] == "holds":
-                holder.write()
-                assert self._messages()[-1][0] == "saved"
-        self.restart()
-
-    def resume(self, run, breaks_at, make=Script):
-        """Return the script of the second round, which has ended as one without --rescue."""
-        with self._monkeypatch.context() as patch:
-            patch.setattr(launcher, "is_open", lambda: False)
-            run(plain := make())
-        wanted = plain.result()
-        self.fail(run, make(breaks_at))
-        run(second := make())
-        assert second.result() == wanted
-        return second
 
 
 @pytest.fixture
