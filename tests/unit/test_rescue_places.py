@@ -57,11 +57,33 @@ def test_nothing_is_beside_a_mount_point():
     assert places.places_of(places.Path("/proc"))[1] is None
 
 
-def test_a_folder_that_another_user_has_made_in_a_public_one_is_not_used(tmp_path, monkeypatch):
-    (tmp_path / ".out.rescue").mkdir()
-    tmp_path.chmod(0o1777)
+@pytest.mark.parametrize("chosen", ["", "rescues"])
+def test_only_its_user_can_enter_a_place_also_one_of_an_earlier_release(tmp_path, monkeypatch, chosen):
+    monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"dir": chosen and str(tmp_path / chosen)}))
+    made = place(tmp_path / "out")
+    assert made.stat().st_mode & 0o777 == 0o700
+    made.chmod(0o2775)
+    places.places_of(tmp_path / "out")
+    assert made.stat().st_mode & 0o7777 == 0o2700
+
+
+@pytest.mark.system("needs root" if os.geteuid() else "")
+@pytest.mark.parametrize("planted", ["", "training.json"])
+def test_a_folder_that_another_user_has_made_or_filled_is_not_used(tmp_path, planted):
+    first = place(tmp_path / "out")
+    first.chmod(0o777)
+    os.chown(first / planted, 4711, 4711)
+    assert place(tmp_path / "out") == tmp_path / ".out.rescue-0"
+    assert Folder(first / "training").read() == {}
+    with pytest.raises(PermissionError, match="another user"):
+        Folder(first / "training").write()
+    shutil.rmtree(first)
+    assert place(tmp_path / "out") == tmp_path / ".out.rescue-0"
+
+
+def test_a_file_server_may_map_this_user_to_another_one(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
-    assert place(tmp_path / "out") == tmp_path / "out/.rescue"
+    assert place(tmp_path / "out") == place(tmp_path / "out") == tmp_path / ".out.rescue"
 
 
 def test_files_give_way_when_the_disk_fills_but_a_new_rescue_does_not(tmp_path, monkeypatch, caplog):

@@ -13,6 +13,7 @@ gpu.py             lets it copy beside a collective that never ends
 reading.py         checks and reads them
 folder.py          the files of a training; the launcher uses it too
 places.py          where they are; job.py has what the launcher knows of that
+privacy.py         closes them to other users
 room.py            removes them when the script needs the disk
 watchdog.py        reports a failed collective of NCCL, for which torch would end the process
 

@@ -32,6 +32,7 @@ from typing import Any, TypeAlias
 from rdzv import worker
 from rdzv.checkpoints import placeholder
 from rdzv.publishing import flush
+from rdzv.rescue import privacy
 from rdzv.state.errors import Hopeless
 
 HIDDEN = ".rescue"
@@ -61,17 +62,18 @@ class Folder:
         return self.stem.with_name(self.stem.name + ending)
 
     def read(self, ending: str = ".json") -> dict[str, Any]:
-        """Return a record. Empty: there is none, or it is damaged."""
+        """Return a record. Empty: there is none, it is damaged, or another user may have written it."""
         try:
             os.listdir(self.stem.parent)  # NFS then forgets what it has cached of the folder
             record = json.loads(self.file(ending).read_bytes())
         except (OSError, ValueError):
             return {}
-        return record if isinstance(record, dict) and record.get("version") in (1, VERSION) else {}
+        is_known = isinstance(record, dict) and record.get("version") in (1, VERSION)
+        return record if is_known and not privacy.is_of_stranger(self.stem.parent) else {}
 
     def write(self, ending: str = ".json", **fields: Any) -> None:
         """Replace a record with one of this round. Raises OSError."""
-        self.stem.parent.mkdir(parents=True, exist_ok=True)
+        privacy.make(self.stem.parent)
         names = (
             {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
         )

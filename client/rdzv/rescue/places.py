@@ -8,12 +8,11 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-import stat
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from rdzv.rescue import job
+from rdzv.rescue import job, privacy
 from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
@@ -22,14 +21,20 @@ NAME_MAX = 56  # characters of an output folder's name in ours
 
 
 def places_of(output: Path) -> list[Path | None]:
-    """Return the places for this output folder, the best one first. None: this one cannot be used here."""
+    """Return the places for this output folder, the best one first. None: this one cannot be used here.
+
+    Existing ones are closed to other users.
+    """
     output = Path(os.path.realpath(output))
     unique = f"{output.name[:NAME_MAX]}-{hashlib.sha256(os.fsencode(output)).hexdigest()[:8]}"
     name = output.name if len(output.name) <= NAME_MAX else unique
-    own = Path(chosen, unique) if (chosen := job.present().directory) else None
-    beside = output.parent / f".{name}{HIDDEN}"
-    is_usable = bool(name) and is_same_mount(output, beside) and not _is_of_stranger(beside)
-    return [own, beside if is_usable else None, output / HIDDEN]
+    own = _of_this_user(Path(chosen, unique)) if (chosen := job.present().directory) else None
+    beside, inside = _of_this_user(output.parent / f".{name}{HIDDEN}"), output / HIDDEN
+    is_usable = bool(name) and beside is not None and is_same_mount(output, beside)
+    found = [own, beside if is_usable else None, None if privacy.is_of_stranger(inside) else inside]
+    for it in filter(None, found):
+        privacy.close(it)
+    return found
 
 
 def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool) -> Folder | None:
@@ -82,8 +87,8 @@ def _mount_of(path: Path) -> object:
     return None
 
 
-def _is_of_stranger(place: Path) -> bool:
-    """Return whether another user has made this entry in a folder like /tmp, to which all users can write."""
-    with suppress(OSError):
-        return bool(place.parent.stat().st_mode & stat.S_ISVTX) and place.lstat().st_uid != os.geteuid()
-    return False
+def _of_this_user(place: Path) -> Path | None:
+    """Several users may train in one folder. Those who come later add their id to the name."""
+    second = place.with_name(f"{place.name}-{os.geteuid()}")
+    names = (second, place) if os.path.lexists(second) else (place, second)
+    return next((it for it in names if not privacy.is_of_stranger(it)), None)

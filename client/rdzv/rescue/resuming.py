@@ -16,7 +16,7 @@ from typing import Any
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.rescue import choice, job, launcher, places, reading, recognition
+from rdzv.rescue import choice, job, launcher, places, privacy, reading, recognition
 from rdzv.rescue.choice import Asked, Saved
 from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.recognition import Identity, Known, Match
@@ -100,6 +100,7 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
     records = {stem: Folder(stem).read() for stem in _stems(request) if stem not in _used}
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
     is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
+    is_old = is_old and not privacy.is_of_stranger(old.stem.parent)
     asked = _asked(request, is_needed=bool(records or is_old))
     known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
     if _trained:  # the script is past all that it had finished, so it has skipped these

@@ -17,6 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv.publishing import flush
+from rdzv.rescue import privacy
 from rdzv.rescue.shards import generations, label, pace
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
@@ -59,6 +60,7 @@ class Files:
             return
         self.require_room(shard)
         target = self.of(shard)
+        privacy.make(self.path.parent)
         target.parent.mkdir(parents=True, exist_ok=True)
         temporary = target.with_suffix(f".{secrets.token_hex(4)}.tmp")
         try:
@@ -160,7 +162,7 @@ class Files:
 
     def _glob(self, pattern: str) -> list[Path]:
         with suppress(OSError):
-            return sorted(self.path.glob(pattern))
+            return [] if privacy.is_of_stranger(self.path.parent) else sorted(self.path.glob(pattern))
         return []
 
 
