@@ -47,14 +47,13 @@ if TYPE_CHECKING:
     from rdzv.checkpoints.latest import latest_checkpoint
     from rdzv.current import DaemonUnreachableError, is_current
     from rdzv.inprocess.errors import RoundBroken
-    from rdzv.inprocess.own import PerRank
     from rdzv.inprocess.rounds import World, rounds
-    from rdzv.inprocess.state import State
     from rdzv.joining import join
     from rdzv.publishing import publish
     from rdzv.reporting import phase, progress
     from rdzv.rescuing import batches, epochs, rescue_point
     from rdzv.samples.sampler import StepSampler
+    from rdzv.state.declared import PerRank, State
     from rdzv.stopping import leave, on_stop, should_stop
     from rdzv.store import RoundOverError, Store, StoreError, StoreLostError
     from rdzv.worker import NotAWorkerError, Round, StateLostError
@@ -103,9 +102,9 @@ _HOMES = {
     "RoundBroken": ("rdzv.inprocess.errors", "RoundBroken"),
     "World": ("rdzv.inprocess.rounds", "World"),
     "rounds": ("rdzv.inprocess.rounds", "rounds"),
-    "State": ("rdzv.inprocess.state", "State"),
+    "State": ("rdzv.state.declared", "State"),
     "StateLostError": ("rdzv.worker", "StateLostError"),
-    "PerRank": ("rdzv.inprocess.own", "PerRank"),
+    "PerRank": ("rdzv.state.declared", "PerRank"),
     "publish": ("rdzv.publishing", "publish"),
     "phase": ("rdzv.reporting", "phase"),
     "progress": ("rdzv.reporting", "progress"),

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rdzv.rescue import job, launcher
 from rdzv.rescue.folder import Folder
+from rdzv.state.declared import State
 
 if TYPE_CHECKING:
-    from rdzv.inprocess.state import State
     from rdzv.rescue.loop_formats import Format
     from rdzv.rescue.shards.points.points import Kind
     from rdzv.state.snapshot import Source
@@ -29,12 +29,12 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
     After a failure, it begins with the epoch of the rescue. All ranks call it. Raises TypeError if `state` is no
     `rdzv.State`.
     """
-    source = _source_of(state, "epochs")
+    _require_state(state, "epochs")
     if not launcher.is_open():
         return iterable
     from rdzv.integrations.loops import calls
 
-    return calls.Epochs(source, iterable, calls.caller_of(sys._getframe(1), iterable))
+    return calls.Epochs(_source_of(state), iterable, calls.caller_of(sys._getframe(1), iterable))
 
 
 def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
@@ -48,20 +48,23 @@ def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
     a drain it saves and raises SystemExit(0). Raises TypeError if `state` is no `rdzv.State`, and RuntimeError if the
     repeated step makes no update.
     """
-    source = _source_of(state, "batches")
+    _require_state(state, "batches")
     if not launcher.is_open():
         return enumerate(iterable)
     from rdzv.integrations.loops import calls
 
-    return calls.batches(source, iterable, calls.caller_of(sys._getframe(1), iterable))
+    return calls.batches(_source_of(state), iterable, calls.caller_of(sys._getframe(1), iterable))
 
 
-def _source_of(state: object, call: str) -> Source:
-    from rdzv.state.snapshot import source_of
-
-    if (source := source_of(state)) is None:
+def _require_state(state: object, call: str) -> None:
+    if not isinstance(state, State):
         raise TypeError(f"rdzv.{call}() needs an rdzv.State as its first argument, got {type(state).__name__}")
-    return source
+
+
+def _source_of(state: State) -> Source:
+    from rdzv.inprocess.state import attach
+
+    return attach(state).source
 
 
 def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: Any) -> None:
@@ -127,15 +130,14 @@ def _format_of(state: Any, values: dict[str, Any]) -> Format:
     """Raises TypeError."""
     from rdzv.integrations.accelerate.rescue import OfAccelerator
     from rdzv.rescue.loop_formats import Format, OfState
-    from rdzv.state.snapshot import source_of
 
     if state is None and values:
         return Format(state, values)
     if values.keys() <= {"step"}:
         if _is_accelerator(state):
             return OfAccelerator(state, values)
-        if (source := source_of(state)) is not None:
-            return OfState(state, values, source)
+        if isinstance(state, State):
+            return OfState(state, values, _source_of(state))
     raise TypeError(
         "rdzv.rescue_point() needs values by name, or else an rdzv.State, an Accelerator or the dictionary of "
         "dcp.save() after its path"

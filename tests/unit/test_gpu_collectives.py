@@ -16,7 +16,7 @@ import torch.distributed as dist
 from rdzv.inprocess.group import Groups
 from rdzv.inprocess.launcher_link import ROUND_UID
 from rdzv.inprocess.rounds import Loop, RoundBroken, World
-from rdzv.inprocess.state import State
+from rdzv.inprocess.state import State, tracker_of
 from rdzv.state import nccl, torch_private
 from tests.unit.thread_ranks import LIMIT_S, Link, Threads
 
@@ -57,7 +57,7 @@ def test_no_step_counts_whose_gradients_are_incomplete(skips: bool, monkeypatch:
     weight, gpu.breaks = model.weight.clone(), True
     with pytest.raises(RoundBroken):
         train()
-    assert (state.step, state._is_whole, model.weight.grad) == (1, True, None)
+    assert (state.step, tracker_of(state).guard.is_whole, model.weight.grad) == (1, True, None)
     assert torch.equal(model.weight, weight)
 
 
@@ -71,7 +71,7 @@ def test_a_state_that_has_not_arrived_completely_is_not_sent_to_others(monkeypat
 
     with pytest.raises(RoundBroken):
         Threads(2, monkeypatch).run([(old, True), (new, False)], check)
-    assert (old._is_whole, new._is_whole) == (True, False)
+    assert (tracker_of(old).guard.is_whole, tracker_of(new).guard.is_whole) == (True, False)
 
 
 class Communicator:

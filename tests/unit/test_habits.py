@@ -13,7 +13,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import rdzv
 from rdzv.inprocess import tracker
-from rdzv.inprocess.state import State
+from rdzv.inprocess.state import State, attach
 from rdzv.state import torch_private
 from tests.unit.trainings import LARGE, count, form, learner, step, train, warnings_of, with_torchdata
 
@@ -115,6 +115,7 @@ class SavesTorch(Noisy):
 )
 def test_random_numbers_of_loader_processes_are_named_in_the_first_steps(caplog, dataset, warns):
     state = State(loader=StatefulDataLoader(dataset, num_workers=1))
+    attach(state)  # as rdzv.rounds() does
     collate = state.loader.collate_fn
     for _ in state.loader:
         with step(state):

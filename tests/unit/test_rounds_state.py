@@ -94,8 +94,8 @@ def test_objects_with_a_state_must_have_names() -> None:
     """In a list, other workers would receive copies of them, which their scripts do not use."""
     model = torch.nn.Linear(2, 2)
     with pytest.raises(TypeError, match=r"state\.models has objects"):
-        State(models={"one": [model]})
-    State(models=torch.nn.ModuleList([model]), best=[model.state_dict()])
+        tracker_of(State(models={"one": [model]}))
+    tracker_of(State(models=torch.nn.ModuleList([model]), best=[model.state_dict()]))
 
 
 def test_a_half_changed_state_is_replaced_and_never_sent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,7 +103,7 @@ def test_a_half_changed_state_is_replaced_and_never_sent(monkeypatch: pytest.Mon
     broken, whole = trained(9, 0), trained(3, 1)
     tracker_of(broken).guard.is_whole = False
     threads.run([(broken, True), (whole, True)])
-    assert (broken.step, weights(broken), broken._is_whole) == (3, weights(whole), True)
+    assert (broken.step, weights(broken), tracker_of(broken).guard.is_whole) == (3, weights(whole), True)
     tracker_of(broken).guard.is_whole = tracker_of(whole).guard.is_whole = False
     with pytest.raises(StateLostError, match="go on from a checkpoint"):
         threads.run([(broken, True), (whole, True)])
@@ -204,10 +204,10 @@ def test_a_step_that_breaks_after_its_optimizers_counts() -> None:
 
     with pytest.raises(RuntimeError):
         train(one, two)
-    assert (state.step, state._is_whole) == (1, True)
+    assert (state.step, tracker_of(state).guard.is_whole) == (1, True)
     with pytest.raises(RuntimeError):
         train(one)
-    assert (state.step, state._is_whole) == (1, False), "only one of two optimizers"
+    assert (state.step, tracker_of(state).guard.is_whole) == (1, False), "only one of two optimizers"
 
 
 class SAM(torch.optim.SGD):  # type: ignore[misc]  # torch is not typed here
@@ -235,7 +235,7 @@ def test_a_step_can_break_while_its_optimizer_computes_the_loss(
         state.optimizer.step(breaks)
     with pytest.raises(RuntimeError), step(state):
         state.optimizer.step(closure=breaks)
-    assert (state.step, state._is_whole) == (1, is_whole)
+    assert (state.step, tracker_of(state).guard.is_whole) == (1, is_whole)
 
 
 class Average(torch.nn.Module):  # type: ignore[misc]  # torch is not typed here

@@ -218,7 +218,10 @@ def test_a_large_tensor_is_copied_only_if_it_changes_before_the_optimizer(copies
             add(state.average)
     assert [size for size in copies if size > LARGE] == [LARGE + 3]
     break_in(state, lambda: add(state.model.queue))
-    assert ([int(it[0]) for it in (state.model.queue, state.average)], state._is_whole) == ([5, 5], True)
+    assert ([int(it[0]) for it in (state.model.queue, state.average)], tracker_of(state).guard.is_whole) == (
+        [5, 5],
+        True,
+    )
 
 
 def test_small_tensors_of_all_kinds_are_put_back():
@@ -237,7 +240,7 @@ def test_a_change_through_data_that_begins_later_is_found_by_the_next_comparison
             state.table.data[1] += number > 5
             state.optimizer.step()
     break_in(state, lambda: state.table.data[1].add_(1))
-    assert (int(state.table[1]), state._is_whole) == (4, True)
+    assert (int(state.table[1]), tracker_of(state).guard.is_whole) == (4, True)
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -267,9 +270,9 @@ def test_a_rare_change_of_a_large_tensor_is_undone_or_tears_the_state():
             state.optimizer.step()
             state.average += 1
     break_in(state, lambda: state.table.add_(1))
-    assert (int(state.table[0]), state._is_whole) == (0, True)
+    assert (int(state.table[0]), tracker_of(state).guard.is_whole) == (0, True)
     break_in(state, lambda: state.average.add_(1))
-    assert not state._is_whole
+    assert not tracker_of(state).guard.is_whole
 
 
 def test_the_update_of_a_scaler_takes_the_place_of_the_optimizer_that_it_skips():
@@ -303,7 +306,7 @@ def test_a_step_without_its_optimizer_does_not_confuse_an_average(monkeypatch):
     assert tracker_of(state).own.buffers == {}, "a new worker would get the count from before its last change"
     with pytest.raises(ZeroDivisionError):
         run(skips=True)
-    assert (state.step, int(state.average[0]), state._is_whole) == (5, 5, True)
+    assert (state.step, int(state.average[0]), tracker_of(state).guard.is_whole) == (5, 5, True)
 
 
 def test_parameters_that_no_optimizer_changes_are_put_back():
@@ -318,7 +321,7 @@ def test_parameters_that_no_optimizer_changes_are_put_back():
         state.optimizer.step()
     before = state.encoder.weight.clone()
     break_in(state, follow)
-    assert (torch.equal(state.encoder.weight, before), state._is_whole) == (True, True)
+    assert (torch.equal(state.encoder.weight, before), tracker_of(state).guard.is_whole) == (True, True)
 
 
 def test_a_survivor_whose_step_was_cut_short_gets_the_state_of_one_that_finished_it(monkeypatch, caplog):
@@ -333,7 +336,7 @@ def test_a_survivor_whose_step_was_cut_short_gets_the_state_of_one_that_finished
 
 def test_what_cannot_belong_to_a_rank_is_refused():
     with pytest.raises(TypeError, match=r"state\.head cannot be PerRank"):
-        State(head=rdzv.PerRank(nn.Linear(1, 1)))
+        tracker_of(State(head=rdzv.PerRank(nn.Linear(1, 1))))
     with pytest.raises(TypeError, match="resize: need a function"):
         rdzv.PerRank(1, resize=3)
     with pytest.raises(TypeError, match=r"state\.call cannot be sent"), step(State(call=rdzv.PerRank(lambda: 1))):

@@ -3,11 +3,11 @@
 rounds.py         `rdzv.rounds()`, and the world of one iteration of its loop
 group.py          the process group of a round: made, guarded, and kept until nothing uses it
 kept_group.py     a group that stays the same object in all rounds, with its DDP wrappers
-state.py          `rdzv.State`
+state.py          attaches the tracker to an `rdzv.State`
 repeat.py         `world.step()`: a training step that can be done again
 tracker.py        follows a state through its steps, and knows where the script resumes
 undo.py           puts back the shared values after a broken step
-own.py            `rdzv.PerRank`, and all else that belongs to one rank
+own.py            all that belongs to one rank
 copies.py         gives each worker a copy of these
 channel.py        the gloo group that carries the copies; meeting.py decides who waits there
 loaders.py        the position of a data loader

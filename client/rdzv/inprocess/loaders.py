@@ -52,6 +52,10 @@ class Position:
             self.puts += 1
         self._given, self._is_iterating, self._resumes = content, False, content is not None
 
+    def adopt_iteration(self) -> None:
+        """Count an iteration that the script has begun before this object was made."""
+        self._is_iterating = getattr(self.loader, "_iterator", None) is not None
+
     def forget_iteration(self) -> None:
         """Ignore batches that the script has only looked at before its training."""
         self._is_iterating = False

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch.utils.data import DistributedSampler
@@ -14,11 +14,11 @@ from torch.utils.data import DistributedSampler
 from rdzv.inprocess import advice, contents, loaders, transfer
 from rdzv.inprocess.copies import Copy
 from rdzv.state import generators, torch_private
+from rdzv.state.declared import PerRank as PerRank  # pickles of releases up to 0.5 name it here
+from rdzv.state.declared import Resize
 from rdzv.state.generators import States
 from rdzv.state.tensors import CONSTANT, bytes_of
 from rdzv.state.values import copied, fill_content, generator_functions, read_content
-
-Resize: TypeAlias = Callable[[list[Any], int, int], Any]
 
 # The items of a copy. Checkpoints have them, so these names must not change.
 VALUE = "value/"  # + its name
@@ -26,26 +26,6 @@ TENSOR = "tensor/"  # + the name of its value + / + its number: a large one, so 
 RESUME = "resume/"  # + library: the default generators when the script resumes
 BEGIN = "begin/"  # + library: the default generators when the step begins. Empty: as in RESUME. Missing: not known
 BUFFERS = "buffers"
-
-
-@dataclass(frozen=True)
-class PerRank:
-    """Declares a value of a `State` that differs between ranks, like a position in the data.
-
-        state = rdzv.State(model=model, reader=rdzv.PerRank(reader, resize=split_again))
-
-    `state.reader` is the value itself. A worker that takes over a rank gets the value of that rank.
-
-    `resize(old, rank, size)` is called on each worker when the world size has changed. `old` has the content of each
-    earlier rank: its `state_dict()`, or the value itself if it has none. It returns the content for `rank`.
-    """
-
-    value: Any
-    resize: Resize | None = field(default=None, kw_only=True)
-
-    def __post_init__(self) -> None:
-        if self.resize is not None and not callable(self.resize):
-            raise TypeError(f"resize: need a function (old, rank, size), got {self.resize!r}")
 
 
 @dataclass(frozen=True, slots=True)

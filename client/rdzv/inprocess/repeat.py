@@ -11,7 +11,7 @@ from rdzv.reporting import note_state
 if TYPE_CHECKING:
     from types import TracebackType
 
-    from rdzv.inprocess.state import State
+    from rdzv.state.declared import State
 
 
 class Step:

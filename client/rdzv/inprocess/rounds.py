@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from rdzv.inprocess.launcher_link import LauncherLink
     from rdzv.inprocess.repeat import Step
     from rdzv.inprocess.sharing import Shared
-    from rdzv.inprocess.state import State
+    from rdzv.state.declared import State
 
 _Place: TypeAlias = "tuple[tuple[CodeType, int], ...]"
 Connect = Callable[[Callable[[], object], Callable[[], None]], "LauncherLink | None"]
@@ -469,6 +469,10 @@ def rounds(state: State | None = None) -> Iterator[World]:
     does this itself.
     """
     global _loop
+    if state is not None:
+        from rdzv.inprocess.state import attach
+
+        attach(state)
     if _loop is None:
         _loop = Loop()
     loop = _loop  # a forked child has none

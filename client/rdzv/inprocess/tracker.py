@@ -214,6 +214,8 @@ class Tracker:
         self.guard.end_update(optimizer)
         if self.undo is not None:
             self.lint.after_change(optimizer)
+        elif self.round is None:  # without rounds no step is repeated, so `save` must not go back to the last fetch
+            self.forget_resume_point()
 
     def _learn(self) -> None:
         """Record what has changed before the optimizers. Not after a step without them: the rest of its block ran."""

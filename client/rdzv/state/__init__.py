@@ -2,6 +2,7 @@
 
 What the state is:
 
+declared.py       `rdzv.State` and `rdzv.PerRank`
 values.py         read, copy, encode, compare and fill one value
 plain.py          a small value as plain data, which a file can have without pickled code
 tensors.py        the elements of a tensor

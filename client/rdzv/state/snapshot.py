@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Protocol, TypeVar, runtime_checkable
+from typing import Any, Generic, Protocol, TypeVar
 
 import torch
 
@@ -33,7 +33,6 @@ class Snapshot(Generic[T]):
             raise Refused("weights, their average or a large buffer have changed outside of the optimizer's step")
 
 
-@runtime_checkable
 class Source(Protocol):
     """The state that a script has declared, in an `rdzv.State`."""
 
@@ -58,9 +57,3 @@ class Source(Protocol):
     def record(self) -> Callable[[Mapping[str, Any], Sequence[Any]], dict[str, Any]]:
         """Copy the modes and attributes of this moment. Return a function that makes a checkpoint of them, with the
         contents of `shared_state` and the `rank_state` of each rank."""
-
-
-def source_of(state: object) -> Source | None:
-    """Return the source of an `rdzv.State`. None: this is something else."""
-    found = getattr(state, "__dict__", {}).get("_source")
-    return found if isinstance(found, Source) else None
