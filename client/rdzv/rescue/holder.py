@@ -139,6 +139,13 @@ class Holder:
                     return not has_failed
         return False
 
+    def keep(self) -> bool:
+        """Save the last step however long that takes, and stop following the training. Return whether it is saved."""
+        self._save_s = 0.0
+        is_saved = self._rescue is not None and self.save_now()
+        self.close()
+        return is_saved
+
     def give_up(self, why: str) -> None:
         """Say why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
         launcher.name_obstacle(why)

@@ -20,7 +20,7 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from rdzv import reporting, stopping
-from rdzv.rescue import fingerprints, launcher, places
+from rdzv.rescue import fingerprints, launcher, places, rehearsal
 from rdzv.rescue.checks import obstacle_of
 from rdzv.rescue.continuation import Position
 from rdzv.rescue.folder import NOT_SHARED, Folder
@@ -89,6 +89,7 @@ class Loop:
         if holder is not None and holder.is_armed and table is not None:
             holder.guard.pause()
             self._stop_if_asked(holder)
+            rehearsal.after_step(position.step, holder.keep)
 
     def close(self) -> None:
         if self._holder is not None and self._hook is not None:

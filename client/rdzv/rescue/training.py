@@ -354,6 +354,11 @@ class Training:
         """Write a rescue for an agreed stop. Return False if the framework must save a checkpoint instead."""
         return self._holder is not None and self._holder.save_now()
 
+    def keep(self) -> bool:
+        """See `rehearsal.after_step`. Later checkpoints are not recorded, so the next round takes this step."""
+        self.record = Record(None)
+        return self._holder is not None and self._holder.is_armed and self._holder.keep()
+
     def finish(self) -> None:
         """Save the last step, before the framework loads the best model. A restart runs the script from its first
         line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""

@@ -19,7 +19,7 @@ from torch import Tensor
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
-from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue import fingerprints, launcher, rehearsal
 from rdzv.rescue.training import Description, Training, outermost, start_workers
 from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import tensors
@@ -414,6 +414,7 @@ class RescueCallback:
         self.training.finalize_snapshot()
         if self._callback.must_stop and self.training.save_now() and self._leaves:
             leave()
+        rehearsal.after_step(self._trainer.global_step, self.training.keep)
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
             self.training.wait_for_copy()
         stock(*more)

@@ -24,7 +24,7 @@ from rdzv.integrations.loops.step import Step, range_in
 from rdzv.integrations.loops.steps import Steps
 from rdzv.integrations.loops.tail import Tail
 from rdzv.integrations.phases import CurrentPhase
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher, rehearsal
 from rdzv.rescue.batch_marks import BatchMarks
 from rdzv.rescue.draws import Draws
 from rdzv.rescue.training import Description, Training, outermost
@@ -184,6 +184,7 @@ class Loop:
             )
         if self.steps.end_step(is_agreed=True):
             self._stop_if_asked()
+            rehearsal.after_step(self.steps.count, self.training.keep)
         elif self.steps.present is not None and self._is_due(present.index - 1):
             self._fail("makes no update at the batch of its rescue")
         step = self.steps.present or self._begin_step(present)

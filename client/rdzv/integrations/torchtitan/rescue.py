@@ -13,7 +13,7 @@ from torch import Tensor
 
 from rdzv import reporting, stopping
 from rdzv.integrations.torchtitan.private import NAMES, TESTED
-from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue import fingerprints, launcher, rehearsal
 from rdzv.rescue.shards.parts import Parts
 from rdzv.rescue.training import Description, Training
 from rdzv.state import exchange, shards, values
@@ -163,6 +163,7 @@ class _Follower:
         if training.is_armed and stopping.should_stop():
             training.save_now()
             stopping.leave()
+        rehearsal.after_step(step, training.keep)
 
     def _update(self, stock: Callable[..., None], *more: Any, **named: Any) -> None:
         self._training.begin_update()

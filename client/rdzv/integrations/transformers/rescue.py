@@ -25,7 +25,7 @@ from rdzv.integrations.transformers.batch import recording_in
 from rdzv.integrations.transformers.description import describe, saved_embeddings
 from rdzv.integrations.transformers.fetches import Fetches
 from rdzv.integrations.transformers.private import NAMES, SUMS
-from rdzv.rescue import launcher
+from rdzv.rescue import launcher, rehearsal
 from rdzv.rescue.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.training import Training, outermost, start_workers
@@ -237,7 +237,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
         self.training.begin_update()
 
-    def on_step_end(self, _: Any, __: Any, control: Any, **___: Any) -> None:
+    def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
         self._epoch_steps += 1
         self.training.refresh_snapshot()
         self.training.finalize_snapshot()
@@ -245,6 +245,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
             self.training.wait_for_copy()
         if has_stopped() and self.training.save_now() and self._leaves:
             leave()
+        rehearsal.after_step(state.global_step, self.training.keep)
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True

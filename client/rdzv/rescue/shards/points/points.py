@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
-from rdzv.rescue import continuation, fingerprints, job, launcher, places, resuming
+from rdzv.rescue import continuation, fingerprints, job, launcher, places, rehearsal, resuming
 from rdzv.rescue.continuation import Position
 from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.holder import Rescue
@@ -97,6 +97,7 @@ class Points:
             if holder.save_now() and self._save(target, state, position):
                 self._search.void()
             stopping.leave()
+        rehearsal.after_step(position.step, holder.keep)
         holder.end_step()
         holder.guard.pause()
 
@@ -172,7 +173,7 @@ class Points:
     def _offer(self, holder: ShardHolder, target: Path, state: Any, position: Position, *, stops: bool) -> None:
         point = {"kind": self.kind.name, "path": str(target), "number": self._number, **vars(position)}
         point |= {"files": self.kind.files, "is_numbered": target != self._first_target}
-        is_due = stops or self._keeper.is_due
+        is_due = stops or self._keeper.is_due or bool(rehearsal.listeners)
 
         def rank_state(with_buffers: bool) -> dict[str, Any]:
             """This runs inside the exchange, so that all ranks give up together."""
