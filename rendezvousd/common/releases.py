@@ -13,6 +13,8 @@ from typing import Final
 # Raise it with each incompatible change of the messages between workers under --rescue. Release 0.4 has 1, and does not
 # report it.
 RESCUE_WIRE: Final = 2
+# The first release whose nodes report that version, and whose daemon compares it and knows a job's trainings.
+REPORTS_WIRE: Final = (0, 5)
 # The oldest release whose callbacks for trainers make the same collectives, batches and checkpoints as these.
 CALLBACKS_SINCE: Final = (0, 4)
 # The name of the exception with which a worker makes its node leave the job.
@@ -28,3 +30,16 @@ def numbers(release: str) -> tuple[int, int] | None:
     """Return the first two numbers of a release. None: it has none, as in a checkout that is not installed."""
     found = re.match(r"(\d{1,9})\.(\d{1,9})", release)
     return None if found is None else (int(found[1]), int(found[2]))
+
+
+def is_before(release: str, first: tuple[int, int]) -> bool:
+    """Return whether a release is known to be older than `first`."""
+    return (numbers(release) or first) < first
+
+
+def cannot_mix(own: str, other: str, release: str, feature: str) -> str:
+    """Return why a node of release `own` cannot train with the node `other`."""
+    return (
+        f"this node has release {own}, and {other} has release {release}; with {feature}, "
+        "they cannot share a job: stop all its nodes, and start them with the same release"
+    )

@@ -20,7 +20,7 @@ KNOWN_OPTIONS = frozenset(
         "--health-command",
         "--node-multiple",
         "--segment-size",
-        "--rescue",  # since 0.5, because an earlier daemon would admit nodes of 0.4 beside it
+        "--rescue",  # only launchers of 0.5 name it
     }
 )
 VERSION_MAX, OPTION_MAX = 50, 100  # characters of them in a text

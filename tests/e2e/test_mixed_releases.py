@@ -8,6 +8,8 @@ import pytest
 
 import rendezvousd
 from rendezvousd.common.exit_codes import USAGE
+from rendezvousd.common.releases import is_before
+from rendezvousd.rpc.version_skew import KNOWN_OPTIONS
 from tests.e2e.harness import STAND_IN, WORKERS
 from tests.e2e.test_upgrade import DAEMON, LAUNCHER, serve
 from tests.ports import free_port
@@ -17,6 +19,12 @@ from tests.slow import slow
 TODAY = rendezvousd.__version__
 NAMES = {"0.1": "0.1", "0.2": "0.2", "0.3": "0.3.0", "0.4": "0.4.0"}  # in a refusal
 CURE = "they cannot share a job: stop all its nodes, and start them with the same release"
+# By the first daemon that has served them to a released launcher. No option may move to a later one.
+SERVED_SINCE = {
+    (0, 1): ("--rescue",),
+    (0, 2): ("--drain-grace=5", "--hang-timeout=600", "--on-daemon-loss=stop", "--rdzv-conf=grow=polite"),
+    (0, 3): ("--health-command=true", "--node-multiple=2", "--segment-size=1"),
+}
 TRAINERS = ("trainer", "lightning")
 
 
@@ -117,11 +125,59 @@ def test_with_rescue_the_node_of_another_release_is_refused_and_the_job_goes_on(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", ["0.2", "0.3", "0.4"])
-def test_an_older_daemon_refuses_rescue(jobs, old):
-    node = launch(jobs, "a", serve(jobs, *DAEMON, env=old), "--rescue", *STAND_IN)
-    assert node.ends() == USAGE
-    node.prints(f"has version {TODAY} and uses --rescue, which rendezvousd 0.* does not know: upgrade the daemon first")
+@pytest.mark.parametrize("version", ["0.3"])
+def test_an_older_rank_1_names_both_releases_without_the_daemon(jobs, old):
+    endpoint = serve(jobs, *DAEMON, env=old)
+    node = launch(jobs, "a", endpoint, "--node-rank=0", *script(jobs, "trainer"))
+    odd = launch(jobs, "b", endpoint, "--node-rank=1", *script(jobs, "trainer"), env=old)
+    for it in (node, odd):
+        assert it.ends() == 1
+        assert f"has release 0.3, and the node of rank 0 has release {TODAY}" in it.text()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", ["0.4"])
+def test_rescue_is_refused_beside_an_older_node_that_hosts_the_daemon(jobs, old):
+    endpoint = f"127.0.0.1:{free_port()}"
+    launch(jobs, "a", endpoint, "--host-daemon=always", "--rescue", *STAND_IN, env=old)
+    node = launch(jobs, "b", endpoint, "--host-daemon=never", "--rescue", *STAND_IN)
+    assert_refused(node, TODAY, "node a", NAMES["0.4"], "--rescue")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [it for it in COMMITS if not is_before(it, (0, 4))])
+def test_a_kill_is_rescued_at_an_earlier_daemon(jobs, old, version):
+    endpoint, rescues = serve(jobs, *DAEMON, env=old), f"--rescue-dir={jobs.directory / 'rescues'}"
+    words = ("--rescue", rescues, "--max-restarts=1", str(WORKERS.parents[2] / "examples/one_kill.py"))
+    nodes = [launch(jobs, name, endpoint, *words) for name in "ab"]
+    assert [it.ends() for it in nodes] == [0, 0]
+    assert "".join(it.text() for it in nodes).count("\nstep 1\n") == 1
+    assert nodes[0].text().count("the daemon has release 0.4.0: it cannot") == (version == "0.4")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [it for it in COMMITS if not is_before(it, (0, 4))])
+def test_the_self_test_passes_at_an_earlier_daemon(jobs, old):
+    endpoint = serve(jobs, *DAEMON, env=old)
+    nodes = [launch(jobs, name, endpoint, "--self-test") for name in "ab"]
+    assert [it.ends() for it in nodes] == [0, 0]
+    assert "self-test passed" in nodes[0].text()
+
+
+@pytest.mark.parametrize("version", [it if it == "0.4" else slow(it) for it in COMMITS])
+def test_an_earlier_daemon_serves_all_options_that_it_has_served_to_any_release(jobs, old, version):
+    options = [it for first, some in SERVED_SINCE.items() if not is_before(version, first) for it in some]
+    endpoint = serve(jobs, *DAEMON, env=old)
+    nodes = [launch(jobs, name, endpoint, *options, *STAND_IN) for name in "ab"]
+    jobs.world(2)
+    jobs.order("finish")
+    assert [it.ends() for it in nodes] == [0, 0]
+
+
+def test_each_option_that_a_daemon_may_refuse_is_tried_with_the_earlier_ones():
+    tried = [it for some in SERVED_SINCE.values() for it in some]
+    untried = {name for name in KNOWN_OPTIONS if not any(it.startswith(name) for it in tried)}
+    assert untried == set()
 
 
 @pytest.mark.slow

@@ -11,6 +11,7 @@ from rdzv import worker
 from rdzv.rescue import places, room
 from rdzv.rescue.folder import Folder
 from rdzv.state.exchange import Exchange
+from tests import needs
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +68,7 @@ def test_only_its_user_can_enter_a_place_also_one_of_an_earlier_release(tmp_path
     assert made.stat().st_mode & 0o7777 == 0o2700
 
 
-@pytest.mark.system("needs root" if os.geteuid() else "")
+@pytest.mark.system(needs.root())
 @pytest.mark.parametrize("planted", ["", "training.json"])
 def test_a_folder_that_another_user_has_made_or_filled_is_not_used(tmp_path, planted):
     first = place(tmp_path / "out")

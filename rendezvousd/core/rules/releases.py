@@ -9,11 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from rendezvousd.common.exit_codes import USAGE
-from rendezvousd.common.releases import numbers
+from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before, numbers
 from rendezvousd.core.model import Departure, Job, Node, NodeReport, NodeUid
 from rendezvousd.core.rules.admit import DAEMON
-
-REPORTS_WIRE = (0, 5)  # the first release whose nodes report whether they have --rescue
 
 
 def refusals(job: Job, report: NodeReport) -> dict[NodeUid, Departure]:
@@ -40,14 +38,11 @@ def _known(job: Job) -> Iterator[Node]:
 
 def _may_rescue(node: Node | NodeReport) -> bool:
     """Return whether the node has --rescue, or is too old to report that it has not."""
-    return bool(node.rescue_wire) or (numbers(node.release) or REPORTS_WIRE) < REPORTS_WIRE
+    return bool(node.rescue_wire) or is_before(node.release, REPORTS_WIRE)
 
 
 def _refusal(odd: Node | NodeReport, other: Node | NodeReport) -> Departure:
-    reason = (
-        f"this node has release {odd.release}, and node {other.name} has release {other.release}; with --rescue, "
-        "they cannot share a job: stop all its nodes, and start them with the same release"
-    )
+    reason = cannot_mix(odd.release, f"node {other.name}", other.release, "--rescue")
     return Departure(by=DAEMON, reason=reason, exit_code=USAGE)
 
 

@@ -21,7 +21,7 @@ import transformers
 from rdzv import worker
 from rdzv.checkpoints import files
 from rdzv.integrations.global_batch import Batch, Fixed, describe, is_one_step_longer
-from rdzv.integrations.peers import received_batch
+from rdzv.integrations.peers import batch_to_send, received_batch
 from rdzv.integrations.transformers.private import NAMES
 from rdzv.integrations.world_size import keep
 from rdzv.reporting import note_world_sizes
@@ -172,10 +172,10 @@ def _fixed(trainer: Any) -> Fixed:
 
 def _from_rank_0(args: Any, batch: Batch | None) -> Batch | None:
     """Ranks with different accumulations would deadlock, and a file server may show them different files."""
-    parcel = [batch]
-    if args.world_size > 1 and dist.is_initialized():
-        dist.broadcast_object_list(parcel, src=0)
-    return received_batch(parcel[0])
+    if args.world_size == 1 or not dist.is_initialized():
+        return batch
+    dist.broadcast_object_list(parcel := [batch_to_send(batch)], src=0)
+    return batch if dist.get_rank() == 0 else received_batch(parcel[0])
 
 
 def _last_batch(args: Any, checkpoint: str | None) -> Batch | None:

@@ -12,6 +12,7 @@ from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import Outcome
+from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
 from rendezvousd.common.text import headline
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
@@ -412,6 +413,24 @@ NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 
 def not_rescued(why: str) -> str:
     return f"this node rescues nothing: {why}"
+
+
+def old_daemon(release: str) -> str:
+    """Return what `--rescue` lacks at a daemon before 0.5."""
+    if is_before(release, (0, 4)):
+        lacks = "choose a survivor to write a rescue, so a failure may repeat the steps since the last checkpoint"
+    else:
+        lacks = (
+            "show rescues, keep ranks with their shards, or pass the folder of the rescues to a new node, "
+            "which a sharded rdzv.rescue_point() needs"
+        )
+    return f"the daemon has release {release}: it cannot {lacks}; it does not check that all nodes have one release"
+
+
+def mixed_rescue(own: str, oldest_node: str) -> str:
+    """Return why this node cannot be in a round with `--rescue` beside that one. Empty: it can."""
+    release, _, name = oldest_node.partition(" ")
+    return cannot_mix(own, f"node {name}", release, "--rescue") if is_before(release, REPORTS_WIRE) else ""
 
 
 def shards_not_written(why: str) -> str:

@@ -123,13 +123,15 @@ def with_own_run_id(identity: Identity) -> Identity:
 
 
 def _needs_daemon(options: NodeOptions) -> list[str]:
-    """Return the options that an older daemon may not know, and that do less without it."""
+    """Return the options that an older daemon may not know, and that do less without it.
+
+    An option that a release has sent to older daemons must stay out: users cannot upgrade a standing daemon.
+    """
     found = {
         "--drain-grace": bool(options.drain_signals),
         "--hang-timeout": options.hang_limits.exist,
         "--health-command": bool(options.health_command),
         "--node-multiple": options.node_multiple > 1,
-        "--rescue": options.rescue,
         "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
         "--rdzv-conf=grow=polite": options.rdzv_conf.grow == "polite",

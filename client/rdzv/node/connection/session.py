@@ -409,6 +409,11 @@ class Session:
             return seat
         return structs.replace(seat, oldest_node=f"{release_of(view.version)} {view.hosted_by}")
 
+    async def daemon_release(self) -> str:
+        """Return the release of the daemon. Empty: it is unknown."""
+        view = None if self._leader.endpoint is None else await get_daemon(self._leader.endpoint)
+        return "" if view is None else release_of(view.version)
+
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):
             self._on_refused(messages.refused(problem))

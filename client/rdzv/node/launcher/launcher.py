@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+import rdzv
 from rdzv.bare import proc_tree
 from rdzv.net.address import store_address
 from rdzv.net.arbiters import format_place
@@ -522,8 +523,15 @@ class Launcher(NodeDriver):
         async with self._processing:
             try:
                 desired_state = self._agent.desired_state
+                known = await self._session.with_oldest_node(seat)
+                if self._options.rescue:
+                    # Only daemons before 0.5 never name a node, and these admit nodes of any release.
+                    self._workers.rescues.served_by("" if seat.oldest_node else await self._session.daemon_release())
+                    if why := messages.mixed_rescue(rdzv.__version__, known.oldest_node):
+                        self._apply(facts.LeaveRequested(signal=0, reason=why, refused=True))
+                        return
                 commands = await self._workers.commands(
-                    replace(order, assignment=await self._session.with_oldest_node(seat)),
+                    replace(order, assignment=known),
                     run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
                     endpoint=format_place(self._options.arbiter or self._endpoints),
                     job_uid=self._agent.watermark.job_uid,

@@ -25,6 +25,7 @@ from rdzv.node.launcher.worker_links import WorkerLinks
 from rdzv.rescue.folder import Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common.model import Progress, Snapshots
+from rendezvousd.common.releases import REPORTS_WIRE, is_before
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -53,12 +54,22 @@ class Rescues:
         self._of_job: tuple[str, ...] = ()
         self._recorded: tuple[str, ...] = ()
         self._file, self._recording = LineageFile(options), asyncio.Lock()
+        self._has_old_daemon = False
+
+    def served_by(self, release: str) -> None:
+        """Note the release of the daemon before a round. Empty: it is not an old one."""
+        was_old, self._has_old_daemon = self._has_old_daemon, is_before(release, REPORTS_WIRE)
+        if self._has_old_daemon and not was_old:
+            self._warn(messages.old_daemon(release))
 
     def describe(self) -> str:
         """Return the value of RESCUE_JOB for a new worker."""
         it = self._options
         job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
-        return json.dumps({**job, "trainings": self._of_job})
+        # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
+        is_common = it.max_nodes == 1 or not self._has_old_daemon
+        trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
+        return json.dumps({**job, "trainings": trainings})
 
     async def of_lineage(self) -> tuple[str, ...]:
         """Return the trainings of the earlier jobs of this lineage."""
