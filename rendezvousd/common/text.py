@@ -52,6 +52,11 @@ def one_line(text: str) -> str:
     return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
+def size_text(count: int) -> str:
+    """Return a number of bytes for people."""
+    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"
+
+
 def snapshots(in_memory: int, in_folder: int) -> str:
     """Return the steps to which the death of a worker, and of a host, would take a sharded model back."""
     memory, folder = (f"step {it}" if it else "none" for it in (in_memory, in_folder))

@@ -225,3 +225,7 @@ def test_the_worker_whose_interruption_broke_the_round_is_shown() -> None:
 
     read(story)
     assert stream.shown
+
+
+def test_a_path_or_an_exception_in_a_line_does_not_control_the_terminal() -> None:
+    assert read(lambda it: it.log(LogLine(Topic.NEWS, "to /a\x1b[2Jü"), 0)) == ["[node] to /a\\x1b[2Jü"]

@@ -142,6 +142,9 @@ def test_workers_get_the_python_that_they_would_have_had() -> None:
         ("--hang-timeout=soon --wrap true", "--hang-timeout=soon"),
         ("--rescue --recovery=inprocess --wrap true", "exclude each other"),
         ("--rescue --rescue-dir=s3://bucket/x --wrap true", "expected a folder on a mounted file system"),
+        ("--rescue --rescue-from=nowhere --wrap true", "there is no such rescue"),
+        ("--rescue --rescue-write-interval=often --wrap true", "or auto"),
+        ("--rescue-write-interval=60 --wrap true", "it is for --rescue"),
         ("--rescue-dir=x --wrap true", "it is for --rescue"),
     ],
 )

@@ -12,6 +12,7 @@ warm/                  all else that makes a restart quick
 wrapped/               what runs in the processes of a command under --wrap
 script.py              runs a script like `python -u script.py`
 hooks.py               what --progress=optimizer and --rescue add to a script
+unlisted.py            hides the folder of rescues from a script's listings
 store_server.py        serves the bootstrap stores
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one
 prctl.py               Linux's prctl(2)

@@ -6,7 +6,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.wo
     end               with the exception that ends the script or None, if the script has used the function's module
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
 
-`socket=VARIABLE` marks the descriptor in this variable as that of this process.
+`socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -34,7 +34,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import proc_title
+from . import proc_title, unlisted
 from .script import Command
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -56,6 +56,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
         if place == "socket":
             os.set_inheritable(int(os.environ[target].partition(":")[0]), False)
             os.environ[target] += f":{os.getpid()}"  # its children inherit the variable
+        elif place == "unlisted":
+            unlisted.hide(target)
         elif place == "end":
             command.before_end = functools.partial(_call_if_imported, target)
         elif place in ("before", "step"):

@@ -14,6 +14,7 @@ reading.py         checks and reads them
 folder.py          the files of a training; the launcher uses it too
 places.py          where they are; job.py has what the launcher knows of that
 privacy.py         closes them to other users
+deletion.py        notices that their output folder was deleted
 room.py            removes them when the script needs the disk
 watchdog.py        reports a failed collective of NCCL, for which torch would end the process
 

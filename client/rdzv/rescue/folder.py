@@ -8,6 +8,7 @@ NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
 NAME.batch    the global batch of a trainer
+NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
 NAME.draws-*  see rdzv.rescue.draws
@@ -21,7 +22,6 @@ from __future__ import annotations
 import glob
 import json
 import os
-import secrets
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -32,13 +32,14 @@ from typing import Any, TypeAlias
 from rdzv import worker
 from rdzv.checkpoints import placeholder
 from rdzv.publishing import flush
-from rdzv.rescue import privacy
+from rdzv.rescue import job, privacy
 from rdzv.state.errors import Hopeless
 
 HIDDEN = ".rescue"
 VERSION = 2  # of the records
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
-_ENDINGS = (".pt", ".ckpt", ".end", ".json", ".wrote", ".before", ".dropped", ".batch", ".shards")
+_OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
+_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".batch", ".shards", ".job")
 
 Stamp: TypeAlias = list[int]
 
@@ -104,7 +105,7 @@ class Folder:
         """Yield a temporary path, and rename it to `target` after the block, which must flush what it writes. After any
         exception `target` is as before. `facts`: for the record. Raises OSError and Refused."""
         self._remove_temporary()  # of a writer that was killed; the disk may not have room for two
-        temporary, replaced = (self.file(f".{secrets.token_hex(4)}.tmp") for _ in range(2))
+        temporary, replaced = (self.file(f".{job.tag_of(job.present().launcher)}{at}.tmp") for at in range(2))
         try:
             yield temporary
             if not self.is_of_this_round():  # this host may have been frozen for long
@@ -171,11 +172,28 @@ class Folder:
         """Remove all files of this training, and the folder if no other one has files there."""
         self.remove_placeholder()
         self._remove_temporary()
-        numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in ("draws", "generation"))
+        numbered = (
+            self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in ("draws", "generation", "job")
+        )
         for path in chain(map(self.file, _ENDINGS), *numbered):
             remove(path)
         with suppress(OSError):
             self.stem.parent.rmdir()
+
+    def state_bytes(self) -> int:
+        """Return the size of its rescues and snapshots."""
+        whole = [*map(self.file, _OF_STATE), *self.stem.parent.glob(f"{glob.escape(self.stem.name)}.*.tmp")]
+        total = 0
+        for path in chain(whole, *(it.rglob("*") for it in whole), self.file(".shards").glob("*/*")):
+            with suppress(OSError):
+                total += 0 if path.is_dir() else path.lstat().st_size
+        return total
+
+    def remove_unfinished(self, launcher: str) -> None:
+        """Remove what the workers of a launcher were writing when they ended. Other nodes may still write."""
+        tag = job.tag_of(launcher)
+        for path in (self.file(f".{tag}0.tmp"), *self.file(".shards").glob(f"*/*.{tag}*.tmp")):
+            remove(path)
 
     def _remove_temporary(self) -> None:
         for ending in (f".{'[0-9a-f]' * 8}.tmp", ".*.new"):

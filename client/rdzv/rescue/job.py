@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,15 +24,18 @@ class Job:
     lineage: str  # the same for a scheduler's job and its requeues; empty: there is no scheduler
     continues: bool  # the scheduler may have run this lineage before
     trainings: tuple[Path, ...]  # the stems that earlier rounds have used
+    adopted: tuple[str, ...] = ()  # the uids of the jobs that `--rescue-from` continues
+    write_interval_s: float | None = None  # of `--rescue-write-interval`; None: auto
+    lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
 
     @property
     def points(self) -> Path | None:
         return next((it for it in self.trainings if it.name.startswith(POINTS)), None)
 
     def has_written(self, record: Mapping[str, Any]) -> bool:
-        """Return whether a record is of this job, or of the one that a scheduler continues with this one."""
+        """Return whether a record is of this job, or of one that a scheduler or a user continues with it."""
         is_requeued = self.continues and bool(self.lineage) and record.get("lineage") == self.lineage
-        return is_requeued or record.get("job") == self.uid
+        return is_requeued or record.get("job") in (self.uid, *self.adopted)
 
 
 def present() -> Job:
@@ -42,4 +47,12 @@ def present() -> Job:
         lineage=given.get("lineage", ""),
         continues=given.get("continues", False),
         trainings=tuple(map(Path, given.get("trainings", ()))),
+        adopted=tuple(given.get("adopted", ())),
+        write_interval_s=given.get("write_interval_s"),
+        lacks_memory=given.get("lacks_memory", False),
     )
+
+
+def tag_of(launcher: str) -> str:
+    """Return seven hex digits for the temporary files of a node's workers. Their launcher removes what they leave."""
+    return f"{zlib.crc32(launcher.encode() or secrets.token_bytes()):08x}"[:7]

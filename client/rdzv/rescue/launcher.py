@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.state.link import Link, inherited, is_secondary
-from rendezvousd.common.text import cut
+from rendezvousd.common.text import cut, one_line
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("rdzv.rescue")
 
 TEXT_MAX = 8000  # bytes of a message
+_WITH_PATH = ("uses", "armed", "resumes")
 FRAMES = 12  # of a victim's traceback, so that it fits a message
 UNEVEN = "its ranks may make different numbers of steps, in DDP's join()"
 UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued is named
@@ -75,14 +76,16 @@ def send(word: str, number: int = 0, text: str = "") -> None:
     """Send a message, from any thread."""
     _worker.is_used = True
     if is_open() and _worker.link is not None:
-        _worker.link.send(word, number=number, text=cut(text, TEXT_MAX))
+        if word not in _WITH_PATH:  # a path need not be UTF-8, and must arrive as it is
+            text = cut(text if word == "victim" else one_line(text), TEXT_MAX)
+        _worker.link.send(word, number=number, text=text)
 
 
 def log_on_rank_0(text: str) -> None:
     """Print a line once for the job."""
     _worker.is_used = True
     if os.environ.get("RANK", "0") == "0":
-        log.warning("rdzv: %s", text)
+        log.warning("rdzv: %s", one_line(text))
 
 
 def not_resumed(why: str) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from rdzv.bare import unlisted
 from rdzv.rescue import job, privacy
 from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.state import exchange
@@ -50,6 +51,8 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
         paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
         found = next((it for it in map(Folder, paths) if it.is_of_this_round()), None)
         if all(ranks.values(found is not None)):
+            if first.parent.name == HIDDEN:
+                unlisted.hide(HIDDEN)
             return found
         if is_new:
             with suppress(OSError):

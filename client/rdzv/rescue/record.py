@@ -9,6 +9,7 @@ begun        the paths and steps of the last saves that it has begun
 at_begin     fingerprints of the frozen weights and of the optimizer
 has_shards   it may have snapshots; see rdzv.rescue.shards
 loaded       the checkpoint from which a sharded training has taken its final weights, and its time
+births, is_deleted  see rdzv.rescue.deletion
 has_ended, final_weights
 """
 

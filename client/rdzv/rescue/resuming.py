@@ -16,7 +16,7 @@ from typing import Any
 
 from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
-from rdzv.rescue import choice, job, launcher, places, privacy, reading, recognition
+from rdzv.rescue import choice, deletion, job, launcher, places, privacy, reading, recognition
 from rdzv.rescue.choice import Asked, Saved
 from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.recognition import Identity, Known, Match
@@ -98,6 +98,7 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
             with suppress(OSError):
                 Folder(stem).write(**fields | {"has_ended": True})
     records = {stem: Folder(stem).read() for stem in _stems(request) if stem not in _used}
+    records = {stem: it for stem, it in records.items() if not _is_deleted(stem, it, identity)}
     old = Folder(Path(os.path.realpath(request.output), HIDDEN, request.old_name))
     is_old = old.stem not in _used and "identity" not in old.read() and (old.read() or old.file(".pt").exists())
     is_old = is_old and not privacy.is_of_stranger(old.stem.parent)
@@ -113,6 +114,22 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
         match = Match(known=None, is_same=True, is_own=job.present().has_written(old.read()))
         return _Found(identity=identity, asked=asked, stem=old.stem, fields=old.read(), match=match)
     return _Found(identity=identity, asked=asked, fields={}, match=match)
+
+
+def _is_deleted(stem: Path, fields: dict[str, Any], identity: Identity) -> bool:
+    """Return whether an earlier job's training has gone with its output folder, and say so."""
+    if job.present().has_written(fields) or fields.get("identity", {}).get("output") != identity.output:
+        return False
+    if "is_deleted" not in fields and deletion.is_deleted(stem.parent, fields):
+        fields["is_deleted"] = True  # the new training writes checkpoints at the same paths
+        with suppress(OSError):
+            Folder(stem).write(**fields)
+        if Folder(stem).state_bytes():
+            launcher.log_on_rank_0(
+                f"{identity.output} was deleted or has lost its checkpoints, so its earlier rescue is not used; "
+                f"--rescue-from={stem} would use it"
+            )
+    return "is_deleted" in fields
 
 
 def _stems(request: Request) -> Iterable[Path]:
@@ -163,6 +180,8 @@ def _decide(
     goes_on = chosen is not None or any(it.path == asked.path for it in saved)
     fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
     fields |= {"job": job.present().uid, "lineage": job.present().lineage}
+    fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
+    old.pop("is_deleted", None)
     fields |= {"has_shards": True} if "has_shards" in old else {}
     with suppress(OSError):
         has_ended = chosen is not None and chosen.is_final

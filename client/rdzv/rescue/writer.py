@@ -22,6 +22,7 @@ from rdzv.rescue.folder import Folder
 from rdzv.state.errors import Hopeless, Refused
 from rdzv.state.snapshot import Snapshot
 from rdzv.state.tensors import is_finite, leaves
+from rendezvousd.common.text import size_text
 
 REPORT_S = 0.2  # between two reports of the progress
 START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
@@ -60,8 +61,8 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
     total = sum({it.untyped_storage().data_ptr(): it.nbytes for it in dense}.values())
     with folder.publish(target, **{"step": step, **contents.facts}) as temporary, _with_checksums():
         if total + contents.spare > (free := shutil.disk_usage(temporary.parent).free):
-            own = f" beside {_size(contents.spare)} for the script's own files" if contents.spare else ""
-            raise Hopeless(f"it needs {_size(total)}{own}, and the disk of {target} has {_size(free)} left")
+            own = f" beside {size_text(contents.spare)} for the script's own files" if contents.spare else ""
+            raise Hopeless(f"it needs {size_text(total)}{own}, and the disk of {target} has {size_text(free)} left")
         paths = {temporary / name: value for name, value in contents.files.items()}
         with _flushing(list(paths), f"{who()} rescues step {step}", total):
             for path, value in paths.items():
@@ -73,7 +74,7 @@ def write(folder: Folder, target: Path, snapshot: Snapshot[Contents]) -> str:
             contents.check(temporary)
         for path in {*paths, temporary}:
             flush(path)
-    return f"{who()} has rescued step {step}: {_size(total)} in {time.monotonic() - began_at:.1f} s, to {target}"
+    return f"{who()} has rescued step {step}: {size_text(total)} in {time.monotonic() - began_at:.1f} s, to {target}"
 
 
 @contextmanager
@@ -113,7 +114,9 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
                         written := finished + (0 if growing is None else os.fstat(growing.fileno()).st_size)
                     ) > reported:
                         reported = written
-                        launcher.send("writes", written, f"{doing}: {_size(min(written, total))} of {_size(total)}")
+                        launcher.send(
+                            "writes", written, f"{doing}: {size_text(min(written, total))} of {size_text(total)}"
+                        )
                         if growing is not None:
                             start_writing(growing.fileno(), 0, 0, START_WRITING)
                 if is_done.wait(REPORT_S):
@@ -126,7 +129,3 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
     finally:
         is_done.set()
         thread.join()
-
-
-def _size(count: int) -> str:
-    return f"{count / 1e9:.1f} GB" if count >= 1e9 else f"{count / 1e6:.1f} MB"

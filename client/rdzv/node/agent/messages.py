@@ -13,7 +13,7 @@ from rdzv.node.processes.facts import NotPreloaded, SlowImport
 from rendezvousd.common.exit_codes import RUN_AGAIN
 from rendezvousd.common.model import Outcome
 from rendezvousd.common.releases import REPORTS_WIRE, cannot_mix, is_before
-from rendezvousd.common.text import headline
+from rendezvousd.common.text import headline, one_line, size_text
 
 DAEMON = "rendezvousd"  # `Removed.by` if the daemon itself removed the node
 
@@ -418,19 +418,36 @@ def not_rescued(why: str) -> str:
 def old_daemon(release: str) -> str:
     """Return what `--rescue` lacks at a daemon before 0.5."""
     if is_before(release, (0, 4)):
-        lacks = "choose a survivor to write a rescue, so a failure may repeat the steps since the last checkpoint"
+        lacks = (
+            "it cannot choose a survivor to write a rescue; a failure may repeat the steps since the last checkpoint"
+        )
     else:
         lacks = (
-            "show rescues, keep ranks with their shards, or pass the folder of the rescues to a new node, "
-            "which a sharded rdzv.rescue_point() needs"
+            "it cannot show rescues, or keep ranks with their shards; "
+            "it cannot pass the folder of the rescues to a new node; "
+            "sharded rescue points of several nodes are not resumed"
         )
-    return f"the daemon has release {release}: it cannot {lacks}; it does not check that all nodes have one release"
+    return f"the daemon has release {release}: {lacks}; it does not check that all nodes have one release"
 
 
 def mixed_rescue(own: str, oldest_node: str) -> str:
     """Return why this node cannot be in a round with `--rescue` beside that one. Empty: it can."""
     release, _, name = oldest_node.partition(" ")
     return cannot_mix(own, f"node {name}", release, "--rescue") if is_before(release, REPORTS_WIRE) else ""
+
+
+def shards_written(step: int, size: int, took_s: float, path: str) -> str:
+    return f"this node has rescued step {step}: {size_text(size)} in {took_s:.1f} s, to {one_line(path)}"
+
+
+def slots_in_the_way(size: int) -> str:
+    return f"freeing {size_text(size)} in the slots of --rescue: the workers need that memory at their start"
+
+
+def killed_beside_slots(size: int, *, has_trained: bool) -> str:
+    how = "for lack of memory" if has_trained else "at its start"
+    then = ", and the job makes no more snapshots" * has_trained
+    return f"a worker was killed {how}; the slots of --rescue held {size_text(size)}; they are freed{then}"
 
 
 def shards_not_written(why: str) -> str:

@@ -223,6 +223,19 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue-from",
+            "PATH",
+            "go on from the rescue of an earlier job, whose last lines print this option",
+            ours=True,
+        ),
+        Argument(
+            "rescue-write-interval",
+            "SECONDS|auto",
+            "the pause between two background writes of a snapshot, which a dead host can cost "
+            "(auto: by the time of a write and the number of nodes)",
+            ours=True,
+        ),
+        Argument(
             "hang-timeout",
             "SECONDS|auto",
             "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "

@@ -18,7 +18,7 @@ from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.scheduler import scheduler_lineage
-from rdzv.node.cli.values import as_hang_timeout, as_name, as_nnodes, as_timeout
+from rdzv.node.cli.values import as_name, as_nnodes, as_timeout, as_timeout_or_auto
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
 __all__ = ["Options", "UsageError", "check_alone", "interpret", "parse"]
@@ -77,6 +77,9 @@ class Options(NodeOptions):
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
     on_step_loss: str = "warn"
     rescue_dir: str = ""  # absolute; empty: the workers choose
+    rescue_from: str = ""  # absolute
+    rescue_write_interval_s: float | None = None  # None: auto
+    rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.leftovers
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto
     continues: bool = False  # the same
     no_progress_restarts: int = 3  # rounds in a row without a greater step, until the job fails; 0: no limit
@@ -130,7 +133,9 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     _plain_fields(line, environ)
     line.take("nnodes", (1, 1), as_nnodes)
     line.take("rdzv_id", "", as_name)
-    _rescue_dir(line, rescue=_rescue(line))
+    _rescue_dir(line)
+    _rescue_from(line)
+    _write_interval_s(line)
     _hang_limits(line, environ, rescue=_rescue(line))
     _start_method(line, True, [])
     _reports_steps(line, True, [])
@@ -198,7 +203,9 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     return replace(
         options,
         rescue=rescue,
-        rescue_dir=_rescue_dir(line, rescue=rescue),
+        rescue_dir=_rescue_dir(line),
+        rescue_from=_rescue_from(line),
+        rescue_write_interval_s=_write_interval_s(line),
         module=module,
         no_python=no_python,
         run_path=run_path,
@@ -209,18 +216,29 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
     )
 
 
-def _rescue_dir(line: CommandLine, *, rescue: bool) -> str:
+def _rescue_dir(line: CommandLine) -> str:
     if not (path := line.text("rescue_dir")):
         return ""
-    if not rescue:
-        line.given["rescue_dir"].refuse("it is for --rescue; add that option")
     if "://" in path or os.path.isfile(path):
         line.given["rescue_dir"].refuse("expected a folder on a mounted file system")
     return os.path.abspath(path)
 
 
+def _rescue_from(line: CommandLine) -> str:
+    if (path := line.text("rescue_from")) and not os.path.isfile(f"{path}.json"):
+        line.given["rescue_from"].refuse("there is no such rescue; a job removes it when it succeeds")
+    return path and os.path.realpath(path)
+
+
+def _write_interval_s(line: CommandLine) -> float | None:
+    is_auto = line.text("rescue_write_interval") in ("", "auto")
+    return None if is_auto else line.given["rescue_write_interval"].read(as_timeout_or_auto)
+
+
 def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) -> Options:
     job, continues = scheduler_lineage(environ)
+    named = options.run_id if options.run_id_given else ""
+    options = replace(options, rescue_command=entry.lineage(f"{job} {named}", working_directory()))
     return replace(options, lineage=entry.lineage(job, working_directory()), continues=continues) if job else options
 
 
@@ -230,6 +248,9 @@ def _rescue(line: CommandLine) -> bool:
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
         )
+    for name in ("rescue_dir", "rescue_from", "rescue_write_interval"):
+        if line.text(name) and not rescue:
+            line.given[name].refuse("it is for --rescue; add that option")
     return rescue
 
 
@@ -251,7 +272,7 @@ def _hang_limits(line: CommandLine, environ: Mapping[str, str], *, rescue: bool)
     learns = for_rescue or line.text("hang_timeout") == "auto"
     sleep_s = number(environ.get("TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT", ""))
     return Limits(
-        steps_s=None if learns else line.take("hang_timeout", None, as_hang_timeout),
+        steps_s=None if learns else line.take("hang_timeout", None, as_timeout_or_auto),
         learns=learns,
         for_rescue=for_rescue,
         start_s=line.take("start_timeout", None, as_timeout),

@@ -44,7 +44,7 @@ def as_timeout(text: str) -> float:
     return value
 
 
-def as_hang_timeout(text: str) -> float:
+def as_timeout_or_auto(text: str) -> float:
     """Return a number of seconds above 0. The caller has read the other value, "auto"."""
     try:
         return as_timeout(text)

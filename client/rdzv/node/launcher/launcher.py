@@ -198,7 +198,7 @@ class Launcher(NodeDriver):
 
         survivors, rescues = (
             Survivors(self._survivor_fact),
-            Rescues(options, self._node_uid, self._apply_soon, self._warn),
+            Rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform),
         )
         self._workers = Workers(options, self._environ, self._console.writer, self._warn, survivors, rescues)
         if own is not None:
@@ -219,7 +219,9 @@ class Launcher(NodeDriver):
             watch=self._watch,
             retry_max_s=options.rdzv_conf.retry_max_s,
         )
-        config = replace(self._agent_config(), earlier_trainings=await rescues.of_lineage())
+        config = replace(self._agent_config(), earlier_trainings=await rescues.of_earlier_jobs())
+        if options.rescue:
+            self._tasks.create_task(rescues.keep_claim())
         self._begin(config, connect, partial(store_address, local_addr, self._endpoints))
         self._watcher = WorkerWatcher(
             options, self._workers.pages, self._supervisor, lambda: self._agent, self._apply, self._warn

@@ -19,13 +19,16 @@ from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
 from rdzv.node.agent.rescue import is_fault_of_script, sits_out
+from rdzv.node.launcher import leftovers
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue.folder import Folder
+from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.rescue.job import POINTS
+from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
+from rendezvousd.common.trainings import remember
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -35,26 +38,35 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FILES_S = 20.0  # the file system may hang; the daemon waits for a stop somewhat longer
-RECORDERS = 3  # nodes that write the file of the lineage; one may have lost its mount
+MOUNTS_S = 1.0
+RECORDERS = 3  # nodes that write the file of the lineage and the job's claim; one may have lost its mount
 
 
 class Rescues:
     """`Workers` has one. All calls belong to the event loop of the launcher."""
 
     def __init__(
-        self, options: Options, node_uid: str, on_fact: Callable[[facts.Fact], None], warn: Callable[[str], None]
+        self,
+        options: Options,
+        node_uid: str,
+        on_fact: Callable[[facts.Fact], None],
+        warn: Callable[[str], None],
+        inform: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._options, self._node_uid = options, node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
-        self.slots = Slots(warn)
+        self.slots = Slots(warn, inform)
         self._snapshots: Snapshots | None = None  # of the present round
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
         self._recorded: tuple[str, ...] = ()
         self._file, self._recording = LineageFile(options), asyncio.Lock()
-        self._has_old_daemon = False
+        self._has_old_daemon = self._is_on_volume = self._has_ended = False
+        self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
+        self._group_rank, self._has_new_training = RECORDERS, asyncio.Event()
+        self.has_begun = False  # the present workers have come to a training
 
     def served_by(self, release: str) -> None:
         """Note the release of the daemon before a round. Empty: it is not an old one."""
@@ -66,22 +78,56 @@ class Rescues:
         """Return the value of RESCUE_JOB for a new worker."""
         it = self._options
         job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
+        job |= {"adopted": list(self._adopted.values()), "lacks_memory": self.slots.lacks_memory}
+        job |= {"write_interval_s": it.rescue_write_interval_s}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
         trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
         return json.dumps({**job, "trainings": trainings})
 
-    async def of_lineage(self) -> tuple[str, ...]:
-        """Return the trainings of the earlier jobs of this lineage."""
+    def hooks(self) -> tuple[str, ...]:
+        """Return the hook that a new worker needs if a folder of rescues is inside an output folder."""
+        is_inside = self._is_on_volume or any(Path(it).parent.name == HIDDEN for it in self._known())
+        return (f"unlisted={HIDDEN}",) if is_inside else ()
+
+    async def of_earlier_jobs(self) -> tuple[str, ...]:
+        """Look for what earlier jobs have left. Return the trainings that this one continues."""
+        it = self._options
+        with suppress(OSError, TimeoutError):
+            self._is_on_volume = it.rescue and await run_blocking(leftovers.is_on_a_mount_point, within_s=MOUNTS_S)
         try:
-            return await run_blocking(self._file.read, within_s=FILES_S) if self._options.continues else ()
+            if it.rescue_from:
+                self._adopted = await run_blocking(partial(leftovers.of_same_job, it.rescue_from), within_s=FILES_S)
+                if not self._adopted:
+                    self._warn(f"{it.rescue_from}.json is not used: it is damaged, or in another user's folder")
+            found = await run_blocking(self._file.read, within_s=FILES_S) if it.continues else ()
         except TimeoutError as error:
             self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
             return ()
+        return remember(found, self._adopted)
+
+    async def keep_claim(self) -> None:
+        """Show other jobs that this one lives, until the launcher ends."""
+        while True:
+            with suppress(TimeoutError):
+                async with aio.timeout(leftovers.RENEW_S):
+                    await self._has_new_training.wait()
+            self._has_new_training.clear()
+            if self._group_rank < RECORDERS and not self._has_ended:
+                await run_blocking(partial(leftovers.renew, self._claim()), within_s=None)
+
+    def _known(self) -> list[str]:
+        """Return the job's trainings, with those whose names the protocol cannot carry."""
+        return [*sorted(self._trainings.union(self._adopted).difference(self._of_job)), *self._of_job]
+
+    def _claim(self) -> leftovers.JobClaim:
+        command = self._options.rescue_command
+        return leftovers.JobClaim(command=command, trainings=self._known(), has_left=self._has_ended)
 
     def follow(self, agent: Agent) -> bool:
         """Note the job's trainings. Return whether `record` must be called."""
         self._of_job, group = agent.trainings, agent.worker_group
+        self._group_rank = self._group_rank if group is None else group.assignment.group_rank
         if sits_out(agent):
             self.slots.deliver()
         writes = self._options.lineage and group is not None and group.assignment.group_rank < RECORDERS
@@ -101,7 +147,7 @@ class Rescues:
     def connect(self, round_uid: str, local_rank: int, env: dict[str, str], *, after: int = 0) -> tuple[int, ...]:
         """See `WorkerLinks.connect`. A worker of the self-test has the socket of `Survivors` first."""
         self.ended(local_rank)
-        self._snapshots, self._round_uid = None, round_uid
+        self._snapshots, self._round_uid, self.has_begun = None, round_uid, False
         fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
         return fds + self.slots.connect(local_rank, env, after=after + len(fds))
 
@@ -142,21 +188,34 @@ class Rescues:
                 await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
 
     async def end(self, end: orders.Exit) -> list[str]:
-        """Remove the rescues if the job has succeeded. If it has failed, return what the console must print of them."""
-        if end.code or not end.is_outcome:
+        """Remove the rescues if the job has succeeded. Return what the console must print of those that stay."""
+        has_succeeded, lines = end.is_outcome and not end.code, []
+        if not has_succeeded:
             await self.slots.leave()
+        self._has_ended = True
         await asyncio.sleep(0)  # a last `record` may not have begun
         async with self._recording:
             if end.has_failed:
                 is_fault = is_fault_of_script(end.cause)
-                lines = await self._for_each(lambda it: it.after_failure(is_fault), "check")
-                return list(dict.fromkeys(filter(None, lines)))
-            if end.is_outcome and not end.code:
+                lines += await self._for_each(lambda it: it.after_failure(is_fault), "check")
+            with suppress(OSError, TimeoutError):
+                if self._known():
+                    lines += await run_blocking(partial(self._tidy, has_succeeded=has_succeeded), within_s=FILES_S)
+            if has_succeeded:
                 await self._for_each(lambda it: it.remove(), "remove")
                 with suppress(TimeoutError):
                     if self._options.lineage:
                         await run_blocking(self._file.remove, within_s=FILES_S)
+            return list(dict.fromkeys(filter(None, lines)))
+
+    def _tidy(self, *, has_succeeded: bool) -> list[str]:
+        for training in self._trainings:
+            _folder(training).remove_unfinished(self._node_uid)
+        if self._group_rank >= RECORDERS and not has_succeeded:  # after a success, the quickest node removes all
             return []
+        leftovers.renew(claim := self._claim())
+        lines = leftovers.sweep(claim, has_succeeded=has_succeeded)
+        return lines if has_succeeded else lines + leftovers.describe(claim.trainings)
 
     async def _for_each(self, call: Callable[[Folder], T], verb: str) -> list[T | None]:
         def checked(training: str) -> T | None:
@@ -165,7 +224,7 @@ class Rescues:
             return call(folder) if training in self._trainings or folder.read() else None
 
         results = []
-        for training in (*sorted(self._trainings.difference(self._of_job)), *self._of_job):
+        for training in self._known():
             try:
                 results.append(await run_blocking(partial(checked, training), within_s=FILES_S))
             except (OSError, TimeoutError) as error:
@@ -181,14 +240,20 @@ class Rescues:
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
         if (word := body["is"]) == "uses":
             self._trainings.add(body["text"])
+            self._has_new_training.set()
+            self.has_begun = True
             self._on_fact(facts.TrainingUsed(body["text"]))
         elif word == "snapshots":
             self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
+            if self._snapshots is not None:
+                self.slots.note_agreed(self._snapshots.in_memory)
         elif word == "victim":
             self._on_fact(
                 facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")
             )
         else:
+            if word == "advanced":
+                self.slots.note_started()
             number, text = body["number"], body["text"]
             self._on_fact(
                 facts.RescueNews(

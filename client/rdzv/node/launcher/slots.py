@@ -7,44 +7,87 @@ bring the shards along. Otherwise the launcher writes them, and the next round w
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import messages
+from rdzv.node.launcher.delivery import Delivery
 from rdzv.node.launcher.worker_links import PLACE
-from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import choice, generations, pace
+from rdzv.rescue.shards import choice, memory, pace
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label
 from rdzv.rescue.shards.slots import Slot
-from rdzv.state.errors import Refused, reason
 
 FILES_S = 5.0  # the file system may hang
 STALL_S = 60.0  # without progress of a write
 POLL_S = 0.05
+START_POLL_S = 0.1
 
 
 class Slots:
     """All calls belong to the event loop of the launcher."""
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
-        self._warn, self._name = warn, secrets.token_hex(8)
+    def __init__(self, warn: Callable[[str], None], inform: Callable[[str], None] = lambda _: None) -> None:
+        self._warn, self._inform, self._name = warn, inform, secrets.token_hex(8)
         self._slots: dict[int, list[Slot]] = {}  # by local rank
         self._is_promised = self._is_hurried = False
         self._writing: asyncio.Future[None] | None = None
         self._progressed_at = 0.0
+        self._agreed_step: int | None = None  # of the last workers
+        self._began_with = 0  # bytes in the slots at their start
+        self._room = math.inf  # the least memory that the start of a round has left for slots
+        self._watch: asyncio.TimerHandle | None = None  # while workers start
+        self._freeing: asyncio.Future[list[None]] | None = None
+        self.lacks_memory = False  # see rdzv.rescue.job
+
+    async def make_room(self) -> None:
+        """Before new workers start, write the slots and free them if the workers would lack their memory."""
+        if (held := self._allocated_bytes()) and held + pace.reserve(held) > self._room and self._freeing is None:
+            if self._room:
+                self._inform(messages.slots_in_the_way(held))
+            await self.leave()
+            slots, self._is_hurried = self._all(), False
+            self._freeing = asyncio.ensure_future(run_blocking(lambda: list(map(Slot.free, slots)), within_s=None))
+        if self._freeing is not None:
+            await asyncio.shield(self._freeing)  # also after a withdrawn round, it must end before a worker begins
+            self._freeing = None
+        self.note_started()
+        self._watch_start()
+
+    def note_started(self) -> None:
+        """The workers train, or have ended."""
+        if self._watch is not None:
+            self._watch.cancel()
+            self._watch = None
+
+    def note_agreed(self, step: int) -> None:
+        """All ranks have this step in their slots."""
+        self._agreed_step = step
+        self.note_started()
+
+    def note_kill(self, *, is_for_memory: bool, has_begun: bool) -> None:
+        """Another process has sent SIGKILL to a worker. `has_begun`: the worker had come to its training.
+
+        The kernel does not count the kills of earlyoom, systemd-oomd or a sandbox. So any kill at the start counts.
+        """
+        if (held := self._allocated_bytes()) and (is_for_memory or not has_begun) and not self.lacks_memory:
+            # Slots that were free at the start have been filled by this round.
+            self.lacks_memory = has_begun and (self._agreed_step is not None or not self._began_with)
+            if self._room or self.lacks_memory:
+                self._warn(messages.killed_beside_slots(held, has_trained=self.lacks_memory))
+            self._room = 0
 
     def connect(self, local_rank: int, env: dict[str, str], *, after: int) -> tuple[int, ...]:
         """Add the variable to a new worker's `env`, and return the descriptors to pass. `after`: how many come first.
         Without slots, the worker names that as its obstacle."""
-        self._is_promised = False
+        self._is_promised, self._agreed_step, self._began_with = False, None, self._allocated_bytes()
         with suppress(OSError, AttributeError):  # a Python that was built for an old C library has no memfd_create
             if local_rank not in self._slots:
                 self._slots[local_rank] = [Slot(os.memfd_create("rdzv-slot")) for _ in range(pace.SLOTS)]
@@ -54,6 +97,7 @@ class Slots:
 
     async def promise(self) -> None:
         """Call this when the workers have ended, and before the daemon learns of that."""
+        self.note_started()
         for training, held in self._held().items():
             self._is_promised = True
             with suppress(OSError, TimeoutError):  # the next round then does not wait for this node
@@ -77,8 +121,7 @@ class Slots:
 
     async def drop(self, training: str) -> bool:
         """Remove the snapshots of a training. Return whether this node had one."""
-        every = (slot for slots in self._slots.values() for slot in slots)
-        held = {slot: it for slot in every if (it := slot.label()) is not None and it.training == training}
+        held = {slot: it for slot in self._all() if (it := slot.label()) is not None and it.training == training}
         for slot in held:
             slot.erase()
         try:
@@ -89,6 +132,9 @@ class Slots:
         return bool(held)
 
     def close(self) -> None:
+        self.note_started()
+        if self._freeing is not None:
+            return  # its thread may still use the descriptors
         if self._writing is not None and not self._writing.done():
             self._writing.cancel()  # its thread still reads the descriptors
             return
@@ -114,19 +160,20 @@ class Slots:
             await asyncio.wait([self._writing], timeout=POLL_S)
 
     async def _write_all(self, held: dict[str, list[tuple[Slot, Label]]]) -> None:
-        for training, shards in held.items():
-            try:
-                await run_blocking(lambda: self._write(Files(training), shards), within_s=None)  # noqa: B023
-            except (OSError, Refused) as error:
-                self._warn(messages.shards_not_written(reason(error)))
-
-    def _write(self, files: Files, shards: list[tuple[Slot, Label]]) -> None:
         def note_progress() -> None:
             self._progressed_at = time.monotonic()
 
-        try:
-            for slot, it in shards if Folder(Path(files.training)).read() else ():  # otherwise the job has succeeded
-                if generations.read(files.training).kept([it]):
-                    files.write(slot, it, note_progress)
-        finally:
-            files.withdraw(self._name)
+        for shards in held.values():
+            await Delivery(self._name, shards, note_progress).run(self._agreed_step, self._inform, self._warn)
+
+    def _all(self) -> list[Slot]:
+        return [slot for slots in self._slots.values() for slot in slots]
+
+    def _allocated_bytes(self) -> int:
+        return sum(it.allocated_bytes for it in self._all())
+
+    def _watch_start(self) -> None:
+        """Measure what the start of a round leaves for slots. Each rank may load the whole model first."""
+        if (free := memory.free_bytes()) is not None:
+            self._room = min(self._room, free + self._allocated_bytes())
+            self._watch = asyncio.get_running_loop().call_later(START_POLL_S, self._watch_start)

@@ -122,6 +122,7 @@ class Workers:
         pages = self._open_pages(seat, survivors)
         stdio = self._stdio.open(seat, files)
         self._continued, hooks = {}, worker_hooks(options, self._environ)
+        hooks += self.rescues.hooks() if can_rescue(options, self._environ) else ()
         for local_rank in range(seat.slots):
             env = worker_environment(
                 environ,
@@ -194,6 +195,8 @@ class Workers:
             preparing.cancel()
 
     async def _make_files(self, seat: model.Assignment) -> Files:
+        if self._options.rescue:
+            await self.rescues.slots.make_room()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {
@@ -282,6 +285,8 @@ class Workers:
                 self._warn(f"cannot find out why local rank {fact.local_rank} failed: reading {path} takes too long")
                 kind = self._kind_of_exit(fact)
             self._explain(fact.local_rank, text)
+            if fact.signal == signal.SIGKILL and (kind == OOM or not self.torch_events.stopping):
+                self.rescues.slots.note_kill(is_for_memory=kind == OOM, has_begun=self.rescues.has_begun)
         self.torch_events.ended(fact, text)
         return facts.WorkerEnded(
             round_uid=fact.round_uid,

@@ -18,7 +18,7 @@ from rdzv.node.agent.orders import Exit, LogLine, Topic
 from rdzv.node.output.wait import AGAIN_S, CLOCK_S, Wait
 from rdzv.node.output.writer import Writer
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.text import exception_at, headline
+from rendezvousd.common.text import exception_at, headline, one_line
 
 if TYPE_CHECKING:
     from rdzv.node.output.terminal import Terminal
@@ -236,6 +236,8 @@ class Console:
         prefix = (time.strftime(_TIME + " ") if self._log_time else "") + self._prefix
         terminal = self._screen()
         lines = text.splitlines() or [""]
+        if not quoted:  # paths and exceptions must not control the terminal
+            lines = [one_line(it.expandtabs()) for it in lines]
         width = (_columns() if terminal is None else terminal.width) - len(prefix)
         if not quoted and width >= NARROW:
             lines = [part for line in lines for part in wrapped(line, width)]

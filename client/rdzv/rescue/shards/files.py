@@ -2,6 +2,7 @@
 
 NAME.shards/SNAPSHOT/RANK.shard    one shard, by the first rank that has it
 NAME.shards/SNAPSHOT/*.tmp         a shard that is being written
+NAME.shards/SNAPSHOT/RANK.claim    one of the launchers with a replica of this shard writes it
 NAME.shards/*.promise              the heads of the slots that a launcher will write if it is left out of the next round
 """
 
@@ -17,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rdzv.publishing import flush
-from rdzv.rescue import privacy
+from rdzv.rescue import job, privacy
 from rdzv.rescue.shards import generations, label, pace
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
@@ -62,7 +63,7 @@ class Files:
         target = self.of(shard)
         privacy.make(self.path.parent)
         target.parent.mkdir(parents=True, exist_ok=True)
-        temporary = target.with_suffix(f".{secrets.token_hex(4)}.tmp")
+        temporary = target.with_suffix(f".{job.tag_of(job.present().launcher)}{secrets.token_hex(4)}.tmp")
         try:
             with temporary.open("wb") as file:
                 checksum = 0
@@ -81,6 +82,16 @@ class Files:
             flush(target.parent)
         finally:
             temporary.unlink(missing_ok=True)
+
+    def claim(self, shard: Label) -> bool:
+        """Return whether this is the first such call for a shard, on any node. Raises OSError."""
+        privacy.make(self.path.parent)
+        self.of(shard).parent.mkdir(parents=True, exist_ok=True)
+        try:
+            self.of(shard).with_suffix(".claim").touch(exist_ok=False)
+        except FileExistsError:
+            return False
+        return True
 
     def verify(self, shard: Label) -> None:
         """Raises Refused if the file of this shard is not as it was written, and OSError."""

@@ -6,6 +6,8 @@ import math
 
 SLOTS = 3  # for each rank: the newest snapshot, the one being copied, and the one being written
 MEMORY_SHARE = 0.5  # of the free memory; a script may gather its whole model for a save
+RESERVE_BYTES_MAX = 32 << 30
+ALLOCATED_BYTES_A_S = 8e9  # by one worker, at most
 WAIT_SHARE = 0.02  # of the time of the steps
 FREE_S = 0.01  # a shorter wait is within the noise of a scheduler
 TIMED_COPIES = 9  # their median counts, because the first copy into a slot also allocates it
@@ -19,6 +21,16 @@ def slots_that_fit(shard_bytes: int, workers: int, free_bytes: int) -> int:
     """Return the number of slots for each of the `workers` of a node. With one, a torn copy would leave nothing."""
     count = min(SLOTS, int(MEMORY_SHARE * free_bytes) // max(1, shard_bytes * workers))
     return count if count >= 2 else 0
+
+
+def reserve(slot_bytes: int) -> int:
+    """Return the free memory below which a node frees slots of this size. The script allocates on meanwhile."""
+    return min(slot_bytes // 2, RESERVE_BYTES_MAX)
+
+
+def look_again_s(spare_bytes: int, workers: int) -> float:
+    """Return the time in which the workers of a node cannot allocate this much."""
+    return min(1.0, max(0.005, spare_bytes / (ALLOCATED_BYTES_A_S * workers)))
 
 
 def interval(present: int, wait_s: float, step_s: float) -> int:

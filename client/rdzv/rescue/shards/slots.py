@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import threading
 from contextlib import suppress
 
 from rdzv.bare.wire import RESCUE_SLOTS
@@ -14,6 +15,9 @@ from rdzv.rescue.shards import label
 from rdzv.rescue.shards.label import Label
 from rdzv.state.errors import Refused
 from rdzv.state.link import inherited
+
+# A background thread holds it while it reads a mapped slot. A read would allocate freed memory again, or get SIGBUS.
+IN_USE = threading.Lock()
 
 
 class Slot:
@@ -37,11 +41,16 @@ class Slot:
             os.pwrite(self.fd, bytes(len(label.MAGIC)), 0)
 
     def free(self) -> None:
-        """Give the memory back. Unlike a truncation, this is safe while the slot is mapped."""
-        self.erase()
-        if os.fstat(self.fd).st_size:
-            with mmap.mmap(self.fd, 0) as mapped:
-                mapped.madvise(mmap.MADV_REMOVE)
+        """Give the memory back. The slot keeps its size, because it may be mapped."""
+        with IN_USE:
+            self.erase()
+            if size := os.fstat(self.fd).st_size:
+                try:
+                    with mmap.mmap(self.fd, 0) as mapped:
+                        mapped.madvise(mmap.MADV_REMOVE)
+                except OSError:  # gVisor lacks it
+                    os.ftruncate(self.fd, 0)
+                    os.ftruncate(self.fd, size)
 
     def commit(self, it: Label) -> None:
         os.pwrite(self.fd, label.encode(it), 0)

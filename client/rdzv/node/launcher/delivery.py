@@ -1,0 +1,69 @@
+"""Write a launcher's slots to the shared folder, quickly enough for the notice of a preemption."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from rdzv.net.run_blocking import run_blocking
+from rdzv.node.agent import messages
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.shards import generations, leaving
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.label import Label, Name
+from rdzv.rescue.shards.slots import Slot
+from rdzv.state.errors import Refused, reason
+
+PROMISES_S = 1.0  # for those of other nodes, whose workers end at about the same time
+REPLICA_S = 5.0  # without progress of another node that writes the same shard
+POLL_S = 0.1
+
+
+class Delivery:
+    """The shards of one training. `node` names the launcher's promise."""
+
+    def __init__(self, node: str, held: Sequence[tuple[Slot, Label]], on_progress: Callable[[], None]) -> None:
+        self._node, self._held, self._on_progress = node, held, on_progress
+        self._files = Files(held[0][1].training)
+
+    async def run(self, agreed_step: int | None, inform: Callable[[str], None], warn: Callable[[str], None]) -> None:
+        try:
+            for name in await run_blocking(partial(self._choose, agreed_step), within_s=None):
+                inform(await self._write_all(name))
+        except (OSError, Refused) as error:
+            warn(messages.shards_not_written(reason(error)))
+        await run_blocking(partial(self._files.withdraw, self._node), within_s=None)
+
+    async def _write_all(self, name: Name) -> str:
+        """Write the shards of a snapshot in parallel, and return a line. Raises OSError and Refused."""
+        began_at, shards = time.monotonic(), {it.ranks: (slot, it) for slot, it in self._held if it.name == name}
+        writes = (run_blocking(partial(self._write, *it), within_s=None) for it in shards.values())
+        for error in filter(None, await asyncio.gather(*writes, return_exceptions=True)):
+            raise error
+        size = sum(it.end for _, it in shards.values())
+        return messages.shards_written(name.step, size, time.monotonic() - began_at, str(self._files.path))
+
+    def _choose(self, agreed_step: int | None) -> list[Name]:
+        if not Folder(Path(self._files.training)).read():  # the job has succeeded
+            return []
+        own = generations.read(self._files.training).kept(it for _, it in self._held)
+        names, ends_at = leaving.to_write(own, agreed_step, ()), time.monotonic() + PROMISES_S
+        while len(names) > 1 and time.monotonic() < ends_at:
+            time.sleep(POLL_S)
+            names = leaving.to_write(own, agreed_step, self._files.promised())
+        return names
+
+    def _write(self, slot: Slot, shard: Label) -> None:
+        """Many nodes may have replicas of a shard, and leave together. One writes, and the others stand by."""
+        written, ends_at = -1, 0.0
+        while len(shard.ranks) > 1 and not self._files.has(shard) and not self._files.claim(shard):
+            if (now := self._files.written_bytes(shard.name)) != written:
+                written, ends_at = now, time.monotonic() + REPLICA_S
+                self._on_progress()
+            elif time.monotonic() > ends_at:
+                break
+            time.sleep(POLL_S)
+        self._files.write(slot, shard, self._on_progress)

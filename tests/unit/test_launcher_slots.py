@@ -1,0 +1,102 @@
+"""What a launcher does with its slots when it leaves, and when its workers need their memory."""
+
+import asyncio
+import mmap
+import os
+import threading
+
+import pytest
+
+from rdzv.node.launcher import delivery
+from rdzv.node.launcher.slots import Slots
+from rdzv.rescue.shards import leaving, memory
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.label import Label, Name
+from rdzv.rescue.shards.slots import Slot
+
+SIZE = 1 << 20
+
+
+def shard(step, ranks, training=""):
+    name = Name(generation=1, number=step, step=step, token="t")
+    return Label(name=name, training=training, ranks=ranks, world_size=3, is_portable=True, end=SIZE)
+
+
+class Node:
+    """A launcher of two workers, which have copied steps 4 and 5."""
+
+    def __init__(self, folder, ranks=((0,), (1,))):
+        (folder / "it.json").write_text('{"version": 2}')
+        self.lines, self.files, self.slots = [], Files(str(folder / "it")), []
+        self.launcher = Slots(self.lines.append, self.lines.append)
+        for local_rank, own in enumerate(ranks):
+            for step, fd in zip((4, 5), self.launcher.connect(local_rank, {}, after=0), strict=False):
+                os.posix_fallocate(fd, 0, SIZE)
+                self.slots.append(Slot(fd))
+                Slot(fd).commit(shard(step, own, self.files.training))
+        self.launcher.note_agreed(5)
+        asyncio.run(self.launcher.promise())
+
+    def state(self):
+        return [it.name.step for it in self.files.labels()], sum(it.allocated_bytes for it in self.slots) // SIZE
+
+
+@pytest.mark.parametrize(
+    ("agreed", "promised", "written"),
+    [
+        (5, {}, [5]),
+        (4, {1: [4, 5], 2: [5]}, [5]),
+        (4, {1: [4]}, [4]),
+        (4, {1: [4, 5]}, [4, 5]),
+        (None, {1: [4], 2: [4, 5]}, [4]),
+    ],
+)
+def test_a_node_writes_the_newest_snapshot_that_all_ranks_have(agreed, promised, written):
+    others = [shard(step, (rank,)) for rank, steps in promised.items() for step in steps]
+    assert [it.step for it in leaving.to_write([shard(4, (0,)), shard(5, (0,))], agreed, others)] == written
+
+
+def test_its_shards_are_written_in_parallel(tmp_path, monkeypatch):
+    node, both, write = Node(tmp_path), threading.Barrier(2, timeout=60), Files.write
+    monkeypatch.setattr(Files, "write", lambda *it: (both.wait(), write(*it)))
+    asyncio.run(node.launcher.leave())
+    assert node.state() == ([5, 5], 4)
+    assert [it.partition(" in ")[0] for it in node.lines] == ["this node has rescued step 5: 2.1 MB"]
+
+
+def test_a_replica_is_written_once_also_if_the_node_that_claimed_it_has_died(tmp_path, monkeypatch):
+    node = Node(tmp_path, ranks=[(0, 1, 2)] * 2)
+    monkeypatch.setattr(delivery, "REPLICA_S", 0)
+    assert node.files.claim(node.slots[1].label())
+    asyncio.run(node.launcher.leave())
+    assert node.state() == ([5], 4)
+    assert "1.0 MB" in node.lines[0]
+
+
+@pytest.mark.parametrize(("free", "state"), [(SIZE, ([5, 5], 0)), (9 * SIZE, ([], 4))])
+def test_slots_are_written_and_freed_if_the_last_start_was_short_of_memory(tmp_path, monkeypatch, free, state):
+    node = Node(tmp_path)
+    monkeypatch.setattr(memory, "free_bytes", lambda: free)
+    for _ in range(2):
+        asyncio.run(node.launcher.make_room())
+    assert node.state() == state
+
+
+@pytest.mark.parametrize(
+    ("is_for_memory", "has_begun", "frees"), [(True, True, True), (False, False, True), (False, True, False)]
+)
+def test_after_a_kill_for_memory_they_are_written_freed_and_named(tmp_path, is_for_memory, has_begun, frees):
+    node = Node(tmp_path)
+    node.launcher.note_kill(is_for_memory=is_for_memory, has_begun=has_begun)
+    asyncio.run(node.launcher.make_room())
+    assert node.state() == (([5, 5], 0) if frees else ([], 4))
+    assert ("the slots of --rescue held 4.2 MB" in str(node.lines)) == frees
+    assert node.launcher.lacks_memory == is_for_memory
+
+
+def test_a_slot_is_freed_also_if_the_kernel_refuses_madv_remove(tmp_path, monkeypatch):
+    slot = Node(tmp_path).slots[0]
+    monkeypatch.setattr(mmap, "MADV_REMOVE", -1)
+    with mmap.mmap(slot.fd, 0) as mapped:
+        slot.free()
+        assert (slot.allocated_bytes, slot.label(), mapped[-1]) == (0, None, 0)

@@ -1,0 +1,106 @@
+"""Rescues have an end of life, and a script does not trip over them."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+
+import pytest
+
+from rdzv import worker
+from rdzv.node.launcher import leftovers
+from rdzv.rescue import deletion, job
+from rdzv.rescue.folder import Folder
+
+
+@pytest.fixture
+def left_by(tmp_path, monkeypatch):
+    def make(name, *, command="train", rate="0.1", has_left=True, days=0.0, ending=".pt"):
+        monkeypatch.setenv(worker.JOB_UID, name)
+        monkeypatch.setenv(worker.ROUND_UID, "round")
+        (folder := Folder(tmp_path / ".out.rescue" / name)).write(identity={"settings": {"rate": rate}})
+        folder.file(ending).write_bytes(bytes(200_000))
+        leftovers.renew(claim := leftovers.JobClaim(command=command, trainings=[str(folder.stem)], has_left=has_left))
+        os.utime(folder.file(".job"), (time.time() - 86400 * days,) * 2)
+        return folder, claim
+
+    return make
+
+
+@pytest.mark.parametrize(
+    ("other", "stays"),
+    [
+        ({}, False),
+        ({"has_left": False}, True),
+        ({"has_left": False, "days": 0.1}, False),
+        ({"rate": "0.2"}, True),
+        ({"command": "other", "days": 29}, True),
+        ({"command": "other", "days": 31}, False),
+        ({"ending": ".before", "days": 31}, True),
+    ],
+)
+def test_a_job_removes_only_dead_rescues_that_it_replaces_or_that_have_expired(left_by, other, stays):
+    (folder, _), (own, claim) = left_by("other", **other), left_by("own")
+    (line,) = leftovers.sweep(claim, has_succeeded=False)
+    assert ("has 0.2 MB of rescues of other jobs" if stays else "0.2 MB of replaced") in line
+    assert (any(folder.stem.parent.glob("other*")), own.state_bytes()) == (stays, 200_000)
+
+
+def test_a_job_that_has_saved_nothing_replaces_nothing(left_by):
+    (folder, _), (_, claim) = left_by("other"), left_by("own", ending=".batch")
+    leftovers.sweep(claim, has_succeeded=False)
+    assert folder.state_bytes()
+
+
+def test_the_files_of_an_earlier_release_never_expire(left_by):
+    (folder, _), (_, claim) = left_by("other"), left_by("own")
+    folder.file(".job").unlink()
+    os.utime(folder.file(".json"), (0, 0))
+    assert "of other jobs" in leftovers.sweep(claim, has_succeeded=True)[0]
+
+
+def test_a_launcher_removes_the_unfinished_files_of_its_own_workers_only(left_by, monkeypatch):
+    folder, _ = left_by("own")
+    monkeypatch.setenv(worker.RESCUE_JOB, json.dumps({"launcher": "a"}))
+    with folder.publish(folder.file(".pt")) as temporary:
+        temporary.touch()
+        folder.remove_unfinished("b")
+        assert temporary.exists()
+        folder.remove_unfinished(job.present().launcher)
+        temporary.touch(exist_ok=False)
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_folder_that_is_made_again_was_deleted_and_a_restored_project_was_not(tmp_path, has_checkpoint):
+    out, place = tmp_path / "project/out", tmp_path / "project/.out.rescue"
+    (out / "checkpoint").mkdir(parents=True)
+    place.mkdir()
+    saved = [{"path": str(out / "checkpoint")}] * has_checkpoint
+    record = {"births": deletion.births([place, out]), "checkpoints": saved}
+    shutil.copytree(out.parent, tmp_path / "backup")
+    assert not deletion.is_deleted(place, record)
+    time.sleep(0.02)  # the kernel's clock for files is coarse
+    shutil.rmtree(out)
+    out.mkdir()
+    assert deletion.is_deleted(place, record)
+    shutil.rmtree(out.parent)
+    (tmp_path / "backup").rename(out.parent)
+    assert not deletion.is_deleted(place, record)
+
+
+def test_a_script_sees_an_empty_output_folder_and_can_remove_it(tmp_path):
+    (tmp_path / "out/.rescue").mkdir(parents=True)
+    script = """
+import os, pathlib, pickle, shutil
+from rdzv.bare import unlisted
+unlisted.hide(".rescue")
+out = pathlib.Path("out")
+assert not [*os.listdir(out), *os.listdir(b"out"), *os.scandir(out), *out.iterdir(), *out.glob("*")]
+assert list(os.walk(".")) == [(".", ["out"], []), ("./out", [], [])]
+assert pickle.loads(pickle.dumps(os.listdir))() == ["out"]
+shutil.rmtree(out)
+"""
+    subprocess.run([sys.executable, "-c", script], cwd=tmp_path, check=True)
+    assert list(tmp_path.iterdir()) == []
