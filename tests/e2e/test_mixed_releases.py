@@ -152,7 +152,7 @@ def test_a_kill_is_rescued_at_an_earlier_daemon(jobs, old, version):
     nodes = [launch(jobs, name, endpoint, *words) for name in "ab"]
     assert [it.ends() for it in nodes] == [0, 0]
     assert "".join(it.text() for it in nodes).count("\nstep 1\n") == 1
-    assert nodes[0].text().count("the daemon has release 0.4.0: it cannot") == (version == "0.4")
+    assert nodes[0].text().count("the daemon has release 0.4.0;") == (version == "0.4")
 
 
 @pytest.mark.slow

@@ -427,7 +427,7 @@ def old_daemon(release: str) -> str:
             "it cannot pass the folder of the rescues to a new node; "
             "sharded rescue points of several nodes are not resumed"
         )
-    return f"the daemon has release {release}: {lacks}; it does not check that all nodes have one release"
+    return f"the daemon has release {release}; {lacks}; it does not check that all nodes have one release"
 
 
 def mixed_rescue(own: str, oldest_node: str) -> str:
