@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from tests.releases import HERE, TRAININGS, results, unpack_training
+from tests.e2e.harness import RDZVRUN
+from tests.releases import HERE, REQUEUED, TRAININGS, arithmetic, results, unpack_training, variables_of
 from tests.slow import slow
 
 RELEASES = sorted(it.parent.name for it in HERE.glob("*/trainings"))
@@ -12,10 +13,18 @@ RELEASES = sorted(it.parent.name for it in HERE.glob("*/trainings"))
 FIRST_STEPS = {"dictionary": 7, "state": 7, "saved": 7, "accelerator": 7, "trainer": 6, "ended": 12, "lightning": 6}
 
 
-@pytest.mark.parametrize("version", RELEASES)
-@pytest.mark.parametrize("kinds", [",".join(FIRST_STEPS), *map(slow, FIRST_STEPS)])
+def expected(version, values):
+    """Return the values bit for bit, unless this CPU or this torch rounds differently from that of the recording."""
+    recorded = HERE / version / "arithmetic.json"
+    if recorded.exists() and json.loads(recorded.read_text()) == arithmetic():
+        return values
+    return {name: pytest.approx(it, abs=1e-5) for name, it in values.items()}
+
+
+@pytest.mark.parametrize("version", [*map(slow, RELEASES[:-1]), RELEASES[-1]])
+@pytest.mark.parametrize("kinds", [",".join(it for it in FIRST_STEPS if it != "ended"), *map(slow, FIRST_STEPS)])
 def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
-    """The fast case has all kinds in one job, so that the imports happen once."""
+    """The fast case has one job, so that the imports happen once. "ended" must be the first training of its model."""
     kinds = kinds.split(",")
     for kind in kinds:
         unpack_training(version, kind, jobs.directory)
@@ -25,8 +34,22 @@ def test_a_job_resumes_from_the_files_of_a_release(jobs, version, kinds):
         released = json.loads((HERE / version / "trainings" / f"{kind}.json").read_text())
         for now, then in zip(results(kind, jobs.directory), released, strict=True):
             assert now["steps"] == then["steps"] == list(range(FIRST_STEPS[kind], 13)), kind
-            # Another CPU or another torch rounds differently.
-            assert now["values"] == {name: pytest.approx(it, abs=1e-5) for name, it in then["values"].items()}, kind
+            assert now["values"] == expected(version, then["values"]), kind
+
+
+@pytest.mark.parametrize("version", RELEASES[1:])
+@pytest.mark.parametrize("kind", [it if it == "loop_tail" else slow(it) for it in REQUEUED])
+def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind):
+    """The recorded result is also that of a run without a fault."""
+    unpack_training(version, kind, jobs.directory)
+    command = (str(RDZVRUN), "--standalone", "--nproc-per-node=2", "--rescue", "train.py")
+    env = variables_of(kind, "resume")
+    assert jobs.start("a", *command, env=env, directory=jobs.directory / kind / "run").ends() == 0
+    released = json.loads((HERE / version / "trainings" / f"{kind}.json").read_text())
+    for now, then in zip(results(kind, jobs.directory), released, strict=True):
+        assert now["steps"][0] >= 5
+        assert now["steps"] in (then["steps"], then["steps"][1:]), "only the replayed step may be left out"
+        assert now["values"] == expected(version, then["values"])
 
 
 def test_the_checkpoint_of_release_0_4_names_its_private_modules(tmp_path):

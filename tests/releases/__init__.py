@@ -9,11 +9,17 @@ import subprocess
 import tarfile
 from pathlib import Path
 
+from rdzv.node.cli.command import Entry
+
 HERE = Path(__file__).parent
-COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5", "0.4": "e3e1c90"}
+COMMITS = {"0.1": "5330021", "0.2": "1c8a458", "0.3": "a6814b5", "0.4": "e3e1c90", "0.5": "11ecb4a1"}
 TRAININGS = HERE / "trainings.py"
 # Stands for the folder of the recording in the JSON files of a training.
 FOLDER = b"@FOLDER@"
+# The kinds of requeued.py. Their job runs train.py in KIND/run, and has this RENDEZVOUSD_LINEAGE.
+REQUEUED = ("loop_before", "loop_tail", "loop_epoch", "loop_sharded", "point_sharded", "lightning_sharded")
+JOB = "released"
+LINEAGE = "@LINEAGE@"  # stands for `lineage_of` in JSON files and their names
 
 
 def check_out(version, directory):
@@ -44,13 +50,34 @@ def etcd_keys(version):
     return {key.encode("latin-1"): value.encode("latin-1") for key, value in found.items()}
 
 
+def variables_of(kind, mode):
+    """Return the environment of a requeued training. The path of its rescue point is outside of its folder."""
+    place = {"PET_RESCUE_DIR": "rescues"} if kind == "point_sharded" else {}
+    return {"KIND": kind, "MODE": mode, "RENDEZVOUSD_LINEAGE": JOB, **place}
+
+
+def lineage_of(kind, directory):
+    """Return the lineage of a requeued training, which depends on its folder."""
+    return Entry("script", "train.py", ()).lineage(JOB, str(directory / kind / "run"))
+
+
+def arithmetic():
+    """Return numbers that show how this CPU and this torch round."""
+    import torch
+
+    rows = torch.randn(64, 4, generator=torch.Generator().manual_seed(0))
+    normal = torch.nn.functional.batch_norm(rows, None, None, training=True)
+    return [torch.__version__, torch.backends.cpu.get_cpu_capability(), (normal.T @ rows @ rows[:4, :3]).tolist()]
+
+
 def unpack_training(version, kind, directory):
     """Write the output folder of one of the release's trainings. A rescue is chosen by the times of its files too."""
+    lineage = lineage_of(kind, directory)
     with tarfile.open(HERE / version / "trainings" / f"{kind}.tar.xz") as archive:
         for member in archive:
-            path, data = directory / member.name, archive.extractfile(member).read()
+            path, data = directory / member.name.replace(LINEAGE, lineage), archive.extractfile(member).read()
             path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(data.replace(FOLDER, bytes(directory)))
+            path.write_bytes(data.replace(FOLDER, bytes(directory)).replace(LINEAGE.encode(), lineage.encode()))
             for it in (path, path.parent):
                 os.utime(it, ns=(int(member.pax_headers["RDZV.mtime_ns"]),) * 2)
 

@@ -6,7 +6,8 @@ events.jsonl   its --event-log (since 0.2)
 tokens         the file of its `rdzvctl token create` (since 0.2); these secrets were never in use
 folder.json    the same for --backend=folder: its entries, and the replies (since 0.3)
 state.pt       a file of `State.save` (since 0.3)
-trainings/     the output folder of each kind in trainings.py, and what the release makes of it (since 0.4)
+trainings/     the output folder of each kind in trainings.py, and what the release makes of it (since 0.4);
+               also those of requeued.py, and how the recording machine rounds (since 0.5)
 surface.txt    see surface.py
 """
 
@@ -32,7 +33,19 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1 import store_pb2
 from tests.daemon import daemon
 from tests.etcd import connected, etcd, until
-from tests.releases import FOLDER, HERE, TRAININGS, check_out, results, unpack_training
+from tests.releases import (
+    FOLDER,
+    HERE,
+    LINEAGE,
+    REQUEUED,
+    TRAININGS,
+    arithmetic,
+    check_out,
+    lineage_of,
+    results,
+    unpack_training,
+    variables_of,
+)
 from tests.releases.trainings import KINDS
 from tests.wire.calls import call
 from tests.wire.ctl import started
@@ -134,22 +147,28 @@ def record_folder(directory, version):
 
 
 def train(mode, directory, kind):
-    """Run a job of trainings.py, and return its exit code."""
+    """Run a job of trainings.py or requeued.py, and return its exit code."""
     options = ("--standalone", "--nproc-per-node=2", "--rescue", "--max-restarts=1", "--start-method=exec")
-    command = [sys.executable, "-m", "rdzv.run", *options, TRAININGS, mode, directory, kind]
-    return subprocess.run(command, cwd=directory, check=False).returncode
+    command = [sys.executable, "-m", "rdzv.run", *options]
+    if kind not in REQUEUED:
+        return subprocess.run([*command, TRAININGS, mode, directory, kind], cwd=directory, check=False).returncode
+    (run := directory / kind / "run").mkdir(parents=True, exist_ok=True)
+    shutil.copy(HERE / "requeued.py", run / "train.py")
+    env = os.environ | variables_of(kind, mode)
+    return subprocess.run([*command, "train.py"], cwd=run, env=env, check=False).returncode
 
 
-def pack(output, target):
-    """Write an archive of the files in an output folder. It names neither this machine nor its user."""
+def pack(kind, target):
+    """Write an archive of the files of the recording. It names neither this machine nor its user."""
     private = [os.fsencode(it) for it in (HERE.parents[1], sys.prefix, f"{Path.home()}/", socket.gethostname())]
+    lineage = lineage_of(kind, RECORDING)
     with tarfile.open(target, "w:xz") as archive:
-        for path in sorted(it for it in output.rglob("*") if it.is_file()):
+        for path in sorted(it for it in RECORDING.rglob("*") if it.is_file()):
             data = path.read_bytes()
             if path.suffix in (".json", ".wrote"):
-                data = data.replace(bytes(RECORDING), FOLDER)
+                data = data.replace(bytes(RECORDING), FOLDER).replace(lineage.encode(), LINEAGE.encode())
             assert not [it for it in private if len(it) > 4 and it in data], f"{path} names this machine"
-            member = tarfile.TarInfo(str(path.relative_to(RECORDING)))
+            member = tarfile.TarInfo(str(path.relative_to(RECORDING)).replace(lineage, LINEAGE))
             member.size, member.pax_headers = len(data), {"RDZV.mtime_ns": str(path.stat().st_mtime_ns)}
             archive.addfile(member, io.BytesIO(data))
 
@@ -161,13 +180,17 @@ def record_training(version, kind):
     RECORDING.mkdir()
     try:
         assert train("record", RECORDING, kind) != 0
-        pack(RECORDING / kind, folder / f"{kind}.tar.xz")
+        pack(kind, folder / f"{kind}.tar.xz")
     finally:
         shutil.rmtree(RECORDING)
     with tempfile.TemporaryDirectory() as name:
         unpack_training(version, kind, Path(name))
         assert train("resume", Path(name), kind) == 0
-        (folder / f"{kind}.json").write_text(json.dumps(results(kind, Path(name))) + "\n")
+        resumed = results(kind, Path(name))
+        if kind in REQUEUED:
+            assert train("calm", calm := Path(name, "calm"), kind) == 0
+            assert [it["values"] for it in resumed] == [it["values"] for it in results(kind, calm)]
+        (folder / f"{kind}.json").write_text(json.dumps(resumed) + "\n")
 
 
 def main(version):
@@ -189,8 +212,9 @@ def main(version):
             (folder / "folder.json").write_text(json.dumps(record_folder(Path(name), version), indent=1) + "\n")
             subprocess.run([sys.executable, "-c", SAVE_STATE, folder / "state.pt"], check=True)
         if version not in ("0.1", "0.2", "0.3"):
-            for kind in KINDS:
+            for kind in (*KINDS, *(REQUEUED if version != "0.4" else ())):
                 record_training(version, kind)
+            (folder / "arithmetic.json").write_text(json.dumps(arithmetic()) + "\n")
         (folder / "surface.txt").write_bytes(subprocess.check_output([sys.executable, HERE / "surface.py"]))
 
 
