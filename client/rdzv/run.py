@@ -78,6 +78,14 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") 
         from rdzv.node.launcher.self_test.node import SelfTestNode, for_self_test
 
         options, make = for_self_test(options), SelfTestNode
+    elif options.rehearse:
+        from rdzv.node.launcher.rehearsal.node import RehearsalNode, for_rehearsal
+        from rdzv.node.launcher.worker_env import can_rescue
+
+        if not can_rescue(options, os.environ):  # the script would train to its end
+            print("rdzvrun: error: --rehearse needs rendezvousd in the workers' Python", file=sys.stderr)
+            return USAGE
+        options, make = for_rehearsal(options), RehearsalNode
     aio.run(run_node(options, began_at, make, _terminal if os.isatty(2) else None))
 
 

@@ -13,6 +13,7 @@ ROUND = "RENDEZVOUSD_ROUND"
 ROUND_UID = "RENDEZVOUSD_ROUND_UID"
 STORE_GENERATION = "RENDEZVOUSD_STORE_GENERATION"
 OLDEST_NODE = "RENDEZVOUSD_OLDEST_NODE"  # private; see Assigned.oldest_node in rendezvous.proto
+REHEARSAL = "RENDEZVOUSD_REHEARSAL"  # private; see rdzv.rescue.rehearsal.records
 RESCUE_JOB = "RENDEZVOUSD_RESCUE_JOB"  # private; see Rescues.describe in rdzv.node.launcher.rescues
 
 

@@ -89,7 +89,8 @@ def test_another_value_is_noticed():
 def test_the_help_of_the_launcher_has_its_defaults(name):
     argument = ARGUMENTS[name]
     shown = [it for it in re.findall(r"\(([\w.,]+)\)", argument.help) if it not in ("never", "all", "detected")]
-    assert [it for it in shown if launcher(f"--{argument.name}={it}") != launcher()] == []
+    needed = ["--rehearse"] * (argument.name == "rehearse-after")
+    assert [it for it in shown if launcher(*needed, f"--{argument.name}={it}") != launcher(*needed)] == []
 
 
 def test_the_settings_of_a_job():

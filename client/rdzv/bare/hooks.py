@@ -2,6 +2,7 @@
 
 The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.worker_env has the lists. The places:
 
+    start             before the script
     before, step      before and after each step of a torch optimizer, with the optimizer
     end               with the exception that ends the script or None, if the script has used the function's module
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
@@ -58,6 +59,8 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             os.environ[target] += f":{os.getpid()}"  # its children inherit the variable
         elif place == "unlisted":
             unlisted.hide(target)
+        elif place == "start":
+            _function(target)()
         elif place == "end":
             command.before_end = functools.partial(_call_if_imported, target)
         elif place in ("before", "step"):

@@ -35,7 +35,8 @@ from rdzv.publishing import flush
 from rdzv.rescue import job, privacy
 from rdzv.state.errors import Hopeless
 
-HIDDEN = ".rescue"
+OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
+HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
 _OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")

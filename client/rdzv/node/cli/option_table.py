@@ -236,6 +236,17 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rehearse",
+            None,
+            "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the training is the same",
+            boolean,
+            variable=False,
+            ours=True,
+        ),
+        Argument(
+            "rehearse-after", "N", "the rehearsal takes its rescue after this many steps (7)", whole(2), ours=True
+        ),
+        Argument(
             "hang-timeout",
             "SECONDS|auto",
             "restart all workers if one makes no progress for this long; see rdzv.progress() (never; "

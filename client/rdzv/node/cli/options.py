@@ -80,6 +80,8 @@ class Options(NodeOptions):
     rescue_from: str = ""  # absolute
     rescue_write_interval_s: float | None = None  # None: auto
     rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.leftovers
+    rehearse: bool = False
+    rehearse_after: int = 7  # a prime, so that the rescue is inside the cycles of a script
     lineage: str = ""  # with --rescue; see Work in rendezvous.proto
     continues: bool = False  # the same
     no_progress_restarts: int = 3  # rounds in a row without a greater step, until the job fails; 0: no limit
@@ -243,7 +245,11 @@ def _with_lineage(options: Options, entry: Entry, environ: Mapping[str, str]) ->
 
 
 def _rescue(line: CommandLine) -> bool:
-    rescue = line.flag("rescue")
+    rescue = line.flag("rescue") or line.flag("rehearse")
+    if "rehearse_after" in line.given and not line.flag("rehearse"):
+        line.given["rehearse_after"].refuse("it is for --rehearse; add that option")
+    if line.flag("rehearse") and (line.flag("self_test") or line.fields().get("recovery") == "inprocess"):
+        raise UsageError("--rehearse tries --rescue on a script: give it without --self-test and --recovery=inprocess")
     if rescue and line.fields().get("recovery") == "inprocess":
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"

@@ -144,7 +144,7 @@ class Launcher(NodeDriver):
                 await self._prepare()
                 await self._ended()
                 await self._end_survivors()
-                notes = [] if self._workers is None else await self._workers.rescues.end(self._exit.result())
+                notes = await self._end_rescues()
                 self._console.end_wait()
                 if self._host is not None:
                     await self._host.end()
@@ -275,6 +275,9 @@ class Launcher(NodeDriver):
         if self._workers is not None and (order := self._exit.result().last_stop) is not None:
             self._workers.survivors.dismiss()
             await self._stop_processes(order, order.grace_s)
+
+    async def _end_rescues(self) -> list[str]:
+        return [] if self._workers is None else await self._workers.rescues.end(self._exit.result())
 
     async def _clear_up(self) -> None:
         """Remove directories that killed launchers left behind."""

@@ -23,7 +23,7 @@ from rdzv.node.launcher import leftovers
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue.folder import HIDDEN, Folder
+from rdzv.rescue.folder import HIDDEN, OF_REHEARSAL, Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots
@@ -87,8 +87,8 @@ class Rescues:
 
     def hooks(self) -> tuple[str, ...]:
         """Return the hook that a new worker needs if a folder of rescues is inside an output folder."""
-        is_inside = self._is_on_volume or any(Path(it).parent.name == HIDDEN for it in self._known())
-        return (f"unlisted={HIDDEN}",) if is_inside else ()
+        names = [Path(it).parent.name for it in self._known()] + [HIDDEN] * self._is_on_volume
+        return tuple(f"unlisted={it}" for it in (HIDDEN, OF_REHEARSAL) if it in names)
 
     async def of_earlier_jobs(self) -> tuple[str, ...]:
         """Look for what earlier jobs have left. Return the trainings that this one continues."""
@@ -216,6 +216,19 @@ class Rescues:
         leftovers.renew(claim := self._claim())
         lines = leftovers.sweep(claim, has_succeeded=has_succeeded)
         return lines if has_succeeded else lines + leftovers.describe(claim.trainings)
+
+    async def discard(self) -> set[str]:
+        """Remove the rescues, and put back the files that they have replaced. Return the paths that had one."""
+
+        def discard(folder: Folder) -> str:
+            path = str(folder.last_rescue().get("path", ""))
+            folder.drop()
+            folder.remove()
+            return path
+
+        self._has_ended = True
+        async with self._recording:
+            return set(filter(None, await self._for_each(discard, "remove")))
 
     async def _for_each(self, call: Callable[[Folder], T], verb: str) -> list[T | None]:
         def checked(training: str) -> T | None:

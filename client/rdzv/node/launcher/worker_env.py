@@ -103,6 +103,12 @@ RESCUE_HOOKS = (
     f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
     f"pytorch_lightning.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",
 )
+REHEARSAL_HOOKS = (
+    "start=rdzv.rescue.rehearsal.writes:watch",
+    "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.rehearsal.writes:save",
+    "safetensors.torch:save_file=rdzv.rescue.rehearsal.writes:save",
+    "torch.optim.optimizer:Optimizer.__init__=rdzv.rescue.rehearsal.recorder:make_optimizer",
+)
 
 
 def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
@@ -112,7 +118,7 @@ def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return what is added to the script."""
     steps = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
-    return steps + (RESCUE_HOOKS if can_rescue(options, environ) else ())
+    return steps + (RESCUE_HOOKS + REHEARSAL_HOOKS * options.rehearse if can_rescue(options, environ) else ())
 
 
 # What a worker that calls rdzv.rounds() imports. While a new one does so, the survivors wait.

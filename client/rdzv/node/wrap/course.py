@@ -17,6 +17,7 @@ class Course:
     command_code: int | None = None  # None: the command runs
     stopped_by: int = 0  # the first signal that stops this node
     refused_code: int = 0  # of a launch that did not start
+    rehearses: bool = False  # the command ends with its first launcher, whose code is the verdict
 
     @property
     def has_launched(self) -> bool:
@@ -27,6 +28,8 @@ def refusal(course: Course, options: Collection[str]) -> tuple[int, str] | None:
     """Return the exit code and the reason if another launcher must not start. `options`: ours, by dest."""
     if course.stopped_by:
         return 128 + course.stopped_by, "no further launch starts, because this node was stopped"
+    if course.rehearses and course.last_code is not None:
+        return 1, "no further launch starts, because the rehearsal is over"
     named = [dest for dest in _NAME_THE_JOB if dest in options]
     if course.running and named:
         # The second one would be a spare, and would report the success of the first one as its own.
@@ -47,4 +50,6 @@ def outcome(course: Course) -> int | None:
     because parents change or drop it."""
     if course.running or course.command_code is None:
         return None
+    if course.rehearses:
+        return (course.command_code or 1) if course.last_code is None else course.last_code
     return course.last_code or course.refused_code or course.command_code

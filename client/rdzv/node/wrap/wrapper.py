@@ -67,7 +67,7 @@ class _Wrapper:
         self, settings: Settings, command: subprocess.Popen[bytes], listener: socket.socket, signals: Signals
     ) -> None:
         self._settings, self._command, self._listener, self._signals = settings, command, listener, signals
-        self._course = Course()
+        self._course = Course(rehearses="rehearse" in settings.options)
         self._unknown: list[socket.socket] = []  # they have not sent the secret yet
         self._escorts: list[socket.socket] = []
         self._helpers: set[int] = set()  # they have run beside a launcher that ended before the command did
@@ -148,7 +148,7 @@ class _Wrapper:
         self._course = replace(self._course, running=len(self._escorts), last_code=code)
         if self._course.command_code is None:
             self._helpers = set(proc_tree.descendants(os.getpid()))
-        if self._course.stopped_by and not self._escorts:
+        if (self._course.stopped_by or self._course.rehearses) and not self._escorts:
             self._signal_command(signal.SIGTERM)  # the escort waits until now, so no script gets to its next line
         escort.close()
 

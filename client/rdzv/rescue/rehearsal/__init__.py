@@ -1,4 +1,10 @@
-"""The worker's part of `rdzvrun --rehearse`. `after_step` is all that a rescue knows of it."""
+"""The worker's part of `rdzvrun --rehearse`. `after_step` is all that a rescue knows of it.
+
+recorder.py  records the steps after the rescued one
+census.py    finds and sketches values
+writes.py    notes which files the script writes
+records.py   what the launcher gets; rdzv.node.launcher.rehearsal compares it
+"""
 
 from __future__ import annotations
 

@@ -1,0 +1,146 @@
+"""Find the first difference between the steps of a rank before and after the restart. Pure.
+
+The resumed weights and optimizer, the inputs and the random state must be equal with any kernels. If they are, and the
+gradients differ only by rounding, the kernels are nondeterministic. Later results then cannot be compared.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from rdzv.rescue.rehearsal.records import Moment, Sketch, Sketches, Take
+
+# The relative difference of the gradients that rounding explains. A GPU may compute in 16 bits.
+ROUNDING = {"deterministic": 0.0, "cpu": 1e-4, "gpu": 2e-2}
+DRIFT = 0.1  # the same for another value, as a part of what the compared steps change it by
+PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "variables")  # causes before effects
+SUSPECTS_MAX = 20
+_VARIABLE = re.compile(r"(self\.|state\.)?\w+")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Difference:
+    moment: int
+    part: str  # of PARTS
+    rank: int
+    name: str
+    values: str = ""  # such as "3, not 10"
+    owner: str = ""  # the variable with its module or optimizer
+    suspects: tuple[str, ...] = ()  # variables that were not restored
+
+    @property
+    def order(self) -> tuple[int, int, int]:
+        return self.moment, PARTS.index(self.part), self.rank
+
+
+def rounding(then: Take, now: Take) -> tuple[int, float] | None:
+    """Return the first moment with other gradients and their relative difference, if rounding explains that."""
+    for at, (one, other) in enumerate(zip(then.moments, now.moments, strict=True)):
+        if names := _differing(one.gradients, other.gradients):
+            gap = math.hypot(*(_distance(one.gradients[it], other.gradients.get(it)) for it in names))
+            size = math.hypot(*(number for it in one.gradients.values() for number in it.numbers))
+            return (at, gap / size) if gap < ROUNDING[then.kernels] * size else None
+    return None
+
+
+def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) -> Difference | None:
+    """`rounds_at`: the first moment of `rounding` on any rank."""
+    suspects = lost_variables(then, now, is_exact=rounds_at is None)
+    for at, part, one, other in _comparable(then, now, rounds_at, suspects):
+        for name in _differing(one, other):
+            is_plain = name in other and all(len(it.numbers) == 1 for it in (one[name], other[name]))
+            return Difference(
+                moment=at,
+                part=part,
+                rank=rank,
+                name=name,
+                values=f"{other[name].check}, not {one[name].check}" if is_plain else "missing" * (name not in other),
+                owner=then.moments[at].owners.get(name.partition(".")[0], ""),
+                suspects=_one_of_each(suspects),
+            )
+    return None
+
+
+def harmless(then: Take, now: Take, *, is_exact: bool) -> tuple[str, ...]:
+    """Return the script's own variables that were not restored. Call this if there is no difference."""
+    return tuple(filter(_VARIABLE.fullmatch, lost_variables(then, now, is_exact=is_exact)))
+
+
+def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
+    """Return the values that the training changes, and that differ in the first and the last compared step.
+
+    Tensors come first, and then counters. Timers are left out: they do not advance by the same amount in both rounds.
+    """
+    early, lost = (then.early or Moment()).variables, []
+    (first, last), (again, end) = ((it.moments[0].variables, it.moments[-1].variables) for it in (then, now))
+    for name in _differing(last, end):
+        it = last[name]
+        if name not in end or name not in first or _is_same(first[name], again.get(name)):
+            continue
+        if _is_same(it, early.get(name)) and _is_same(it, first[name]):
+            continue
+        moved = _distance(it, first[name])
+        if it.kind in ("int", "float") and not math.isclose(moved, _distance(end[name], again.get(name)), rel_tol=1e-4):
+            continue
+        if is_exact or it.kind in ("int", "other") or _distance(first[name], again.get(name)) >= DRIFT * moved:
+            lost.append(name)
+    return sorted(lost, key=lambda name: ("tensor", "int", "other", "float").index(last[name].kind))
+
+
+def _comparable(
+    then: Take, now: Take, rounds_at: int | None, lost: list[str]
+) -> Iterator[tuple[int, str, Sketches, Sketches]]:
+    """Yield the moment, the part, and the values of both rounds that must be equal."""
+    early, last = then.early or Moment(), then.moments[-1]
+    drawn = {name for it in (early, *then.moments) for name in _differing(last.random, it.random)}
+    for at, (one, other) in enumerate(zip(then.moments, now.moments, strict=True)):
+        is_exact, began_exact = rounds_at is None or at < rounds_at, rounds_at is None or at <= rounds_at
+        if began_exact:
+            yield at, "weights", one.weights, other.weights
+        settings = {name: it for name, it in one.optimizer.items() if began_exact or name.endswith("['lr']")}
+        yield at, "optimizer", settings, other.optimizer
+        # A script may try its model before its first step. Later passes may get what the first one has computed.
+        passes = [*([{}] * len(one.inputs)), *other.inputs][-len(one.inputs) :]
+        for inputs, again in zip(one.inputs, passes, strict=False):
+            if is_exact or inputs.keys() == one.inputs[0].keys():
+                yield at, "inputs", inputs, again
+        yield at, "random", {name: it for name, it in one.random.items() if name in drawn}, other.random
+        if began_exact:
+            buffers = one.buffers if is_exact else _far(one.buffers, other.buffers, (early if at else last).buffers)
+            yield at, "buffers", buffers, other.buffers
+        if is_exact or (began_exact and rounding(then, now) is None):
+            yield at, "gradients", one.gradients, other.gradients
+    # A number inside an object, or a sum, is mostly a meter. It counts only through its effects.
+    kinds = {name: ("tensor", "int") if _VARIABLE.fullmatch(name) else ("tensor",) for name in lost}
+    counted = {name: last.variables[name] for name in lost if last.variables[name].kind in kinds[name]}
+    yield len(then.moments) - 1, "variables", counted, now.moments[-1].variables
+
+
+def _far(one: Sketches, other: Sketches, of_another_step: Sketches) -> Sketches:
+    """Return the values whose difference is no rounding."""
+    limits = {name: DRIFT * _distance(it, of_another_step.get(name, it)) for name, it in one.items()}
+    return {name: it for name, it in one.items() if not _distance(it, other.get(name)) < limits[name]}
+
+
+def _one_of_each(names: list[str]) -> tuple[str, ...]:
+    """Return the first name in each list or dictionary."""
+    groups: dict[str, str] = {}
+    for name in names:
+        groups.setdefault(name.rpartition("[")[0] or name, name)
+    return tuple(groups.values())[:SUSPECTS_MAX]
+
+
+def _differing(one: Sketches, other: Sketches) -> list[str]:
+    return [name for name, it in one.items() if not _is_same(it, other.get(name))]
+
+
+def _is_same(one: Sketch, other: Sketch | None) -> bool:
+    return other is not None and one.check == other.check
+
+
+def _distance(one: Sketch, other: Sketch | None) -> float:
+    is_alike = other is not None and len(one.numbers) == len(other.numbers)
+    return math.dist(one.numbers, other.numbers) if other is not None and is_alike else math.inf

@@ -1,0 +1,146 @@
+"""The last lines of a rehearsal. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from rdzv.node.launcher.rehearsal.comparison import Difference
+from rdzv.rescue.rehearsal.records import COMPARED, Take
+from rendezvousd.common.text import listed
+
+SHOWN = 4  # names in a line
+_PARTS = {
+    "weights": "the weight",
+    "optimizer": "the optimizer's",
+    "inputs": "the input of",
+    "random": "the random state of",
+    "buffers": "the buffer",
+    "gradients": "the gradient",
+    "variables": "the variable",
+}
+_SEE_ABOVE = 'a line above that begins with "rdzv:" has the reason'
+_LOOP = "a loop needs `for i, batch in rdzv.batches(state, loader):`"
+
+
+@dataclass(frozen=True)
+class Verdict:
+    is_same: bool
+    lines: tuple[str, ...]
+
+
+def _failed(headline: str, *more: str) -> Verdict:
+    return Verdict(False, (f"rehearsal failed: {headline}", *more))
+
+
+def unfinished(why: str) -> Verdict:
+    return Verdict(False, (f"rehearsal has no verdict: {why}",))
+
+
+def ended_early(after: int, *, has_restarted: bool) -> Verdict:
+    if has_restarted:
+        return _failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
+    return _failed(
+        f"the script ended before --rescue had followed {after} steps, and {COMPARED} more were recorded",
+        f"cure: train for longer, or lower --rehearse-after; {_LOOP}",
+    )
+
+
+def broken(cause: str, *, has_restarted: bool) -> Verdict:
+    return _failed(f"the job broke {'after' if has_restarted else 'before'} the planned restart: {cause}")
+
+
+def without_rescue(problem: str) -> Verdict:
+    if problem == "not saved":
+        return _failed("--rescue could not save this training", _SEE_ABOVE)
+    return _failed("--rescue does not follow this training", f"{_SEE_ABOVE}; {_LOOP}")
+
+
+def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]) -> Verdict:
+    steps = f"the {COMPARED} steps after the rescue" + (f" of step {then.step}" if then.step is not None else "")
+    lines = [f"rehearsal passed: the training is the same on {ranks} rank{'s' * (ranks > 1)}, in {steps}"]
+    if rounding is None:
+        lines.append("bit-equal: inputs, weights, gradients, optimizer, buffers and random state")
+    else:
+        lines += [
+            "bit-equal: the resumed weights and optimizer, inputs and random state",
+            f"the gradients differ by {rounding:.0e} of their size, as with nondeterministic kernels, so later weights "
+            "were not compared; torch.use_deterministic_algorithms(True) compares all",
+        ]
+    if harmless:
+        lines.append(f"not restored, without effect on these steps: {listed(harmless, 2 * SHOWN)}")
+    return Verdict(True, tuple(lines))
+
+
+def differs(it: Difference, then: Take, first_step: int | None) -> Verdict:
+    """`first_step`: the first one that has ended after the restart."""
+    if then.step is not None and first_step is not None and it.order[:2] == (0, 0):
+        if first_step < then.step:
+            cure = "cure: load the file of rdzv.rescue_point() at the start" if then.style == "point" else _SEE_ABOVE
+            return _failed(f"the script went on with step {first_step}, and not after step {then.step}", cure)
+        if first_step > then.step + 1:
+            return unfinished(
+                f"the script went on with step {first_step}, so it has loaded a checkpoint that is newer than the "
+                f"rescue of step {then.step}; choose a --rehearse-after that no checkpoint follows within two steps"
+            )
+    later = 1 + it.moment // then.updates
+    step = f"step {later} after the rescue" if then.step is None else f"step {then.step + later}"
+    lines = [f"first difference: {_PARTS[it.part]} {it.name}{f' ({it.values})' * bool(it.values)}"]
+    lines[0] += f", on rank {it.rank} in {step}"
+    if others := [name for name in it.suspects if name != it.name]:
+        lines.append(f"not restored: {listed(others, SHOWN)}")
+    return _failed("the training differs after a rescue", *lines, f"cure: {_cure(it, then.style)}")
+
+
+def _cure(it: Difference, style: str) -> str:
+    is_held = it.moment == 0 and it.part in ("weights", "optimizer", "buffers") and ".param_groups" not in it.name
+    name = it.name if it.part == "variables" else it.owner if is_held else next(iter(it.suspects), "")
+    if it.part == "random" and style == "point":
+        return "pass an rdzv.State, which has the random state: `rdzv.rescue_point(path, state)`"
+    if name and (style != "trainer" or it.part == "variables" or is_held):
+        return _declaration(name, style, is_object=is_held)
+    if it.part in ("inputs", "random"):
+        return (
+            "make the batches depend only on the epoch and the step: call `sampler.set_epoch(epoch)`, seed each "
+            "sample's random numbers, and keep no batch from one step to the next"
+        )
+    return "set `torch.manual_seed(0)` before the script makes its models, and put all that a step changes in its state"
+
+
+def _declaration(path: str, style: str, *, is_object: bool) -> str:
+    """Return the line that makes a rescue carry the value at this path."""
+    root = re.findall(r"(?:self\.|state\.)?\w+", path)[0]
+    name = root.rpartition(".")[2]
+    if style == "trainer":
+        return "keep it in the model, with `model.register_buffer(name, tensor)`, or in an attribute of a callback"
+    if root.startswith("state."):
+        return (
+            f"{root} is declared, but this part is not restored: return it from `state_dict()`, and write "
+            f"`{name}=rdzv.PerRank({name})` if the ranks differ"
+        )
+    if style == "point":
+        return f"add `{name}={root}` to rdzv.rescue_point(), and load it at the start"
+    is_rebound = path == root and not is_object
+    return f"add `state.{name} = {root}` before the loop" + f", and use state.{name} from there on" * is_rebound
+
+
+def costs(then: Take, now: Take, killed_at: float) -> str:
+    """The first times of a round include its start."""
+    followed = then.followed_s[2:] or then.followed_s[1:] or then.alone_s
+    step, alone = (_duration(then.updates * median(it)) for it in (followed, then.alone_s))
+    return (
+        f"a step takes {step} with --rescue and {alone} without; a rescue takes {_duration(then.save_s)}, "
+        f"and a restart {_duration(now.moments[0].at - killed_at)} until the next update"
+    )
+
+
+def written(paths: Sequence[str]) -> str:
+    if not paths:
+        return "the script has written no file on this node"
+    return f"the script has written {listed(paths, 2 * SHOWN)}; remove what the real job must not find"
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.1f} ms"

@@ -1,0 +1,128 @@
+"""Sketch all values that the script's variables reach. This knows nothing of what a rescue saves."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import random
+import sys
+import zlib
+from collections import UserDict, deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
+from types import FunctionType, GeneratorType, MethodType, ModuleType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv.rescue.rehearsal.records import Sketch, Sketches
+from rdzv.state.declared import State
+from rdzv.state.shards import local_of
+from rdzv.state.tensors import CONSTANT, dense, is_readable
+
+CHUNK, NUMBERS = 1 << 20, 8  # elements that are read at once, and of a sketch
+OBJECTS_MAX, ITEMS_MAX, ARRAY_MAX = 200_000, 5000, 1 << 24
+# Their objects describe the process, and not the training.
+_MACHINERY = {"rdzv", "torch", "deepspeed", "tqdm", "logging", "threading", "queue", "multiprocessing", "wandb"}
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
+
+
+@functools.cache
+def _factors(device: torch.device) -> Tensor:
+    return (torch.randint(1 << 62, (CHUNK,), generator=torch.Generator().manual_seed(0), device="cpu") | 1).to(device)
+
+
+def _of_tensor(tensor: Tensor) -> Sketch | None:
+    """All is computed on the tensor's device, because a copy of a large model to the host would take minutes."""
+    tensor = dense(local_of(tensor)).detach()
+    if not is_readable(tensor):
+        return None
+    flat = (torch.view_as_real(tensor) if tensor.is_complex() else tensor).contiguous().view(-1)
+    check, numbers = flat.new_zeros((), dtype=torch.int64), flat.new_zeros(NUMBERS, dtype=torch.float32)
+    for chunk in flat.split(CHUNK):
+        factors = _factors(flat.device)[: len(chunk)]
+        check = 1_000_003 * check + (chunk.view(_INTEGERS.get(chunk.element_size(), torch.int64)) * factors).sum()
+        signed = torch.nn.functional.pad(chunk.float() * ((factors & 2) - 1), (0, -len(chunk) % NUMBERS))
+        numbers += signed.view(-1, NUMBERS).sum(0)
+    return Sketch("float" if len(flat) == 1 else "tensor", f"{tuple(tensor.shape)} {int(check)}", (*numbers.tolist(),))
+
+
+def sketch(value: Any) -> Sketch | None:
+    """Return None for an object that only has other values."""
+    if isinstance(value, Tensor):
+        return _of_tensor(value)
+    if isinstance(value, int | float):
+        return Sketch("int" if type(value) is int else "float", str(value), (float(value),))
+    if type(value).__name__ == "ndarray" and value.size <= ARRAY_MAX:
+        return _of_tensor(torch.from_numpy(value.copy()))
+    if isinstance(value, torch.Generator | random.Random):
+        value = value.getstate()[1] if isinstance(value, random.Random) else value.get_state().tolist()
+    if type(value) in (str, bytes) or (type(value) in (list, tuple) and CONSTANT.issuperset(map(type, value))):
+        return Sketch("other", str(zlib.crc32(ascii(value).encode())))
+    return None
+
+
+def _parts(name: str, value: Any) -> Iterator[tuple[str, object]]:
+    if isinstance(value, dict | UserDict | list | tuple | deque):
+        items = value.items() if isinstance(value, dict | UserDict) else enumerate(value)
+        for at, (key, it) in enumerate(islice(items, ITEMS_MAX)):  # other keys may be addresses
+            yield f"{name}[{key if type(key) is str else at!r}]", it
+        return
+    found: dict[str, object] = {}
+    if isinstance(value, GeneratorType) and value.gi_frame and _package(value.gi_frame.f_globals) not in _MACHINERY:
+        found = inspect.getgeneratorlocals(value)
+    elif isinstance(value, FunctionType):
+        found = dict(zip(value.__code__.co_freevars, (it.cell_contents for it in value.__closure__ or ()), strict=True))
+        found = {} if _is_library(value.__globals__) else found
+    elif not isinstance(value, type | ModuleType | MethodType):
+        is_own = type(value).__module__.partition(".")[0] not in _MACHINERY
+        if is_own or isinstance(value, torch.optim.lr_scheduler.LRScheduler):
+            slots = {it: getattr(value, it, None) for it in getattr(type(value), "__slots__", ())}
+            found = {key: it for key, it in (slots | getattr(value, "__dict__", {})).items() if "_hooks" not in key}
+        if isinstance(value, torch.nn.Module):
+            for registry in ("_parameters", "_buffers", "_modules"):
+                found |= {registry: None, **vars(value)[registry]}
+    yield from ((f"{name}.{key}", it) for key, it in found.items())
+
+
+def census(roots: Iterable[tuple[str, object]], names: dict[int, str] | None = None) -> Sketches:
+    """Return sketches by their shortest paths. `names` has the ids of objects to leave out, and gets all others."""
+    queue, found, names = list(roots), {}, {} if names is None else names
+    for name, value in islice(queue, OBJECTS_MAX):  # the queue grows, and keeps each id taken
+        if type(value) in CONSTANT or id(value) not in names:
+            names[id(value)] = name
+            with suppress(Exception):  # a script may have any kind of object
+                if (it := sketch(value)) is not None:
+                    found[name] = it
+                elif len(queue) < OBJECTS_MAX:
+                    queue += (part for part in _parts(name, value) if part[1] is not None)
+    return found
+
+
+def variables() -> list[tuple[str, object]]:
+    """Return the declared values, the variables of the script's running functions, and a library's trainer."""
+    own: dict[str, object] = {}
+    trainers: dict[str, object] = {}
+    frame = inspect.currentframe()
+    while frame is not None:
+        if not _is_library(frame.f_globals):
+            own = {**frame.f_globals, **frame.f_locals, **own}
+        elif _package(frame.f_globals) not in _MACHINERY and "Trainer" in type(frame.f_locals.get("self")).__name__:
+            trainers["trainer"] = frame.f_locals["self"]
+        frame = frame.f_back
+    declared = {key: it for state in own.values() if type(state) is State for key, it in vars(state).items()}
+    groups = (("state.", declared), ("", trainers | own))
+    return [(prefix + key, group[key]) for prefix, group in groups for key in sorted(group) if key[0] != "_"]
+
+
+def _package(module: dict[str, Any]) -> str:
+    return str(module.get("__name__")).partition(".")[0]
+
+
+def _is_library(module: dict[str, Any]) -> bool:
+    if module is vars(sys.modules["__main__"]):
+        return False
+    is_known = _package(module) in {"_rdzv_bare", "__main__", *_MACHINERY, *sys.stdlib_module_names}
+    return is_known or "-packages/" in str(module.get("__file__"))

@@ -1,0 +1,44 @@
+"""Note the paths that a script writes in a rehearsal. rdzv.bare.hooks calls these functions. It needs no torch."""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from rdzv.rescue.rehearsal.records import WRITES
+from rdzv.worker import REHEARSAL
+
+
+@functools.cache
+def _log() -> int:
+    return os.open(os.path.join(os.environ[REHEARSAL], WRITES), os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+
+
+def _note(path: object) -> None:
+    if isinstance(path, str | bytes | os.PathLike):
+        with suppress(OSError):
+            os.write(_log(), os.fsencode(os.path.abspath(path)) + b"\0")
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if (event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR)) or (
+        event == "os.mkdir" and not os.path.exists(args[0])
+    ):
+        _note(args[0])
+    elif event in ("os.rename", "os.link", "os.symlink"):
+        _note(args[1])
+
+
+def watch() -> None:
+    _log()
+    sys.addaudithook(_audit)
+
+
+def save(stock: Callable[..., object], *args: object, **named: object) -> object:
+    """Stands for the functions of torch and safetensors that open their file outside of Python."""
+    _note(args[1] if args[1:] else named.get("filename"))
+    return stock(*args, **named)

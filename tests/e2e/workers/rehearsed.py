@@ -1,0 +1,101 @@
+"""A training for `--rehearse`. Its arguments choose a style, and faults that no rescue could mend.
+
+styles  point, sharded, trainer, lightning, compiled, plain (without rdzv); the default is a loop with DDP
+faults  momentum, buffer, reader, average, counter, random, raises: rank 1 loses this in its first step of round 2
+noise   the gradients round differently in each run
+"""
+
+import os
+import random
+import sys
+import time
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import rdzv
+
+WORDS = set(sys.argv[1:])
+FAULTS = WORDS if (os.environ["RANK"], os.environ["RENDEZVOUSD_ROUND"]) == ("1", "2") else set()
+
+
+class Net(nn.Sequential):
+    def __init__(self):
+        super().__init__(nn.Linear(4, 8), nn.Dropout(0.2), nn.Linear(8, 2))
+        self.register_buffer("center", torch.zeros(4))
+
+    def forward(self, rows):
+        self.center.lerp_(rows.mean(0), 0.1)
+        return {"loss": super().forward(rows).square().mean()}
+
+
+def wrapped(model):
+    if "sharded" in WORDS:
+        from torch.distributed.fsdp import fully_shard
+
+        return fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,)))
+    ddp = nn.parallel.DistributedDataParallel(model, broadcast_buffers=False)
+    return torch.compile(ddp, backend="eager") if "compiled" in WORDS else ddp
+
+
+def loop(model, rows):
+    ddp, optimizer = wrapped(model), torch.optim.Adam(model.parameters(), 0.01)
+    state = rdzv.State(model=model, optimizer=optimizer, average=torch.zeros(4), count=0)
+    if "noise" in WORDS:
+        model[0].weight.register_hook(lambda it: it * (1 + 1e-5 * random.SystemRandom().random()) + 1e-7 * len(FAULTS))
+    steps = range(state.restore("state.pt") if "point" in WORDS else 0, 40)
+    meter, began_at = SimpleNamespace(count=0), time.time()
+    for _, step in enumerate(steps) if WORDS & {"point", "plain"} else rdzv.batches(state, steps):
+        if step == 7:
+            lose(state)
+        optimizer.zero_grad()
+        ddp(rows=rows[step * ("reader" not in FAULTS), dist.get_rank()])["loss"].backward()
+        state.count += 1
+        state.average.lerp_(rows[step, 0, 0], 0.1)
+        optimizer.step()
+        meter.count, took_ns = meter.count + 1, int(1e9 * (time.time() - began_at))
+        if step == 1 and dist.get_rank() == 0:
+            torch.save(took_ns, "early.pt")
+        if "point" in WORDS:
+            state.step += 1
+            rdzv.rescue_point("state.pt", state)
+
+
+def lose(state):
+    assert "raises" not in FAULTS, "it cannot resume"
+    momentum = next(iter(state.optimizer.state.values()))["exp_avg"]
+    for name, tensor in (("momentum", momentum), ("buffer", state.model.center), ("average", state.average)):
+        if name in FAULTS:
+            tensor.zero_()
+    state.count *= "counter" not in FAULTS
+    torch.rand(int("random" in FAULTS))
+
+
+def trainer(model, rows):
+    import transformers
+
+    arguments = transformers.TrainingArguments("out", use_cpu=True, save_steps=4, report_to=[], disable_tqdm=True)
+    transformers.Trainer(model, arguments, train_dataset=[{"rows": it} for it in rows.view(-1, 4)]).train()
+
+
+def lightning(model, rows):
+    import pytorch_lightning as pl
+
+    class Module(pl.LightningModule):
+        def training_step(self, batch):
+            return self.net(batch)
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+    (module := Module()).net = model
+    fitter = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=2, accumulate_grad_batches=2)
+    fitter.fit(module, torch.utils.data.DataLoader(rows.view(-1, 4), batch_size=4, shuffle=True))
+
+
+dist.init_process_group("gloo")
+torch.manual_seed(0)
+(trainer if "trainer" in WORDS else lightning if "lightning" in WORDS else loop)(Net(), torch.randn(40, 2, 3, 4))
+open("finished", "w").close()
