@@ -78,6 +78,7 @@ class InvariantChecker(ReportRecords):
         breaks = before.running is not None and after.running is not before.running and self._breaks(before, after)
         if breaks:
             self._hung(before, after, now)
+            self._measured(before, after, now)
         self._agreed_stop(before, after, now)
         self._refused(before, event, after)
         self._depart(before, after, now)
@@ -150,6 +151,19 @@ class InvariantChecker(ReportRecords):
         assert late or len(hangs) == len(self.record.members), "a node was not asked"
         hopeless = cause.failure is not None and cause.failure.kind == "no-progress"
         self._evidence(before, Evidence(False, now, CauseKind.WORKER_HUNG, cause.uid, hopeless))
+
+    def _measured(self, before: Job, after: Job, now: float) -> None:
+        """Check that a round without a failure is broken for a node only if its checksum or its probe stands out."""
+        cause = after.round.cause if after.round is not None and after.round.broken_at == now else None
+        if cause is None or cause.kind is not CauseKind.HARDWARE or self.record is None or self.record.causes:
+            return
+        vitals = {uid: self.words[uid].work.vitals for uid in self.record.members}
+        own = vitals.pop(cause.uid)
+        is_odd = {it.value for it in own.sums} - {it.value for other in vitals.values() for it in other.sums}
+        probes = [it.probe_ns for other in vitals.values() for it in other.speeds]
+        is_slow = any(it.probe_ns > min(probes) for it in own.speeds) and self._ready_strangers(self.record.uid)
+        assert is_odd or is_slow
+        self._evidence(before, Evidence(False, now, CauseKind.HARDWARE, cause.uid))
 
     def _broke(self, before: Job, event: Event, now: float) -> None:
         record = self.record
@@ -251,6 +265,8 @@ class InvariantChecker(ReportRecords):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
                 continue
+            if self.words[uid].name in (*before.vitals.avoided, *before.vitals.faults):
+                continue
             assert before.spec.unit > 1 or before.work.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members
             if before.spec.segment_size:
@@ -295,7 +311,7 @@ class InvariantChecker(ReportRecords):
                 self.cut_off = {uid for uid, it in after.nodes.items() if it.cooling_until_at is not None}
                 return
         cause = after.last_cause if sealed or after.round is None else after.round.cause
-        if cause is not None and cause.kind is CauseKind.HARDWARE:
+        if cause is not None and cause.kind is CauseKind.HARDWARE and first.kind is not CauseKind.HARDWARE:
             assert first.kind.is_failure
             assert self._is_unfit(cause.uid) or self.words[cause.uid].health.is_fault, "Hardware: it needs a proof"
             first = Evidence(False, first.at, cause.kind, cause.uid)
@@ -307,7 +323,9 @@ class InvariantChecker(ReportRecords):
             )
         fault = first.kind.is_failure
         is_refused = fault and after.work.node_counts and len(record.seats) not in after.work.node_counts
-        if is_refused or (cause is not None and cause.failure is not None and cause.failure.kind == "preload"):
+        if is_refused or (
+            cause is not None and cause.failure is not None and cause.failure.kind in ("preload", "not-finite")
+        ):
             fault = False
         elif first.uid in self._suspended(before, after, record, first, now):
             why = after.ending.cause if after.ending is not None else None

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Final
 
-from rdzv.page import compiling, mine, tally
+from rdzv.page import compiling, mine, own_time, tally
 from rdzv.page.layout import FACTS, FACTS_BYTES, NO_STEP, PACED, PHASE_NAME, PHASE_NAME_BYTES, STEPS, WAITS, Stage, Word
 from rdzv.page.mine import Page
 from rdzv.publishing import confirm
@@ -54,6 +54,7 @@ class _Reporter:
         self.done = False
         self.reports = 0  # in this round, as long as the number matters
         self.follows_compiler = False
+        self.is_sampled = False
 
     def open(self) -> Page | None:
         if not self.opened:
@@ -95,6 +96,7 @@ class _Reporter:
             words[_TIMED] = count + 1
         if not self.step_at and not words[Word.FIRST_STEP_AT]:
             words[Word.FIRST_STEP_AT] = now
+            self.is_sampled = self.is_sampled or own_time.start(words)
         self.step_at = now
         tally.add_step(words, words[_STEP], now)
 

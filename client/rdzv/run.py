@@ -119,6 +119,7 @@ def run_wrapped() -> NoReturn:
 
 
 def _run_in_place(request: Request, settings: Settings) -> int:
+    from rdzv.bare.wrapped.variables import ASKED_NODES
     from rdzv.node.cli.arguments import UsageError
     from rdzv.node.wrap.translation import python_exec, translate
 
@@ -129,6 +130,8 @@ def _run_in_place(request: Request, settings: Settings) -> int:
         return USAGE
     if (python := python_exec(request, sys.executable, os.environ)) is not None:
         os.environ["PYTHON_EXEC"] = python
+    if (asked := str(request.values.get("nnodes", 1)).partition(":")[0]) != "1":
+        os.environ.setdefault(ASKED_NODES, asked)
     print(f"rdzvrun: in place of {request.launcher}'s launcher: {launch}", file=sys.stderr)
     for note in launch.notes:
         _warn(note)

@@ -8,3 +8,4 @@ USAGE = 2
 RUN_AGAIN = 91  # the infrastructure failed: the same command may succeed next time
 DO_NOT_RUN_AGAIN = 92  # the same command would end the same way, or an operator ended the job
 DRAINED = 93  # an operator took this node out of the job, or its host is taken away
+BAD_NUMBERS = 94  # the gradients of a step were not finite, also when it was tried again

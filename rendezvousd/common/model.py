@@ -30,13 +30,15 @@ PRELOAD = "preload"  # learned imports may be the reason; the nodes do without t
 NO_RETRY = "no-retry"  # another start would repeat it
 NO_PROGRESS = "no-progress"  # several rounds in a row have ended without a greater step
 WENT_BACK = "went-back"  # the worker began at an earlier step than the job had reached
+NOT_FINITE = "not-finite"  # the worker lives, and has refused an update whose gradients are not finite
+DIVERGED = "diverged"  # the same, and the step is tried no more
 # A restart would not help, so the job fails even if restarts are left.
-HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK)
+HOPELESS = (NO_RETRY, NO_PROGRESS, WENT_BACK, DIVERGED)
 
 # Python files whose functions wait for other workers.
 COLLECTIVE_FILES = ("/distributed_c10d.py:", "/_functional_collectives.py:", "/inprocess/channel.py:")
 # Places of files that a user has not written.
-LIBRARIES = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen ")
+LIBRARIES = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen ", "/client/rdzv/")
 # Innermost frames that are compared. The outer ones are mostly the same.
 FRAMES = 6
 
@@ -168,6 +170,7 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     no_stack: str = ""  # why `stack` is empty
     is_awaited: bool = False  # others may wait for it until its own limit; see core.excuses
     steps: int = 0  # grows with its steps
+    loader_pid: int = 0  # it waits for this process of its DataLoader, and `stack` is that one's
 
     @property
     def has_pending(self) -> bool:
@@ -188,7 +191,8 @@ class WorkerEvidence(Struct, frozen=True, kw_only=True):
     def place(self) -> str:
         """The innermost frame in the user's own code; empty: unknown."""
         own = (frame for frame in self.stack if not any(path in frame for path in LIBRARIES))
-        return _short(next(own, self.stack[0] if self.stack else ""))
+        loader = f" in its loader process {self.loader_pid}" if self.loader_pid else ""
+        return _short(next(own, self.stack[0] if self.stack else "")) + loader
 
 
 def _short(frame: str) -> str:
@@ -247,6 +251,9 @@ class Progress(Struct, frozen=True, kw_only=True):
     step_s: float  # median time of the last steps; 0: unknown
     slowest: int = 0  # the local rank with the longest steps
     slowest_s: float = 0.0  # its median time
+    own: float = 0.0  # the share of its time in which a worker does not wait for others; the median
+    busiest: int = 0  # the local rank with the greatest share
+    busiest_own: float = 0.0  # that share
     phase: str = ""  # what a worker does instead of steps
     facts: Mapping[str, str] = field(default_factory=dict)  # of the first worker that reports
     tally: Tally | None = None  # only as the daemon has read it

@@ -5,7 +5,17 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
-from rendezvousd.common.model import ALONE, COLLECTIVE, NO_PROGRESS, NO_RETRY, OOM, SPAWN, WENT_BACK
+from rendezvousd.common.model import (
+    ALONE,
+    COLLECTIVE,
+    DIVERGED,
+    NO_PROGRESS,
+    NO_RETRY,
+    NOT_FINITE,
+    OOM,
+    SPAWN,
+    WENT_BACK,
+)
 from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_TIMEOUT, NCCL_TIMEOUT, STORE_TIMEOUT
 from rendezvousd.core.model import Failure
 
@@ -33,6 +43,7 @@ OPTIONS = {
     NO_RETRY: " (--no-retry-exit-codes)",
     NO_PROGRESS: ", again without progress (--no-progress-restarts)",
     WENT_BACK: " (--on-step-loss=fail)",
+    DIVERGED: " (--bad-numbers)",
 }
 # Characters that are shown of the reason why a worker could not be started.
 TEXT_MAX = 300
@@ -58,6 +69,8 @@ def describe_end(failure: Failure) -> str:
     why = OPTIONS.get(failure.kind, "")
     if failure.kind == WENT_BACK:
         return f"began at an earlier step than the job had reached{why}"
+    if failure.kind == NOT_FINITE:
+        return "has refused an update whose gradients are not finite"
     if failure.kind == COLLECTIVE:
         return "could not finish a collective"
     if failure.kind == ALONE:

@@ -39,6 +39,7 @@ class JobEventKind(enum.Enum):
     DAEMON_LEADS = "daemon leads"
     OPERATOR = "operator"
     WENT_BACK = "went back"
+    ALERT = "alert"
 
 
 class JobEvent(Struct, frozen=True, kw_only=True, gc=False):
@@ -53,6 +54,7 @@ class JobEvent(Struct, frozen=True, kw_only=True, gc=False):
     restarts_used: int = 0
     outcome: Outcome | None = None  # of an ended job
     silent_s: float = 0.0  # of a lost node: seconds since its last message
+    alert: str = ""  # the kind of an alert
 
 
 class Activity(enum.Enum):
@@ -159,6 +161,10 @@ def _departed(name: str, departure: Departure) -> JobEvent:
 def _steps(before: Job | None, job: Job) -> Iterator[JobEvent]:
     if before is not None and before.work.went_back_round != job.work.went_back_round:
         yield JobEvent(kind=JobEventKind.WENT_BACK, text=job.work.went_back, round=job.work.went_back_round)
+    known = () if before is None else before.vitals.alerts
+    for it in job.vitals.alerts if job.vitals.alerts is not known else ():
+        if it not in known:
+            yield JobEvent(kind=JobEventKind.ALERT, text=it.text, round=it.round, alert=it.kind)
 
 
 _OUTCOMES = {

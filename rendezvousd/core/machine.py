@@ -24,6 +24,7 @@ from rendezvousd.core.events import (
 from rendezvousd.core.model import Cause, CauseKind, Departure, Ending, Job, NodeReport
 from rendezvousd.core.rules import (
     agreed_stop,
+    bad_numbers,
     ending,
     growth,
     hangs,
@@ -100,6 +101,7 @@ def settle(job: Job, now: float, limits: Limits) -> Job:
     job = health.distrust(job, now)
     job = timeouts.blame(job)
     job = health.blame(job)
+    job = bad_numbers.settle(job)
     job = peers.settle(job, now)
     job = root_cause.fix_root_cause(job, now)
     job = suspects.take_back(job, now)

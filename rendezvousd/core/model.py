@@ -30,6 +30,7 @@ from rendezvousd.common.model import (
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import JobWork, Work
 
 NodeUid = NewType("NodeUid", str)
@@ -522,6 +523,7 @@ class Job(Struct, frozen=True, kw_only=True):
     notice: str = ""  # a warning for the next round. Not stored
     peer_check: PeerCheck = PeerCheck()  # not stored: the next broken round is checked again
     work: JobWork = JobWork()
+    vitals: JobVitals = JobVitals()  # not stored
     counts: NodeCounts = NodeCounts()
     domains: Domains = Domains()
     distrusted: frozenset[str] = frozenset()  # health checks that most nodes fail. Not stored

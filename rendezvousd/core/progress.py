@@ -11,6 +11,9 @@ from rendezvousd.common.model import Progress
 
 # A worker is named as slow if its steps take this much longer than the median. Less is noise.
 STRAGGLER_RATIO = 1.2
+# The same, if the others wait for it during this share of their time.
+EXCESS = 0.25
+EXCESS_MAX = 0.99
 
 
 class Straggler(Struct, frozen=True):
@@ -29,4 +32,8 @@ def straggler(nodes: Mapping[int, Progress]) -> Straggler | None:
     median_s = statistics.median_low(times_s)
     node = max(nodes, key=lambda rank: nodes[rank].slowest_s)
     ratio = nodes[node].slowest_s / median_s
-    return Straggler(node, nodes[node].slowest, ratio) if ratio >= STRAGGLER_RATIO else None
+    if ratio >= STRAGGLER_RATIO:
+        return Straggler(node, nodes[node].slowest, ratio)
+    node = max(nodes, key=lambda rank: nodes[rank].busiest_own)  # collectives make all steps equally long
+    excess = nodes[node].busiest_own - statistics.median_low([it.own for it in nodes.values() if it.own] or [1.0])
+    return Straggler(node, nodes[node].busiest, 1 / (1 - min(excess, EXCESS_MAX))) if excess >= EXCESS else None

@@ -6,6 +6,7 @@ from immutables import Map
 from msgspec import Struct
 
 from rendezvousd.common.model import Rescue, Rescued, RescuePlan, RescueState
+from rendezvousd.common.vitals import Alert, Vitals
 
 
 class Reached(Struct, frozen=True, order=True):
@@ -35,6 +36,8 @@ class Work(Struct, frozen=True, kw_only=True):
     rescued: Rescued = Rescued()
     not_resumed: str = ""  # why its present round does not continue from the last rescue
     ended_round: int = 0  # the last one whose last step was the end of a training under `--rescue`
+    alerts: tuple[Alert, ...] = ()
+    vitals: Vitals = Vitals()
 
     @property
     def rescues(self) -> bool:

@@ -20,6 +20,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 import rendezvousd
 from rendezvousd.common.model import Outcome
+from rendezvousd.common.vitals import KINDS
 from rendezvousd.core import goodput
 from rendezvousd.core.health import BUILT_IN, CONSEQUENCES
 from rendezvousd.core.history import Activity, JobEventKind
@@ -51,6 +52,7 @@ class Metrics:
         self._counted: goodput.Spent = {}  # as it was last shown
         self._breaks = self._counter("round_breaks", "Rounds that broke, by the kind of the cause.", "cause")
         self._rounds = self._counter("rounds", "Rounds that were formed.")
+        self._alerts = self._counter("alerts", "Alerts about jobs that go bad without dying, by kind.", "kind")
         self._lost = self._counter("nodes_lost", "Nodes that were lost.")
         self._ended = self._counter("jobs_ended", "Jobs that ended, by outcome.", "outcome")
         self._refused = self._counter("refused_calls", "Calls that were refused at once, by status code.", "code")
@@ -71,6 +73,8 @@ class Metrics:
         ProcessCollector(registry=self._registry)
         for kind in CauseKind:
             self._breaks.labels(kind.value)
+        for alert in KINDS:
+            self._alerts.labels(alert)
         for outcome in Outcome:
             self._ended.labels(outcome.value)
         self._registry.register(self)
@@ -155,6 +159,8 @@ class Metrics:
             self._breaks.labels(event.cause.value).inc()
         elif event.kind is JobEventKind.ROUND_FORMED:
             self._rounds.inc()
+        elif event.kind is JobEventKind.ALERT:
+            self._alerts.labels(event.alert if event.alert in KINDS else "other").inc()
         elif event.kind is JobEventKind.NODE_LOST:
             self._lost.inc()
             self._detection.observe(event.silent_s)

@@ -32,6 +32,7 @@ def job(view: pb.JobView) -> dict[str, Any]:
         "age": view.age_ms / 1000,
         "roundAge": view.round_age_ms / 1000,
         "cause": view.break_cause.text,
+        "alerts": [[it.kind, it.text] for it in view.alerts],
         "stepsMeasured": view.steps_measured,
     }
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 from itertools import islice
+from typing import TypeVar
 
 from google.protobuf.message import DecodeError
 from immutables import Map
+from msgspec import Struct
 
 from rendezvousd.common import trainings
 from rendezvousd.common.model import (
@@ -25,6 +27,16 @@ from rendezvousd.common.model import (
     StopPromise,
     Tally,
     WorkerEvidence,
+)
+from rendezvousd.common.vitals import (
+    ALERT_BYTES,
+    ALERTS_MAX,
+    Alert,
+    Quiet,
+    RankSpeed,
+    RefusedUpdate,
+    ReplicaSum,
+    Vitals,
 )
 from rendezvousd.core import model
 from rendezvousd.core.errors import BadRequest
@@ -46,6 +58,8 @@ from rendezvousd.rpc.bounds import (
 from rendezvousd.rpc.spec import Specs
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import PHASES
+
+S = TypeVar("S", bound=Struct)
 
 # The longest uid. The launcher's have 32 characters.
 UID_BYTES = 256
@@ -303,6 +317,7 @@ def _evidence(it: pb.WorkerEvidence) -> WorkerEvidence:
         no_stack=_evidence_text(it.no_stack),
         is_awaited=it.is_awaited,
         steps=min(it.steps, NUMBER_MAX),
+        loader_pid=min(it.loader_pid, COUNT_MAX),
     )
 
 
@@ -369,7 +384,33 @@ def _work(it: pb.Work) -> Work:
         ),
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
         ended_round=min(it.ended_round, NUMBER_MAX),
+        alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
+        vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,
     )
+
+
+def _vitals(vitals: pb.Vitals) -> Vitals:
+    return Vitals(
+        quiet=_bounded(Quiet, vitals.quiet) if vitals.HasField("quiet") else None,
+        speeds=tuple(_bounded(RankSpeed, it) for it in vitals.speeds[:SLOTS_MAX]),
+        refused=tuple(_bounded(RefusedUpdate, it) for it in vitals.refused[:SLOTS_MAX]),
+        sums=tuple(_bounded(ReplicaSum, it) for it in vitals.sums[:SLOTS_MAX]),
+    )
+
+
+def _bounded(kind: type[S], message: object) -> S:
+    """Return the value with the fields of a message that has only lines of text, shares, counts and flags."""
+
+    def bound(value: str | float) -> str | float:
+        if isinstance(value, str):
+            return cut(value, ALERT_BYTES, one_line=True)
+        return _share(value) if isinstance(value, float) else min(value, NUMBER_MAX)
+
+    return kind(**{name: bound(getattr(message, name)) for name in kind.__struct_fields__})
+
+
+def _share(value: float) -> float:
+    return min(value, 1.0) if value > 0 else 0.0  # also for NaN
 
 
 def _peer_replies(replies: pb.PeerReplies) -> Map[str, bool]:
@@ -403,6 +444,9 @@ def read_progress(it: pb.Progress) -> Progress:
         step_s=min(it.step_us, NUMBER_MAX) / 1e6,
         slowest=min(it.slowest_local_rank, SLOTS_MAX),
         slowest_s=min(it.slowest_step_us, NUMBER_MAX) / 1e6,
+        own=_share(it.own),
+        busiest=min(it.busiest_local_rank, SLOTS_MAX),
+        busiest_own=_share(it.busiest_own),
         phase=cut(it.phase, FACT_BYTES, one_line=True),
         facts={
             cut(name, FACT_BYTES, one_line=True): cut(value, FACT_BYTES, one_line=True)

@@ -8,10 +8,10 @@ from rendezvousd.common.model import JobWatermark
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
-from rendezvousd.core.rules import peers
+from rendezvousd.core.rules import alerts, peers
 from rendezvousd.core.rules.work import went_back
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS
+from rendezvousd.v1.values import OUTCOME_NUMBERS, WAIT_NUMBERS, alerts_pb
 
 CAUSES = {kind: pb.CauseKind.Value(kind.name) for kind in CauseKind}
 
@@ -128,6 +128,14 @@ def add_work(message: pb.DesiredState, job: model.Job) -> None:
         message.work.ended_round = job.work.ended_round
     if job.trainings:
         message.work.trainings.extend(job.trainings)
+
+
+def add_alerts(message: pb.DesiredState, job: model.Job) -> None:
+    """Add the job's alerts, and what nodes must know to raise or to heal one."""
+    if job.vitals.alerts:
+        message.work.alerts.extend(alerts_pb(alerts.to_print(job)))
+    if job.running is not None and job.running.done:
+        message.work.has_finished_node = True
 
 
 def add_check(message: pb.DesiredState, job: model.Job) -> None:

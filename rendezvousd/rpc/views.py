@@ -22,14 +22,14 @@ from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
 from rendezvousd.core.progress import Straggler, straggler
-from rendezvousd.core.rules import growth
+from rendezvousd.core.rules import alerts, growth
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.cordons import explain as explain_cordons
 from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASE_NUMBERS, progress_pb
+from rendezvousd.v1.values import PHASE_NUMBERS, alerts_pb, progress_pb
 
 T = TypeVar("T")
 
@@ -172,6 +172,7 @@ def _head_view(engine: Engine, job_entry: JobEntry) -> pb.JobView:
         busy=busy_worker(job),
         left_over=job.counts.usable - shape.usable(job) // job.spec.unit * job.spec.unit,
         went_back=job.work.went_back,
+        alerts=alerts_pb(alerts.standing(job)),
         steps_measured=engine.history.is_measured(job),
     )
     if round_ is not None:

@@ -243,7 +243,7 @@ class _CauseKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._Enum
     RESTART_REQUESTED: _CauseKind.ValueType  # 14
     """An operator wants new workers. The others of an OPERATOR's changes may keep their processes."""
     HARDWARE: _CauseKind.ValueType  # 16
-    """workers failed or hung, and a health check proves a fault of a node; uses no restart"""
+    """a health check proves the fault behind a failure, or a node is slow or miscomputes; uses no restart"""
 
 class CauseKind(_CauseKind, metaclass=_CauseKindEnumTypeWrapper): ...
 
@@ -270,7 +270,7 @@ WORKER_HUNG: CauseKind.ValueType  # 13
 RESTART_REQUESTED: CauseKind.ValueType  # 14
 """An operator wants new workers. The others of an OPERATOR's changes may keep their processes."""
 HARDWARE: CauseKind.ValueType  # 16
-"""workers failed or hung, and a health check proves a fault of a node; uses no restart"""
+"""a health check proves the fault behind a failure, or a node is slow or miscomputes; uses no restart"""
 global___CauseKind = CauseKind
 
 class _JobPhase:
@@ -408,6 +408,7 @@ class _JobEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._E
     """an operator asked for something"""
     JOB_EVENT_WENT_BACK: _JobEventKind.ValueType  # 11
     """a round began at an earlier step than the job had reached"""
+    JOB_EVENT_ALERT: _JobEventKind.ValueType  # 12
 
 class JobEventKind(_JobEventKind, metaclass=_JobEventKindEnumTypeWrapper): ...
 
@@ -426,6 +427,7 @@ JOB_EVENT_OPERATOR: JobEventKind.ValueType  # 10
 """an operator asked for something"""
 JOB_EVENT_WENT_BACK: JobEventKind.ValueType  # 11
 """a round began at an earlier step than the job had reached"""
+JOB_EVENT_ALERT: JobEventKind.ValueType  # 12
 global___JobEventKind = JobEventKind
 
 @typing.final
@@ -682,6 +684,9 @@ class Progress(google.protobuf.message.Message):
     PHASE_FIELD_NUMBER: builtins.int
     FACTS_FIELD_NUMBER: builtins.int
     TALLY_FIELD_NUMBER: builtins.int
+    OWN_FIELD_NUMBER: builtins.int
+    BUSIEST_OWN_FIELD_NUMBER: builtins.int
+    BUSIEST_LOCAL_RANK_FIELD_NUMBER: builtins.int
     SNAPSHOTS_FIELD_NUMBER: builtins.int
     workers: builtins.int
     """that have reported anything"""
@@ -697,6 +702,10 @@ class Progress(google.protobuf.message.Message):
     """its median time"""
     phase: builtins.str
     """what a worker does instead of steps, such as "checkpoint" """
+    own: builtins.float
+    """The share of its time in which a worker does not wait for others: the median, and the greatest with its local rank."""
+    busiest_own: builtins.float
+    busiest_local_rank: builtins.int
     @property
     def facts(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """such as "loss" """
@@ -721,10 +730,13 @@ class Progress(google.protobuf.message.Message):
         phase: builtins.str = ...,
         facts: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         tally: global___Tally | None = ...,
+        own: builtins.float = ...,
+        busiest_own: builtins.float = ...,
+        busiest_local_rank: builtins.int = ...,
         snapshots: global___Snapshots | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_step", b"_step", "snapshots", b"snapshots", "step", b"step", "tally", b"tally"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "facts", b"facts", "idle_ms", b"idle_ms", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "busiest_local_rank", b"busiest_local_rank", "busiest_own", b"busiest_own", "facts", b"facts", "idle_ms", b"idle_ms", "own", b"own", "phase", b"phase", "slowest_local_rank", b"slowest_local_rank", "slowest_step_us", b"slowest_step_us", "snapshots", b"snapshots", "step", b"step", "step_us", b"step_us", "tally", b"tally", "workers", b"workers"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
 
 global___Progress = Progress
@@ -916,6 +928,8 @@ class Work(google.protobuf.message.Message):
     RESCUED_FIELD_NUMBER: builtins.int
     NOT_RESUMED_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
+    ALERTS_FIELD_NUMBER: builtins.int
+    VITALS_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -960,6 +974,14 @@ class Work(google.protobuf.message.Message):
     def rescued(self) -> global___Rescued:
         """of the workers of `worker_group`"""
 
+    @property
+    def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
+        """its last four that `JobWork.alerts` has not had"""
+
+    @property
+    def vitals(self) -> global___Vitals:
+        """of the workers of `worker_group`"""
+
     def __init__(
         self,
         *,
@@ -978,11 +1000,198 @@ class Work(google.protobuf.message.Message):
         rescued: global___Rescued | None = ...,
         not_resumed: builtins.str = ...,
         ended_round: builtins.int = ...,
+        alerts: collections.abc.Iterable[global___Alert] | None = ...,
+        vitals: global___Vitals | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class Alert(google.protobuf.message.Message):
+    """Something that the user of a job must know. Equal alerts are one. docs/alerts.md has the kinds."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    ROUND_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    text: builtins.str
+    """one line for people"""
+    round: builtins.int
+    """0: it is about the whole job"""
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        text: builtins.str = ...,
+        round: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kind", b"kind", "round", b"round", "text", b"text"]) -> None: ...
+
+global___Alert = Alert
+
+@typing.final
+class Vitals(google.protobuf.message.Message):
+    """The newest measurements of a node's workers. The daemon compares those of all nodes."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    QUIET_FIELD_NUMBER: builtins.int
+    SPEEDS_FIELD_NUMBER: builtins.int
+    REFUSED_FIELD_NUMBER: builtins.int
+    SUMS_FIELD_NUMBER: builtins.int
+    @property
+    def quiet(self) -> global___Quiet: ...
+    @property
+    def speeds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankSpeed]: ...
+    @property
+    def refused(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RefusedUpdate]:
+        """each comes with a Failure of the kind "not-finite" """
+
+    @property
+    def sums(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ReplicaSum]:
+        """all of one step"""
+
+    def __init__(
+        self,
+        *,
+        quiet: global___Quiet | None = ...,
+        speeds: collections.abc.Iterable[global___RankSpeed] | None = ...,
+        refused: collections.abc.Iterable[global___RefusedUpdate] | None = ...,
+        sums: collections.abc.Iterable[global___ReplicaSum] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["quiet", b"quiet"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["quiet", b"quiet", "refused", b"refused", "speeds", b"speeds", "sums", b"sums"]) -> None: ...
+
+global___Vitals = Vitals
+
+@typing.final
+class Quiet(google.protobuf.message.Message):
+    """The workers have been outside of their steps for long. The daemon begins a hang check, and names their places."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    NOTE_FIELD_NUMBER: builtins.int
+    kind: builtins.str
+    """of the alert: "no-first-step" or "no-exit" """
+    seconds: builtins.int
+    """it doubles from one report to the next"""
+    note: builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        kind: builtins.str = ...,
+        seconds: builtins.int = ...,
+        note: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["kind", b"kind", "note", b"note", "seconds", b"seconds"]) -> None: ...
+
+global___Quiet = Quiet
+
+@typing.final
+class RankSpeed(google.protobuf.message.Message):
+    """How one worker has spent a window of its steps."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANK_FIELD_NUMBER: builtins.int
+    WINDOW_FIELD_NUMBER: builtins.int
+    OWN_FIELD_NUMBER: builtins.int
+    DATA_FIELD_NUMBER: builtins.int
+    PROBE_NS_FIELD_NUMBER: builtins.int
+    DEVICE_FIELD_NUMBER: builtins.int
+    ON_GPU_FIELD_NUMBER: builtins.int
+    rank: builtins.int
+    window: builtins.int
+    """counts them"""
+    own: builtins.float
+    """the share of the time in which it did not wait for other workers; on a GPU, the same as `data`"""
+    data: builtins.float
+    """the share in which it waited for a batch"""
+    probe_ns: builtins.int
+    """the time of a fixed matrix product; 0: unknown"""
+    device: builtins.int
+    """equal for devices of one model"""
+    on_gpu: builtins.bool
+    def __init__(
+        self,
+        *,
+        rank: builtins.int = ...,
+        window: builtins.int = ...,
+        own: builtins.float = ...,
+        data: builtins.float = ...,
+        probe_ns: builtins.int = ...,
+        device: builtins.int = ...,
+        on_gpu: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["data", b"data", "device", b"device", "on_gpu", b"on_gpu", "own", b"own", "probe_ns", b"probe_ns", "rank", b"rank", "window", b"window"]) -> None: ...
+
+global___RankSpeed = RankSpeed
+
+@typing.final
+class RefusedUpdate(google.protobuf.message.Message):
+    """A worker has not made an update, because its gradients are not finite."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANK_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    IS_ORIGIN_FIELD_NUMBER: builtins.int
+    BATCH_FIELD_NUMBER: builtins.int
+    rank: builtins.int
+    step: builtins.int
+    is_origin: builtins.bool
+    """they were not finite before they were summed with those of the others"""
+    batch: builtins.str
+    """for people"""
+    def __init__(
+        self,
+        *,
+        rank: builtins.int = ...,
+        step: builtins.int = ...,
+        is_origin: builtins.bool = ...,
+        batch: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["batch", b"batch", "is_origin", b"is_origin", "rank", b"rank", "step", b"step"]) -> None: ...
+
+global___RefusedUpdate = RefusedUpdate
+
+@typing.final
+class ReplicaSum(google.protobuf.message.Message):
+    """The checksum of a worker's weights before the update of a step."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANK_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    HEALS_FIELD_NUMBER: builtins.int
+    rank: builtins.int
+    step: builtins.int
+    group: builtins.int
+    """equal for workers that must have the same weights"""
+    value: builtins.int
+    heals: builtins.bool
+    """a rescue can give this worker the weights of a replica, and the user allows that"""
+    def __init__(
+        self,
+        *,
+        rank: builtins.int = ...,
+        step: builtins.int = ...,
+        group: builtins.int = ...,
+        value: builtins.int = ...,
+        heals: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["group", b"group", "heals", b"heals", "rank", b"rank", "step", b"step", "value", b"value"]) -> None: ...
+
+global___ReplicaSum = ReplicaSum
 
 @typing.final
 class Rescued(google.protobuf.message.Message):
@@ -1584,6 +1793,7 @@ class WorkerEvidence(google.protobuf.message.Message):
     NO_STACK_FIELD_NUMBER: builtins.int
     IS_AWAITED_FIELD_NUMBER: builtins.int
     STEPS_FIELD_NUMBER: builtins.int
+    LOADER_PID_FIELD_NUMBER: builtins.int
     rank: builtins.int
     """global rank"""
     local_rank: builtins.int
@@ -1604,6 +1814,8 @@ class WorkerEvidence(google.protobuf.message.Message):
     """Other workers may wait for it until its own limit: it is in a phase, has just left one, or makes its first steps."""
     steps: builtins.int
     """grows with the steps that it makes in this round"""
+    loader_pid: builtins.int
+    """it waits for this process of its DataLoader, and `stack` is that one's; 0: it does not"""
     @property
     def stack(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """the Python frames of its main thread, innermost first: "load (/home/me/data.py:12)" """
@@ -1628,8 +1840,9 @@ class WorkerEvidence(google.protobuf.message.Message):
         no_stack: builtins.str = ...,
         is_awaited: builtins.bool = ...,
         steps: builtins.int = ...,
+        loader_pid: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["answers", b"answers", "collectives", b"collectives", "idle_ms", b"idle_ms", "is_awaited", b"is_awaited", "limit_ms", b"limit_ms", "loader_pid", b"loader_pid", "local_rank", b"local_rank", "moves_data", b"moves_data", "no_stack", b"no_stack", "pid", b"pid", "process_state", b"process_state", "rank", b"rank", "stack", b"stack", "steps", b"steps"]) -> None: ...
 
 global___WorkerEvidence = WorkerEvidence
 
@@ -1697,6 +1910,7 @@ class Failure(google.protobuf.message.Message):
     because several rounds in a row have ended without a greater step; "went-back": the same, because it began at an
     earlier step; "collective": it lives, but its collectives fail.
     "preload": learned imports may be the reason. As a root cause it uses no restart, and all nodes stop learning.
+    "not-finite": it lives, and has refused an update. The daemon makes that "diverged" if it tries the step no more.
     """
     pid: builtins.int
     """of the worker, on its node; for people"""
@@ -1918,6 +2132,8 @@ class JobWork(google.protobuf.message.Message):
     HANGS_FIELD_NUMBER: builtins.int
     TRAININGS_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
+    ALERTS_FIELD_NUMBER: builtins.int
+    HAS_FINISHED_NODE_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -1930,6 +2146,8 @@ class JobWork(google.protobuf.message.Message):
     """rounds that have used a restart because of a hang"""
     ended_round: builtins.int
     """the greatest `Work.ended_round`. The steps of the next training begin at 0 again"""
+    has_finished_node: builtins.bool
+    """all workers of a member of the active round have succeeded"""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -1941,6 +2159,10 @@ class JobWork(google.protobuf.message.Message):
     @property
     def trainings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """Where workers of this job or its lineage have kept their rescues: absolute paths without an ending, the newest last."""
+
+    @property
+    def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
+        """the last four. Print each once"""
 
     def __init__(
         self,
@@ -1954,9 +2176,11 @@ class JobWork(google.protobuf.message.Message):
         hangs: builtins.int = ...,
         trainings: collections.abc.Iterable[builtins.str] | None = ...,
         ended_round: builtins.int = ...,
+        alerts: collections.abc.Iterable[global___Alert] | None = ...,
+        has_finished_node: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "hangs", b"hangs", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 
@@ -2773,6 +2997,7 @@ class JobView(google.protobuf.message.Message):
     WENT_BACK_FIELD_NUMBER: builtins.int
     LEFT_OVER_FIELD_NUMBER: builtins.int
     STEPS_MEASURED_FIELD_NUMBER: builtins.int
+    ALERTS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -2838,6 +3063,10 @@ class JobView(google.protobuf.message.Message):
         no other launchers has no job_uid.
         """
 
+    @property
+    def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
+        """the last one of each kind, if it still applies"""
+
     def __init__(
         self,
         *,
@@ -2870,9 +3099,10 @@ class JobView(google.protobuf.message.Message):
         went_back: builtins.str = ...,
         left_over: builtins.int = ...,
         steps_measured: builtins.bool = ...,
+        alerts: collections.abc.Iterable[global___Alert] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 

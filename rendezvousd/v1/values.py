@@ -6,6 +6,10 @@ in `rendezvousd.rpc.convert`, because it must bound every field.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from msgspec.structs import asdict
+
 from rendezvousd.common.model import (
     Grow,
     OnDaemonLoss,
@@ -16,6 +20,7 @@ from rendezvousd.common.model import (
     WorkerEvidence,
     WorkerGroupPhase,
 )
+from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # A member has its name in the protocol too, so a member that the protocol lacks fails at import.
@@ -43,6 +48,9 @@ def progress_pb(it: Progress, age_s: float = 0.0) -> pb.Progress:
         step_us=round(it.step_s * 1e6),
         slowest_local_rank=it.slowest,
         slowest_step_us=round(it.slowest_s * 1e6),
+        own=it.own,
+        busiest_own=it.busiest_own,
+        busiest_local_rank=it.busiest,
         phase=it.phase,
         facts=it.facts,
         snapshots=None if kept is None else pb.Snapshots(in_memory=kept.in_memory, in_folder=kept.in_folder),
@@ -83,4 +91,18 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
         no_stack=it.no_stack,
         is_awaited=it.is_awaited,
         steps=it.steps,
+        loader_pid=it.loader_pid,
+    )
+
+
+def alerts_pb(alerts: Iterable[Alert]) -> list[pb.Alert]:
+    return [pb.Alert(**asdict(it)) for it in alerts]
+
+
+def vitals_pb(vitals: Vitals) -> pb.Vitals:
+    return pb.Vitals(
+        quiet=None if vitals.quiet is None else pb.Quiet(**asdict(vitals.quiet)),
+        speeds=[pb.RankSpeed(**asdict(it)) for it in vitals.speeds],
+        refused=[pb.RefusedUpdate(**asdict(it)) for it in vitals.refused],
+        sums=[pb.ReplicaSum(**asdict(it)) for it in vitals.sums],
     )

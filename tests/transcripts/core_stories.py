@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from rendezvousd.common.model import OnDaemonLoss
+from tests import vitals
 from tests.job_sim import failure
 from tests.transcripts.core_story import CoreStory
 from tests.transcripts.transcript import Transcript
@@ -149,4 +150,36 @@ def the_end_in_two_steps() -> Transcript:
     sim.happens("The worker of node b exits with 0.")
     b.finish()
     sim.exchange()
+    return transcript
+
+
+def bad_numbers_are_healed() -> Transcript:
+    transcript = Transcript(
+        "A NaN is healed",
+        "With --rescue, workers refuse an update whose gradients are not finite. The next round makes the step again, "
+        "and uses no restart. The messages of the rescue are left out.",
+    )
+    sim = CoreStory(transcript, "2")
+    sim.runs("a", "b")
+    sim.happens("In step 700, rank 1 computes a NaN, and the all-reduce gives it to rank 0.")
+    vitals.refuse(sim, 700, {1})
+    sim.wait(5)
+    sim.happens("Both workers report the checksum of their weights in step 703.")
+    vitals.sums(sim, 703, 1, 1)
+    return transcript
+
+
+def a_slow_node_is_swapped() -> Transcript:
+    transcript = Transcript(
+        "A slow node is swapped",
+        "With --rescue, workers time a fixed probe, and their nodes report it every 15 s. A node that is slow twice in "
+        "a row is named. After the third time a spare takes its seat. The messages of the rescue are left out.",
+    )
+    sim = CoreStory(transcript, "2")
+    sim.runs("a", "b")
+    sim.happens("Node c joins as a spare. The GPU of node b overheats, and runs at half its speed.")
+    sim.join("c")
+    for _ in range(3):
+        vitals.window(sim, on_gpu=True, probe_ns=200)
+    vitals.let_go(sim)
     return transcript

@@ -35,7 +35,10 @@ class CoreStory(JobSim):
         super().send(node)
 
     def apply(self, event: Event) -> None:
+        known = self.job.vitals.alerts
         super().apply(event)
+        for alert in self.job.vitals.alerts[len(known) :]:
+            self._transcript.alerted(self._time, alert.text)
         self._transcript.explained(self._time, self.explanation)
 
     def wait(self, seconds: float) -> None:

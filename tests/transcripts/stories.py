@@ -23,4 +23,6 @@ STORIES: dict[str, Callable[[], Transcript]] = {
     "split-brain.txt": engine_stories.a_split_brain_is_refused,
     "worker-lease.txt": core_stories.workers_end_with_their_lease,
     "job-store.txt": engine_stories.the_job_store_is_lost,
+    "bad-numbers.txt": core_stories.bad_numbers_are_healed,
+    "slow-node.txt": core_stories.a_slow_node_is_swapped,
 }

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from rendezvousd.common.model import WaitReason, WorkerGroupPhase
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
+from rendezvousd.core.exit_text import describe_end
 from rendezvousd.core.model import Departure, Ending, Failure, NodeReport, WorkerGroupStatus
 from tests.fake_node import DaemonMessage
 
@@ -44,6 +45,9 @@ class Transcript:
 
     def explained(self, at: float, text: str) -> None:
         self._changed(at, "job", text)
+
+    def alerted(self, at: float, text: str) -> None:
+        self._changed(at, "alert", text)
 
     @contextlib.contextmanager
     def silence(self) -> Iterator[None]:
@@ -117,7 +121,7 @@ def _phase(group: WorkerGroupStatus) -> str:
 
 
 def _failure(failure: Failure) -> str:
-    return f"rank {failure.rank} exited with code {failure.exit_code}"
+    return f"rank {failure.rank} {describe_end(failure)}"
 
 
 def _workers(count: int) -> str:

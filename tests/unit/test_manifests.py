@@ -13,7 +13,7 @@ import jsonschema
 import pytest
 import yaml  # type: ignore[import-untyped]
 
-from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, DRAINED, USAGE
+from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, DRAINED, USAGE
 from tests import needs
 from tests.e2e.pods import MANIFESTS, manifest, pod_spec
 from tests.paths import ROOT
@@ -84,7 +84,7 @@ def _job_spec(node: Any) -> dict[str, Any]:
 def test_exit_codes_decide_whether_a_pod_is_replaced(path: str, kind: str) -> None:
     rules = _job_spec(manifest(path, kind))["podFailurePolicy"]["rules"]
     codes = {rule["action"]: rule["onExitCodes"]["values"] for rule in rules if "onExitCodes" in rule}
-    assert codes == {"Ignore": [DRAINED], "FailJob": [USAGE, DO_NOT_RUN_AGAIN]}
+    assert codes == {"Ignore": [DRAINED], "FailJob": [USAGE, DO_NOT_RUN_AGAIN, BAD_NUMBERS]}
 
 
 @pytest.mark.parametrize(("path", "kind"), JOBS)

@@ -65,6 +65,7 @@ from rendezvousd.core.record_writer import PART_BYTES, PER_PART, Record, dump
 from rendezvousd.core.records import RecordError, find_unknown
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Timing
+from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import JobWork
 from tests.job_sim import JobSim, failure
 from tests.slow import HUNT
@@ -83,6 +84,7 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "Domains": st.just(Domains()),
     "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
+    "JobVitals": st.just(JobVitals()),
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),

@@ -57,6 +57,7 @@ def edges(bits: int, *, signed: bool) -> list[int]:
 
 
 VALUES: dict[int, list[Any]] = {
+    FieldDescriptor.TYPE_DOUBLE: (-1.0, float("inf"), float("nan")),
     FieldDescriptor.TYPE_BOOL: [True],
     FieldDescriptor.TYPE_STRING: ["x" * 300, LONG, "a/../b\n\0\x1b[31m", "\U0010ffff"],
     FieldDescriptor.TYPE_BYTES: [b"\xff" * 70, b"\0" * 300_000],

@@ -8,6 +8,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.wo
     MODULE:NAME       in the place of this function or method, which the hook gets as its first argument
 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
+`reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -21,6 +22,7 @@ leave the start of the script as it is.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import importlib.machinery
 import importlib.util
@@ -36,6 +38,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
         del sys.path[0]
 
 from . import proc_title, unlisted
+from .prctl import SET_PTRACER, prctl
 from .script import Command
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -61,6 +64,10 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             unlisted.hide(target)
         elif place == "start":
             _function(target)()
+        elif place == "reader":
+            allow = functools.partial(prctl, SET_PTRACER, ctypes.c_ulong(int(target)))
+            allow()
+            os.register_at_fork(after_in_child=allow)
         elif place == "end":
             command.before_end = functools.partial(_call_if_imported, target)
         elif place in ("before", "step"):

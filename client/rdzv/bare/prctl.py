@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 
 SET_PDEATHSIG, SET_NAME, SET_MM, SET_CHILD_SUBREAPER, GET_CHILD_SUBREAPER = 1, 15, 35, 36, 37
+SET_PTRACER = 0x59616D61
 
 _prctl = ctypes.CDLL(None, use_errno=True).prctl
 

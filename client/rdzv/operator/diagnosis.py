@@ -74,7 +74,8 @@ class Facts:
 def why_job(facts: Facts) -> Diagnosis:
     """Return why a job is in its state."""
     found = next(found for rule in RULES if (found := rule(facts)) is not None)
-    return replace(found, text=f"{found.text} {sentence(facts.job.went_back)}") if facts.job.went_back else found
+    more = (sentence(it) for it in (facts.job.went_back, *facts.job.alerts.values()) if it)
+    return replace(found, text=" ".join((found.text, *more)))
 
 
 def why_node(facts: Facts, name: str) -> Diagnosis:

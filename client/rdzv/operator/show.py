@@ -68,6 +68,8 @@ def status(client: Client, options: Namespace, printer: Printer) -> None:
             printer.text(sentence(job.went_back))
         elif job.last_break is not None:
             printer.text(f"The previous round broke because {job.last_break.text}.")
+        for alert in job.alerts.values() if found.topic is Topic.RUNNING else ():
+            printer.text(sentence(alert))
         printer.text("")
     print_nodes(job.nodes or [], printer)
 

@@ -39,6 +39,16 @@ class Word(enum.IntEnum):
     MULTIPLE_OF = 19
     DIVISOR_OF = 20
     REFUSES_SIZE = 21  # 1: not the present one
+    UPDATES = 22  # of any optimizer, under --rescue
+    FETCHES = 23  # batches that it has read to get back to the step at which it resumes
+    # Sums of rdzv.page.own_time (ns).
+    SAMPLED = 24
+    OWN = 25
+    DATA = 26
+    # The last result of rdzv.rescue.speed_probe.
+    PROBE = 27  # ns
+    DEVICE = 28  # equal for devices of one model; odd: a GPU
+    BAD_NUMBERS = 29  # a BadNumbers, which the launcher writes
     # The launcher writes these two.
     STEP_MIN = 17  # a worker that begins after a smaller step fails
     PHASE_GATE = 18  # no phase begins before this instant of CLOCK_MONOTONIC (ns)
@@ -74,6 +84,14 @@ class Stage(enum.IntEnum):
     STEPS = 0
     STARTING = 1  # it has had phases, but no progress
     FIRST_STEPS = 2
+
+
+class BadNumbers(enum.IntEnum):
+    """What a worker under `--rescue` does about numbers that are wrong. See rdzv.rescue.sentinel."""
+
+    NOTHING = 0  # its launcher would not understand its messages
+    WARN = 1
+    RETRY = 2
 
 
 class Sigterm(enum.IntEnum):

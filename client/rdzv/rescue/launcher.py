@@ -1,7 +1,7 @@
 """What a worker and its launcher send each other under `rdzvrun --rescue`.
 
 The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`,
-`snapshots` and `victim`. rdzv.node.launcher.rescues is the other end.
+`snapshots`, `victim`, `alert`, `sum` and `refused`. rdzv.node.launcher.rescues is the other end.
 """
 
 from __future__ import annotations
@@ -17,6 +17,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
+from rdzv.page import mine
+from rdzv.page.layout import Word
+from rdzv.rescue import last_weights
 from rdzv.state.link import Link, inherited, is_secondary
 from rendezvousd.common.text import cut, one_line
 
@@ -79,6 +82,17 @@ def send(word: str, number: int = 0, text: str = "") -> None:
         if word not in _WITH_PATH:  # a path need not be UTF-8, and must arrive as it is
             text = cut(text if word == "victim" else one_line(text), TEXT_MAX)
         _worker.link.send(word, number=number, text=text)
+
+
+def report(word: str, text: str = "", **fields: object) -> None:
+    """Send `alert`, `sum` or `refused`, if the launcher knows them. The fields are in rendezvousd.common.vitals."""
+    page = mine.page()
+    if page is not None and page.words[Word.BAD_NUMBERS] and is_open() and _worker.link is not None:
+        _worker.link.send(word, text=cut(text, TEXT_MAX), fields=fields)
+
+
+def alert(kind: str, text: str) -> None:
+    report("alert", text, kind=kind)
 
 
 def log_on_rank_0(text: str) -> None:
@@ -144,6 +158,7 @@ def note_first_update(optimizer: Any) -> None:
             from rdzv.rescue.fingerprints import of_optimizer
 
             _worker.first_weights[optimizer] = ""
+            last_weights.follow(optimizer, alert)
             _worker.first_weights[optimizer] = of_optimizer(optimizer)
 
 
@@ -156,6 +171,8 @@ def first_weights(optimizer: Any) -> str | None:
 def note_optimizer_step(_: object) -> None:
     """Name a script that trains without a known trainer or a rescue point. rdzv.bare.hooks calls this."""
     _worker.steps += 1
+    if (page := mine.page()) is not None:
+        page.words[Word.UPDATES] = _worker.steps
     if _worker.steps == UNNOTICED_STEPS and not _worker.is_used and is_open():
         name_obstacle("it has no trainer of Transformers or Lightning, and its loop has no rdzv.batches()")
 
@@ -180,6 +197,8 @@ def script_ends(error: BaseException | None) -> None:
 
     rdzv.bare.script calls this. Up to here the exception has taken its usual way, so a script can still handle it.
     """
+    if error is None or (isinstance(error, SystemExit) and not error.code):
+        last_weights.check_all()
     if (holder := _worker.holder) is None:
         return
     if error is None or not is_secondary(error):

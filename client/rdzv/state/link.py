@@ -37,7 +37,7 @@ class Link:
     def __init__(self, fd: int) -> None:
         os.set_inheritable(fd, False)
         self._channel = Channel(socket.socket(fileno=fd))
-        self._sending = threading.Lock()
+        self._sending = threading.RLock()  # the garbage collector may send too
         self._handlers: dict[str, Callable[[Body], object]] = {}
         self._is_closed = False
 

@@ -88,6 +88,14 @@ def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, s
     return [(module, name, it) for module in modules if module._buffers for name, it in module._buffers.items()]
 
 
+def gathered_weights(model: torch.nn.Module) -> dict[int, torch.Tensor]:
+    """Return the weights with which FSDP2 computes, by the id of their shards. The first forward pass makes them."""
+    states = [it._get_fsdp_state() for it in model.modules() if hasattr(type(it), "_get_fsdp_state")]
+    groups = [group for it in states for group in getattr(it, "_fsdp_param_groups", None) or [it._fsdp_param_group]]
+    weights = [it for group in groups if group is not None for it in group.fsdp_params]
+    return {id(it.sharded_param): it._unsharded_param for it in weights if hasattr(it, "_unsharded_param")}
+
+
 def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
     """Call a function with the data set and the indexes of each batch that any DataLoader asks for, in its main
     process. Return a function that ends this."""

@@ -33,8 +33,8 @@ spec:
                       - {type: DisruptionTarget, status: "True"}
                   - action: Ignore  # 93: the node was drained and has saved its state
                     onExitCodes: {containerName: node, operator: In, values: [93]}
-                  - action: FailJob  # 2: wrong options. 92: another try would fail too
-                    onExitCodes: {containerName: node, operator: In, values: [2, 92]}
+                  - action: FailJob  # 2: wrong options. 92, 94: another try would fail too
+                    onExitCodes: {containerName: node, operator: In, values: [2, 92, 94]}
               template:
                 spec:
                   restartPolicy: Never  # failed pods are replaced, so that the rules above see their exit codes

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import HUNG, NO_PROGRESS, Hang, WorkerEvidence
 from rendezvousd.common.text import NAMES_MAX
+from rendezvousd.common.vitals import LOADER
 from rendezvousd.core import excuses
 from rendezvousd.core.exit_text import OPTIONS
 from rendezvousd.core.hang import STOPPED, Culprit, find_culprit, is_complete
@@ -27,6 +28,7 @@ from rendezvousd.core.model import (
     Seat,
     WorkerGroupStatus,
 )
+from rendezvousd.core.rules import alerts, quiet
 from rendezvousd.core.rules.root_cause import add_cause
 
 REPLIES_S = 3.0  # for all replies. A node needs about a second.
@@ -98,6 +100,7 @@ def _end(job: Job, round_: Round, now: float) -> Job:
     check = round_.hang_check
     found = evidence(job, round_)
     workers = [worker for worker, _ in found.values()]
+    job = quiet.name_places(job, round_, workers)
     overdue = max((it.idle_s / it.limit_s for it in workers if it.limit_s), default=0.0)
     if overdue >= 1 and (excused := _excused(check, workers, now)) is not None:
         return replace(job, round=replace(round_, hang_check=excused))
@@ -113,6 +116,8 @@ def _end(job: Job, round_: Round, now: float) -> Job:
     if cause.failure is not None and any(hang.no_progress for hang in _hangs(job, round_).values()):
         failure = replace(cause.failure, kind=NO_PROGRESS)
         cause = replace(cause, failure=failure, text=f"{cause.text}{OPTIONS[NO_PROGRESS]}")
+    if (loads := next((it for it in culprit.workers or workers if it.loader_pid), None)) is not None:
+        job = alerts.add(job, LOADER, f"{alerts.named(round_, [loads.rank])} gets no batch from {loads.place}")
     return add_cause(job, cause, now)
 
 

@@ -14,9 +14,10 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import NO_RETRY
 from rendezvousd.common.text import NAMES_MAX, first_few
+from rendezvousd.core import shape
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.health import CONSEQUENCES
-from rendezvousd.core.model import Cause, CauseKind, Job, Node, Round
+from rendezvousd.core.model import Cause, CauseKind, Job, Node, OfferState, Round
 
 
 def distrust(job: Job, now: float) -> Job:
@@ -50,7 +51,7 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
     """
     if len(able) <= size:
         return able
-    degraded = [it for it in able if it.health is not None and it.health.is_degraded]
+    degraded = [it for it in able if (it.health is not None and it.health.is_degraded) or it.name in job.vitals.avoided]
     degraded = [it for it in degraded if not (it.member and it.work is not None and it.work.holds_state)]
     if not degraded:
         return able
@@ -66,6 +67,18 @@ def without_degraded(job: Job, able: list[Node], size: int) -> list[Node]:
             domains[node.domain] -= 1
             out.add(node.uid)
     return [it for it in able if it.uid not in out]
+
+
+def avoid(job: Job, name: str) -> Job:
+    """Return the job in which nodes with this name count as degraded."""
+    return replace(job, vitals=replace(job.vitals, avoided=job.vitals.avoided | {name}))
+
+
+def has_spare_for(job: Job, node: Node) -> bool:
+    """Return whether the next round would do without this member if it were degraded."""
+    able = [it for it in job.nodes.values() if it.usable and (it.member or it.offer_state is OfferState.READY)]
+    size = shape.fit(job, min(job.spec.wanted_nodes, len(able)))
+    return all(it.uid != node.uid for it in without_degraded(avoid(job, node.name), able, size))
 
 
 def awaits_check(job: Job, node: Node) -> bool:

@@ -21,7 +21,7 @@ from rendezvousd.core.model import (
     OfferState,
     WorkerGroupStatus,
 )
-from rendezvousd.core.rules import hangs, health, releases, work, worker_lease
+from rendezvousd.core.rules import hangs, health, releases, vitals, work, worker_lease
 from rendezvousd.core.rules.admit import admit, block, merge_watermark, yield_to, yields_to
 from rendezvousd.core.rules.recover import add_report
 from rendezvousd.core.rules.root_cause import add_cause, end_membership, give_up_seat, has_saved, is_missed
@@ -80,6 +80,7 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     fresh = node.offer_state is not OfferState.READY
     job = worker_lease.release(add_report(update_node(job, node, now), report, now), report)
     job = work.apply(job, job.nodes[report.uid], work_before, now)
+    job = vitals.apply(job, job.nodes[report.uid], work_before, now)
     if fresh and job.nodes[report.uid].offer_state is OfferState.READY and job.running is not None:
         job = replace(job, last_arrival_at=now)  # the growth delay counts from the time when a node is ready
     if report.leaving is not None or node.leaving is not None:

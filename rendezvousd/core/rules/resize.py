@@ -1,4 +1,4 @@
-"""Break a healthy round to change its size, at a moment when this costs no work (Busy workers).
+"""Break a healthy round to change its size or to repair it, at a moment when this costs no work (Busy workers).
 
     a change is due → all members are asked → none has a busy worker → an agreed stop, or else the break
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.model import Grow
 from rendezvousd.core.model import Cause, CauseKind, Job, Node, NodeUid, Round
-from rendezvousd.core.rules import agreed_stop, growth
+from rendezvousd.core.rules import agreed_stop, alerts, growth
 from rendezvousd.core.rules.root_cause import add_cause, give_up_surplus
 from rendezvousd.core.rules.work import answered
 from rendezvousd.core.work import Change
@@ -67,9 +67,17 @@ def _wanted(job: Job, now: float) -> Cause | None:
         return Cause(kind=CauseKind.OPERATOR, at=now, text=job.work.steered or "an operator wants fewer nodes")
     at = growth.growth_due_at(job)
     if at is None or now < at:
-        return None
+        return _repair(job, now)
     count = growth.joining(job)
     return Cause(kind=CauseKind.GROWTH, at=now, text=f"{count} more node{'s join' if count > 1 else ' joins'}")
+
+
+def _repair(job: Job, now: float) -> Cause | None:
+    it = alerts.of_round(job).repair
+    if it is None or job.running is None or job.running.done or (node := job.nodes.get(NodeUid(it.uid))) is None:
+        return None
+    cause = Cause(kind=CauseKind.HARDWARE, at=now, text=it.text, uid=node.uid, name=node.name)
+    return cause if job.counts.newcomers_ready or not it.needs_spare else None
 
 
 def _ask(job: Job, round_: Round, now: float) -> Change:

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rendezvousd.common.exit_codes import DO_NOT_RUN_AGAIN, RUN_AGAIN
-from rendezvousd.common.model import HOPELESS, PRELOAD, SPAWN, Outcome, WorkerGroupPhase
+from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
+from rendezvousd.common.model import DIVERGED, HOPELESS, NOT_FINITE, PRELOAD, SPAWN, Outcome, WorkerGroupPhase
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import timeout_in
@@ -111,7 +111,7 @@ def fix_root_cause(job: Job, now: float) -> Job:
     assert round_.cause is not None
     apart_at = _apart_at(job, round_)
     job = replace(job, round=replace(round_, final=True), backoff=backoff_after(job, round_), apart_at=apart_at)
-    if round_.cause.failure is not None and round_.cause.failure.kind == PRELOAD:
+    if round_.cause.failure is not None and round_.cause.failure.kind in (PRELOAD, NOT_FINITE):
         return job
     if round_.cause.kind.is_failure and job.work.node_counts and len(round_.seats) not in job.work.node_counts:
         return job  # the workers have refused this size (Global batch)
@@ -228,5 +228,5 @@ def exit_code_of(cause: Cause) -> int:
     if failure is None or failure.kind == SPAWN:
         return RUN_AGAIN
     if failure.kind in HOPELESS:
-        return DO_NOT_RUN_AGAIN
+        return BAD_NUMBERS if failure.kind == DIVERGED else DO_NOT_RUN_AGAIN
     return 128 + failure.signal if failure.signal else failure.exit_code or 1

@@ -20,6 +20,7 @@ REPLACED = {
     "torch.distributed.run": ("run", "torch_run"),
     "deepspeed.launcher.launch": ("main", "deepspeed_main"),
 }
+ACCELERATE = "accelerate.commands.launch"  # it is only watched
 
 
 def install() -> None:
@@ -33,7 +34,7 @@ class _Finder:
         self._settings = settings
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name not in REPLACED:
+        if name not in REPLACED and name != ACCELERATE:
             return None
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
@@ -56,6 +57,10 @@ class _Loader:
         from . import stand_ins
 
         self._loader.exec_module(module)
+        if module.__name__ == ACCELERATE:
+            if stock := vars(module).get("deepspeed_launcher"):
+                vars(module)["deepspeed_launcher"] = partial(stand_ins.note_machines, stock)
+            return
         theirs, ours = REPLACED[module.__name__]
         setattr(module, theirs, partial(getattr(stand_ins, ours), module, self._settings))
 

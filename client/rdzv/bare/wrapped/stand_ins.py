@@ -6,9 +6,11 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from .launch import launch
+from .variables import ASKED_NODES
 
 if TYPE_CHECKING:
     from argparse import Namespace
+    from collections.abc import Callable
     from types import ModuleType
 
 
@@ -32,6 +34,13 @@ def _failure(script: str, pid: int, code: int) -> BaseException:
     error: SystemExit = kind(script, {0: errors.ProcessFailure(local_rank=0, pid=pid, exitcode=code, error_file="")})
     error.code = code
     return error
+
+
+def note_machines(stock: Callable[[Namespace], None], args: Namespace) -> None:
+    """Run Accelerate's `deepspeed_launcher`, which does not always pass --num_machines on."""
+    if (getattr(args, "num_machines", None) or 1) > 1:
+        os.environ[ASKED_NODES] = f"{args.num_machines} "  # see `added` for the space
+    stock(args)
 
 
 def deepspeed_main(module: ModuleType, settings: str) -> None:

@@ -1,4 +1,4 @@
-"""The two variables of a wrapped command: PYTHONPATH, and one with the wrapper's settings."""
+"""The variables of a wrapped command: PYTHONPATH, the wrapper's settings, and the size that it has asked for."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
 # DeepSpeed sends variables that begin with PYTHON to its other hosts. It does not quote them, so the value is in hex.
 SETTINGS = "PYTHON_RDZV_WRAP"
+ASKED_NODES = "PYTHON_RDZV_ASKED_NODES"  # how many the command has asked its own launcher for
 SITE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "site")
 
 

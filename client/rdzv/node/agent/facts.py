@@ -14,6 +14,7 @@ from rdzv.node.agent.hardware import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
+from rendezvousd.common.vitals import Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):
@@ -144,6 +145,21 @@ class CollectiveFailed(Struct, frozen=True, kw_only=True):
     local_rank: int
     text: str
     kind: str = COLLECTIVE  # as in Failure
+
+
+class Measured(Struct, frozen=True):
+    """A new part of the workers' Vitals. None: their silence is over."""
+
+    round_uid: str
+    value: Quiet | tuple[RankSpeed, ...] | RefusedUpdate | ReplicaSum | None
+    text: str = ""  # with a RefusedUpdate: where the script is
+
+
+class Alerted(Struct, frozen=True):
+    """This node has found something that the user of the job must know. The fields are those of an Alert."""
+
+    kind: str
+    text: str
 
 
 class RescueWord(enum.Enum):
@@ -310,6 +326,7 @@ RoundFact: TypeAlias = (
     | SizesRequested
     | CollectiveFailed
     | RescueNews
+    | Measured
 )
 
 Fact: TypeAlias = (
@@ -330,6 +347,7 @@ Fact: TypeAlias = (
     | LeaseEnds
     | ZygoteLearns
     | TrainingUsed
+    | Alerted
     | HardwareRead
     | CommandChecked
     | Unreaped

@@ -49,5 +49,5 @@ def count_hangs(agent: Agent, desired: DesiredState) -> Agent:
 
 def only_warns(limits: Limits, seat: Assignment, reading: Reading) -> bool:
     """Return whether a worker beyond its limit is left alone: a limit that no user has chosen must not end a job."""
-    is_chosen = not limits.for_rescue or reading.starts or reading.sleeps
+    is_chosen = not limits.for_rescue or reading.starts or reading.sleeps or (reading.is_left and limits.exit_s)
     return not is_chosen and seat.restart_count >= seat.max_restarts

@@ -36,11 +36,12 @@ class Limits(Struct, frozen=True, kw_only=True):
     learns: bool = False  # --hang-timeout=auto: `steps_s` and limits of phases follow from the longest time seen
     for_rescue: bool = False  # with `learns`: steps have the shorter limit of --rescue, which no user has chosen
     start_s: float | None = None  # until the first progress
+    exit_s: float | None = None  # after another worker has succeeded
     sleep_s: float | None = None  # in uninterruptible sleep, for any worker
 
     @property
     def exist(self) -> bool:
-        return self.learns or any(it is not None for it in (self.steps_s, self.start_s, self.sleep_s))
+        return self.learns or any(it is not None for it in (self.steps_s, self.start_s, self.exit_s, self.sleep_s))
 
 
 class Reading(Struct, frozen=True, kw_only=True):
@@ -60,6 +61,10 @@ class Reading(Struct, frozen=True, kw_only=True):
     in_loop: bool = False  # it can leave its round with its process
     sleeps: bool = False  # the process is in uninterruptible sleep
     is_halted: bool = False  # by a signal
+    is_left: bool = False  # another worker of its round has succeeded
+    has_stepped: bool = False  # in this round
+    updates: int = 0  # of any optimizer, under --rescue
+    fetches: int = 0  # batches that it has read to get back to the step at which it resumes
 
     @property
     def starts(self) -> bool:
@@ -104,6 +109,8 @@ class ProgressWatch(Struct):
             if before.changed != reading.changed:
                 self._learn(before, idle_s + passed_s)
                 idle_s = 0.0
+            elif self.limits.exit_s is not None and reading.is_left and not before.is_left:
+                idle_s = 0.0
             else:
                 idle_s += passed_s
             self._idle[rank] = reading, idle_s
@@ -135,6 +142,8 @@ class ProgressWatch(Struct):
 
     def limit_s(self, reading: Reading) -> float:
         """Return how long this worker may make no progress before it hangs; 0: no limit."""
+        if reading.is_left and self.limits.exit_s is not None:
+            return self.limits.exit_s
         if reading.done:
             return 0.0
         if reading.starts:

@@ -24,6 +24,7 @@ from rendezvousd.common.model import (
     WaitReason,
     WorkerGroupPhase,
 )
+from rendezvousd.common.vitals import Alert, ReplicaSum, Vitals
 
 # ------------------------------------------------------------------------------------------------ daemon to node
 
@@ -142,6 +143,8 @@ class JobWork(Struct, frozen=True, kw_only=True):
     hangs: int = 0  # that have used a restart
     trainings: tuple[str, ...] = ()  # where the job's rescues are
     ended_round: int = 0  # as in Work
+    alerts: tuple[Alert, ...] = ()  # to print
+    has_finished_node: bool = False  # in the active round
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -210,6 +213,8 @@ class Work(Struct, frozen=True, kw_only=True):
     rescued: Rescued = Rescued()
     not_resumed: str = ""
     ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
+    alerts: tuple[Alert, ...] = ()
+    vitals: Vitals = Vitals()
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):
@@ -241,6 +246,8 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     watched: Watch | None = None  # what `busy` and `saves` were seen for; None: they are not known
     busy: tuple[str, ...] = ()  # what each busy worker does
     saves: bool = False  # as in Work
+    vitals: Vitals = Vitals()
+    sums: tuple[ReplicaSum, ...] = ()  # the last one of each worker
 
     @property
     def round_uid(self) -> str:

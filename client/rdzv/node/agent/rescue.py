@@ -24,6 +24,7 @@ from rendezvousd.common.model import (
     HAS_SNAPSHOTS,
     NO_PROGRESS,
     NO_RETRY,
+    NOT_FINITE,
     Rescue,
     Rescued,
     RescuePlan,
@@ -279,14 +280,14 @@ def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, lis
 
 
 def _has_failed(agent: Agent) -> bool:
-    """Return whether a worker has broken the round. A lost node is no fault of the rescue."""
+    """Return whether a worker has broken the round. A lost node or a refused update is no fault of the rescue."""
     group, desired = agent.worker_group, agent.desired_state
     if agent.break_kind not in ("", WORKER_FAILED, WORKER_HUNG):
         return False  # also if the error of a victim was not recognised as one
     failures = list(group.failures) if group is not None else []
     if agent.break_kind == WORKER_FAILED and desired is not None and desired.cause and desired.cause.failure:
         failures.append(desired.cause.failure)
-    return agent.break_kind == WORKER_HUNG or any(not it.victim for it in failures)
+    return agent.break_kind == WORKER_HUNG or any(not it.victim and it.kind != NOT_FINITE for it in failures)
 
 
 def begin_round(agent: Agent) -> Agent:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, messages, rescue, survivors, work
+from rdzv.node.agent import agreed_stop, messages, rescue, survivors, vitals, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -12,6 +12,7 @@ from rdzv.node.agent.facts import (
     LeaveRequested,
     MasterReached,
     MasterUnreachable,
+    Measured,
     RescueNews,
     RoundFact,
     SizesRequested,
@@ -32,9 +33,11 @@ from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, PRELOAD, SPAWN, WorkerGroupPhase
+from rendezvousd.common.exit_codes import BAD_NUMBERS
+from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, NOT_FINITE, PRELOAD, SPAWN, WorkerGroupPhase
 from rendezvousd.common.releases import MIXED_RELEASES
 from rendezvousd.common.text import cut, headline
+from rendezvousd.common.vitals import RefusedUpdate
 
 FAILURES_MAX = 8  # a node with 64 workers need not report 64 times what the first failures show
 AT_ONCE_S = 1.0  # workers that fail sooner are still importing modules
@@ -106,6 +109,7 @@ def _of_live_workers(
     | WorkersSeen
     | WorkersBegan
     | SizesRequested
+    | Measured
     | CollectiveFailed,
     now: float,
 ) -> WorkerGroup:
@@ -123,10 +127,22 @@ def _of_live_workers(
             return work.began(agent, worker_group, fact, now)
         case SizesRequested():
             return replace(worker_group, world_sizes=fact.world_sizes)
+        case Measured():
+            return _measured(vitals.measured(worker_group, fact), fact, now)
         case CollectiveFailed():
             return _collective_failed(worker_group, fact, now)
         case _:
             assert_never(fact)
+
+
+def _measured(group: WorkerGroup, fact: Measured, now: float) -> WorkerGroup:
+    """A worker that has refused an update has failed, and stays alive for the rescue."""
+    it = fact.value
+    if not isinstance(it, RefusedUpdate) or group.stop_at is not None or group.terminated:
+        return group
+    local_rank = it.rank - group.assignment.first_rank
+    failure = group.failure(local_rank, cut(fact.text, TEXT_MAX), now, NOT_FINITE, victim=not it.is_origin)
+    return _failed(group, replace(failure, exit_code=BAD_NUMBERS))
 
 
 def _collective_failed(worker_group: WorkerGroup, fact: CollectiveFailed, now: float) -> WorkerGroup:

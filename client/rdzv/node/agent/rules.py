@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, survivors, work
+from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, survivors, vitals, work
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, count_hangs, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
@@ -44,6 +44,7 @@ def settle(agent: Agent, now: float) -> Step:
         agreed_stop.check_stop,
         first_failure.note,
         work.follow,
+        vitals.follow,
         _stop_workers,
         rescue.follow,
         survivors.release_stop,
@@ -292,6 +293,8 @@ def _end(agent: Agent, now: float) -> Step:
     exit_ = _exit(agent, now) if agent.no_processes else None
     if exit_ is None:
         return agent, []
+    if not exit_.code:
+        exit_ = replace(exit_, text=exit_.text + vitals.reservation(agent))
     group = agent.worker_group
     if exit_.code == DRAINED and not exit_.is_outcome and group and group.failures and not rescue.is_rescued(agent):
         exit_ = replace(exit_, text=messages.unsaved(exit_.text, group.failures[0].rank))

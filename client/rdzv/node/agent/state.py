@@ -17,6 +17,7 @@ from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import RoundRescue, Trials
 from rendezvousd.common.model import Health, JobWatermark, WorkerGroupPhase
+from rendezvousd.common.vitals import Alert
 
 
 class Config(Struct, frozen=True, kw_only=True):
@@ -107,6 +108,8 @@ class Agent(Struct, frozen=True, kw_only=True):
     reached_step: tuple[int, int] | None = None  # as `reached` in Work
     ended_round: int = 0  # as in Work
     went_back_printed: str = ""
+    alerts: tuple[Alert, ...] = ()  # its own, until the daemon has them
+    alerts_printed: tuple[Alert, ...] = ()
     victims_since: float | None = None  # since when the stop waits for the first failure
     skips_grace: bool = False  # in all further stops
     signalled_at: float | None = None  # of the last signal
@@ -177,6 +180,13 @@ class Agent(Struct, frozen=True, kw_only=True):
         return any(self.loops.get(rank) is LoopPhase.OUT for rank in self.holders)
 
     @property
+    def has_finished_peer(self) -> bool:
+        """Return whether a worker of this node's round has succeeded, here or with its whole node."""
+        group, desired = self.worker_group, self.desired_state
+        is_here = group is not None and group.finished and not group.stopped
+        return is_here or (desired is not None and desired.work.has_finished_node)
+
+    @property
     def has_checks(self) -> bool:
         return self.config.reads_hardware or self.config.has_health_command
 
@@ -219,7 +229,7 @@ def _work(agent: Agent) -> Work:
     # The next daemon may have no memory, and may form a round as soon as it has this report.
     stored = desired.work.trainings if desired is not None and agent.away is None else ()
     trainings = tuple(it for it in agent.trainings if it not in stored)
-    of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues)
+    of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts)
     if group is None:
         return of_job
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
@@ -237,6 +247,7 @@ def _work(agent: Agent) -> Work:
         rescued=agent.rescue.rescued,
         not_resumed=agent.rescue.not_resumed,
         ended_round=agent.ended_round,
+        vitals=group.vitals,
     )
 
 

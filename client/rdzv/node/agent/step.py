@@ -22,8 +22,20 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, gate, left_out, messages, peers, rescue, round_facts, survivors, trainings
+from rdzv.node.agent import (
+    agreed_stop,
+    gate,
+    left_out,
+    messages,
+    peers,
+    rescue,
+    round_facts,
+    survivors,
+    trainings,
+    vitals,
+)
 from rdzv.node.agent.facts import (
+    Alerted,
     CannotHost,
     CommandChecked,
     DaemonAway,
@@ -61,7 +73,7 @@ from rdzv.node.agent.rules import (
 )
 from rdzv.node.agent.state import Agent, Away, Config, StoreTrouble, material, report
 from rendezvousd.common.backports import assert_never
-from rendezvousd.common.model import HOPELESS, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
+from rendezvousd.common.model import HOPELESS, NOT_FINITE, SPAWN, JobWatermark, WaitReason, WorkerGroupPhase
 
 __all__ = [
     "Agent",
@@ -140,6 +152,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return gate.apply(agent, fact, now)
         case TrainingUsed():
             return trainings.used(agent, [fact.training]), []
+        case Alerted():
+            return vitals.alerted(agent, fact), []
         case TimePassed():
             return agent, []
         case _:
@@ -268,7 +282,9 @@ def _print_cause(agent: Agent, worker_group: WorkerGroup, cause: Cause) -> Step:
         failure is not None
         and failure.kind != SPAWN
         and (
-            failure.kind in HOPELESS or seat.restart_count >= seat.max_restarts or (failure.victim and not cause.final)
+            failure.kind in (*HOPELESS, NOT_FINITE)
+            or seat.restart_count >= seat.max_restarts
+            or (failure.victim and not cause.final)
         )
     ):
         after_s = UNSETTLED_S

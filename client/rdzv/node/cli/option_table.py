@@ -266,6 +266,27 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "exit-timeout",
+            "SECONDS",
+            "a worker hangs if it reports no progress for this long after another one has succeeded (never)",
+            ours=True,
+        ),
+        Argument(
+            "warn-after",
+            "SECONDS",
+            "print where the workers are after this long without a first step, or without an exit; 0: never (180)",
+            seconds(),
+            ours=True,
+        ),
+        Argument(
+            "bad-numbers",
+            "retry|warn",
+            "with --rescue, retry a step whose gradients are not finite, and heal a replica that differs (retry)",
+            choice("retry", "warn"),
+            ours=True,
+        ),
+        Argument("no-size-warning", None, "do not warn if the job has fewer nodes than were started", ours=True),
+        Argument(
             "no-progress-restarts",
             "N",
             "end the job if workers fail or hang in N rounds in a row without a greater step; 0: never (3)",
@@ -413,6 +434,7 @@ exit codes:
   0  the job succeeded                2  an option or the script is wrong
  91  infrastructure: run it again    92  do not run it again
  93  the node was drained: run it again
+ 94  gradients were not finite, also in a retry: do not run it again
  the exit code of the worker that failed first; 128 + n for signal n
 
 Options may be written with underscores. PET_NAME sets the default of --name.

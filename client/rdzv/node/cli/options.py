@@ -76,6 +76,9 @@ class Options(NodeOptions):
     recovery: Literal["process", "inprocess"] = "process"
     inprocess_timeout_s: float = 10.0  # how long a worker may take to leave a broken round
     on_step_loss: str = "warn"
+    bad_numbers: str = "retry"  # with --rescue
+    warn_after_s: float = 180.0  # 0: never
+    warns_of_size: bool = True
     rescue_dir: str = ""  # absolute; empty: the workers choose
     rescue_from: str = ""  # absolute
     rescue_write_interval_s: float | None = None  # None: auto
@@ -213,6 +216,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         run_path=run_path,
         start_method=_start_method(line, forkable, notes),
         reports_steps=_reports_steps(line, forkable, notes),
+        warns_of_size=not line.flag("no_size_warning"),
         learns_imports=not line.flag("no_learn_imports"),
         hang_limits=_hang_limits(line, environ, rescue=rescue),
     )
@@ -282,6 +286,7 @@ def _hang_limits(line: CommandLine, environ: Mapping[str, str], *, rescue: bool)
         learns=learns,
         for_rescue=for_rescue,
         start_s=line.take("start_timeout", None, as_timeout),
+        exit_s=line.take("exit_timeout", None, as_timeout),
         sleep_s=sleep_s if sleep_s > 0 else None,  # torch takes any other text as no limit
     )
 
@@ -364,6 +369,8 @@ def _without_effect(line: CommandLine) -> list[str]:
     if all(part.rpartition(":")[2] in ("", "0") for part in line.text("tee").split(",")):
         for dest in ("duplicate_stdout_filters", "duplicate_stderr_filters"):
             reasons[dest] = "only output that --tee selects is copied"
+    if not line.flag("rescue"):
+        reasons["bad_numbers"] = "it is for --rescue"
     if "health_command" not in line.given:
         reasons["health_timeout"] = "it is for --health-command"
     return [f"{line.given[dest].source} has no effect: {why}" for dest, why in reasons.items() if dest in line.given]

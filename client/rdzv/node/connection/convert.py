@@ -45,8 +45,18 @@ from rendezvousd.common.model import (
 )
 from rendezvousd.common.releases import RESCUE_WIRE
 from rendezvousd.common.trainings import remember
+from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import DAEMON_LOSS_NUMBERS, GROW_NUMBERS, OUTCOMES, PHASE_NUMBERS, WAITS, evidence_pb
+from rendezvousd.v1.values import (
+    DAEMON_LOSS_NUMBERS,
+    GROW_NUMBERS,
+    OUTCOMES,
+    PHASE_NUMBERS,
+    WAITS,
+    alerts_pb,
+    evidence_pb,
+    vitals_pb,
+)
 
 STARTUP_BYTES = 4096
 
@@ -210,6 +220,8 @@ def _work_pb(work: Work) -> pb.Work:
         continues=work.continues,
         rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
         not_resumed=work.not_resumed,
+        alerts=alerts_pb(work.alerts),
+        vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
         ended_round=work.ended_round,
     )
 
@@ -226,6 +238,8 @@ def _job_work(work: pb.JobWork) -> JobWork:
         rescue=plan if work.HasField("rescue") else None,
         can_rescue=work.can_rescue,
         hangs=work.hangs,
+        alerts=tuple(Alert(alert.kind, alert.text, alert.round) for alert in work.alerts),
+        has_finished_node=work.has_finished_node,
         ended_round=work.ended_round,
         trainings=remember((), work.trainings),
     )

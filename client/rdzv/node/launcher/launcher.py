@@ -28,6 +28,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, model, orders
 from rdzv.node.agent import step as agents
 from rdzv.node.cli.chaos import run_chaos
+from rdzv.node.cli.job_size import size_warning
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.agent_config import agent_config
 from rdzv.node.connection.driver import CallbackFailed, NodeDriver, WorkerOrder
@@ -46,6 +47,7 @@ from rdzv.node.launcher.startup import StartupWatch
 from rdzv.node.launcher.train_job import report_progress
 from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.pages import BASE
+from rdzv.node.launcher.watch.vitals import VitalsWatcher
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
 from rdzv.node.launcher.worker_env import zygote_plan
 from rdzv.node.output.console import Console
@@ -60,6 +62,7 @@ from rdzv.page.layout import Sigterm
 from rendezvousd.common import aio
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import WaitReason
+from rendezvousd.common.vitals import JOB_SIZE
 
 if TYPE_CHECKING:
     from rdzv.node.connection.session import Session
@@ -262,6 +265,9 @@ class Launcher(NodeDriver):
         if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
+        self._tasks.create_task(VitalsWatcher(options, workers.pages, self._apply).run(lambda: self._agent))
+        if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
+            self._apply_soon(facts.Alerted(JOB_SIZE, text))
         pages, group = workers.pages, lambda: self._agent.worker_group
         self._tasks.create_task(report_progress(self._environ, pages.progress, group, self._exit, self._warn))
         if options.chaos is not None:
@@ -447,6 +453,9 @@ class Launcher(NodeDriver):
         ended = await self._workers.ended(fact)
         if ended.text and self._workers.has_shown(fact.local_rank, ended.text):
             self._console.quoted(worker_group.assignment.first_rank + fact.local_rank, fact.pid)
+        is_failure = (ended.exit_code or ended.signal) and worker_group.stop_at is None
+        if is_failure and (alert := self._workers.symptom(ended, worker_group.assignment)) is not None:
+            self._apply(alert)
         self._apply(ended)
 
     # -------------------------------------------------------------------------------------------- orders

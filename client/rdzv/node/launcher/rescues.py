@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
+from msgspec import convert
 from msgspec.structs import replace
 
 from rdzv.bare.wire import RESCUE_SOCKET
@@ -29,6 +30,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
+from rendezvousd.common.vitals import RefusedUpdate, ReplicaSum
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -260,6 +262,12 @@ class Rescues:
             self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
             if self._snapshots is not None:
                 self.slots.note_agreed(self._snapshots.in_memory)
+        elif word == "alert":
+            self._on_fact(facts.Alerted(body["fields"]["kind"], body["text"]))
+        elif word == "sum":
+            self._on_fact(facts.Measured(round_uid, convert(body["fields"], ReplicaSum)))
+        elif word == "refused":
+            self._on_fact(facts.Measured(round_uid, convert(body["fields"], RefusedUpdate), body["text"]))
         elif word == "victim":
             self._on_fact(
                 facts.CollectiveFailed(round_uid=round_uid, local_rank=local_rank, text=body["text"], kind="")

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from rdzv.bare.wire import RESCUE_SLOTS, RESCUE_SOCKET
+from rdzv.bare.wrapped.variables import ASKED_NODES
 from rdzv.net import credentials
 from rdzv.node.agent.model import UNSERVED
 from rdzv.node.cli.nesting import marked
@@ -50,9 +51,10 @@ def worker_environment(
     `token_file`, which has the workers' token, and `page` (see rdzv.page). Raises ValueError if `virtual_local_rank` is
     set and `base` has no visible device left for this worker. `as_deepspeed`: this launcher replaces DeepSpeed's.
     """
-    # This variable was meant for the launcher, not for its workers.
+    # These variables were meant for the launcher, not for its workers.
     inherited = credentials.for_workers(run_id, base, token_file)
     inherited.pop(_ERROR_FILE, None)
+    inherited.pop(ASKED_NODES, None)
     found = {
         **inherited,
         **standing_defaults(base, assignment.slots, as_deepspeed=as_deepspeed),

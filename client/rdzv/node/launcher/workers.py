@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
 import signal
 import time
 from collections.abc import Callable, Mapping
@@ -13,14 +14,14 @@ from collections.abc import Callable, Mapping
 from rdzv.net import credentials
 from rdzv.net.interfaces import interface_variables
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
-from rdzv.node.agent import facts, messages, model, orders
+from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
 from rdzv.node.connection.worker_token import WorkerTokenFile
 from rdzv.node.launcher.oom import moved, oom_kills
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.node.launcher.survivors import Survivors
 from rdzv.node.launcher.torch_events import TorchEvents
-from rdzv.node.launcher.watch.pages import Pages
+from rdzv.node.launcher.watch.pages import BASE, Pages
 from rdzv.node.launcher.worker_env import (
     can_rescue,
     script_missing,
@@ -82,7 +83,7 @@ class Workers:
         self._stdio = Stdio(options, environ, stderr)
         self.torch_events = TorchEvents(options, warn)
         drains = bool(options.drain_signals or options.drain_file or options.drain_notices or options.rescue)
-        self.pages = Pages(evidence=options.hang_limits.exist, drains=drains)
+        self.pages = Pages(evidence=options.hang_limits.exist, drains=drains, bad_numbers=options.bad_numbers)
         self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False
@@ -156,7 +157,7 @@ class Workers:
                     argv=argv,
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
-                    hooks=hooks,
+                    hooks=(*hooks, f"reader={os.getpid()}") if hooks and not options.isolate else hooks,
                     stdout=stdout,
                     stderr=stderr,
                     pass_fds=pass_fds,
@@ -304,6 +305,15 @@ class Workers:
             stopped=self.pages.stopped(fact.local_rank),
             step=self.pages.step(),
         )
+
+    def symptom(self, ended: facts.WorkerEnded, seat: model.Assignment) -> facts.Alerted | None:
+        """Return the alert that explains the failure of a worker. None: there is none."""
+        size = used = 0
+        with contextlib.suppress(OSError):
+            size, used, _ = shutil.disk_usage(BASE)
+        who = f"rank {seat.first_rank + ended.local_rank} on {self._options.node_name}"
+        had_oom = moved(self._oom_kills, oom_kills())
+        return symptoms.of_failure(ended, who, shm=(used, size), had_oom=had_oom, is_first_node=not seat.group_rank)
 
     async def last_errors(self) -> dict[int, str]:
         """Return the end of each worker's stderr by local rank. Empty: the log files do not answer."""

@@ -75,6 +75,10 @@ class Case:
             time.sleep(max(0, BEGAN_AT + 1 - time.monotonic()))  # a launcher pauses after several quicker failures
         if fault.get("kills_writer"):
             (self.folder / "kill-writer").touch()
+        if fault["kind"] == "nan":
+            backward = torch.autograd.backward
+            torch.autograd.backward = lambda loss, *more, **named: backward(loss * torch.nan, *more, **named)
+            return
         if fault["kind"] == "raise":
             raise ValueError("a bad batch")
         if fault["kind"] in ("kill", "stop"):

@@ -17,12 +17,13 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from rdzv.bare.proc_tree import descendants
 from rdzv.page.evidence import STACK_SIGNAL
 from rdzv.page.layout import SOCKET, STACK
-from rendezvousd.common.model import Collective, WorkerEvidence
+from rendezvousd.common.model import LIBRARIES, Collective, WorkerEvidence
 
 WATCH_S = 0.3  # how long a worker's input and output are watched
 # Less is what a progress bar or a log writes meanwhile.
@@ -33,6 +34,7 @@ HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
 FRAMES_MAX = 12
 NAME_CHARS, PATH_CHARS = 60, 140
+LOADERS_MAX = 32
 GROUPS_MAX = 16  # process groups of one worker, those with a pending collective first
 # torch has one Flight Recorder for its older NCCL backend, which a build without CUDA lacks, and one for gloo. Since
 # 2.14 each other backend has its own. Earlier versions ignore its name, and return gloo's again.
@@ -46,6 +48,7 @@ ON_GPU = " nccl"  # after the name of a process group
 _NO_FRAMES: tuple[str, ...] = ()
 NO_ANSWER = ("T", "t", "Z", "X")  # process states in which no signal handler runs
 
+_WAITS_FOR_LOADER = re.compile(r"_try_get_data \(.*dataloader\.py:")
 _FRAME = re.compile(r'^\s*File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
 
 
@@ -71,6 +74,11 @@ def collect(
     states.append(process_state(pid))
     if not stack and may_signal and not moves and states[-1] not in NO_ANSWER:
         text, stack = stack_by_signal(pid, page + STACK)
+    loader_pid = 0
+    if any(_WAITS_FOR_LOADER.match(it) for it in stack):
+        found = _busy_loader(processes[1:], page + STACK if may_signal and not moves else "")
+        if found is not None:
+            loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
     if text:
         save(text)
     return WorkerEvidence(
@@ -86,7 +94,30 @@ def collect(
         collectives=() if calls is None else calls,
         answers=calls is not None,
         no_stack="" if stack else no_stack,
+        loader_pid=loader_pid,
     )
+
+
+def _busy_loader(pids: list[int], path: str) -> tuple[int, str, tuple[str, ...]] | None:
+    """Return the process that a DataLoader waits for, with its stack as text and as frames. The others have filled
+    their queues, and wait for indexes. `path`: for `stack_by_signal`; empty: no signal may be sent."""
+
+    def read(pid: int) -> tuple[str, tuple[str, ...]]:
+        with contextlib.suppress(NoStack):
+            return py_spy(pid)
+        return "", ()
+
+    pids, until = pids[:LOADERS_MAX], time.monotonic() + PYSPY_S
+    with ThreadPoolExecutor(LOADERS_MAX) as pool:
+        stacks = list(pool.map(read, pids))
+    for pid, (text, stack) in zip(pids, stacks, strict=True):
+        if not stack and path and time.monotonic() < until:
+            text, stack = stack_by_signal(pid, path)
+        loop = next((at for at, it in enumerate(stack) if it.startswith("_worker_loop ")), len(stack))
+        is_idle = loop > 0 and "/multiprocessing/queues.py" in stack[loop - 1]
+        if "_worker_loop" in text and (not is_idle or process_state(pid) == "T"):
+            return pid, text, stack[: loop + 1]  # the outer frames are those of the worker at its fork
+    return None
 
 
 def process_state(pid: int) -> str:
@@ -159,7 +190,13 @@ def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
     )
     if not threads:
         raise NoStack("the process runs no Python")
-    return text, tuple(_frames(threads[0])[:FRAMES_MAX])
+    return text, _innermost(_frames(threads[0]))
+
+
+def _innermost(frames: list[str]) -> tuple[str, ...]:
+    """Return the first frames, and the first one of the user's own code, however deep the libraries are."""
+    own = next((at for at, it in enumerate(frames) if not any(path in it for path in LIBRARIES)), 0)
+    return (*frames[:FRAMES_MAX], *([frames[own]] if own >= FRAMES_MAX else []))
 
 
 def _last_line(data: bytes) -> str:
@@ -203,7 +240,7 @@ def stack_by_signal(pid: int, path: str) -> tuple[str, tuple[str, ...]]:
         file.seek(size)
         text = file.read()
     frames = _without_ours(_frame(name, file, line) for file, line, name in _FRAME.findall(text))
-    return text.strip(), tuple(frames[:FRAMES_MAX])
+    return text.strip(), _innermost(frames)
 
 
 def _handles(pid: int, number: signal.Signals | int) -> bool:

@@ -27,11 +27,13 @@ from rdzv.page.layout import (
     STACK,
     STEPS,
     VERSION,
+    BadNumbers,
     Sigterm,
     Stage,
     Word,
 )
 from rendezvousd.common.model import Progress, Tally
+from rendezvousd.common.vitals import RankSpeed
 
 SETTLE_S = 0.02  # until a processor has read what another one wrote, with much to spare
 # Words that count from the start of a round, so they must be equal in a new worker and in one that goes on.
@@ -53,6 +55,7 @@ _OF_ROUND = (
     Word.PHASE_GATE,
     *range(Word.TALLY_AT, Word.LAST_STEP + 1),
 )
+SAMPLED_NS = 4_000_000_000  # the shares of a shorter time are noise
 BASE = "/dev/shm"  # not on a disk: a write could wait for the disk, and the training with it
 
 
@@ -73,6 +76,7 @@ class WorkerPage:
         self.words[Word.STEP] = NO_STEP
         self.words[Word.EVIDENCE], self.words[Word.LAUNCHER] = int(evidence), os.getpid()
         self.words[Word.VERSION] = VERSION
+        self._windows = [(0, 0, 0)] * 2  # the sums of rdzv.page.own_time when the last two windows began
 
     def text(self, offset: int, limit: int) -> str:
         """Return a text. It may be a mixture of two, if the worker writes at the same time."""
@@ -89,6 +93,11 @@ class WorkerPage:
     def reports(self) -> bool:
         """Return whether the worker has reported anything."""
         return self.words[Word.CHANGED_AT] != 0
+
+    @property
+    def _beats(self) -> bool:
+        """Return whether the worker has reported progress several times, perhaps without a step."""
+        return self.reports and self.words[Word.STAGE] == Stage.STEPS
 
     @property
     def steps(self) -> int:
@@ -137,7 +146,26 @@ class WorkerPage:
             done=bool(words[Word.DONE]),
         )
 
-    def reading(self, *, sleeps: bool = False, is_halted: bool = False, in_loop: bool = False) -> Reading:
+    def shares(self) -> tuple[float, float] | None:
+        """Return `own` and `data` of a RankSpeed, since the last whole window began. None: they are not known."""
+        passed, own, data = (now - then for now, then in zip(self._sums(), self._windows[0], strict=True))
+        return (max(1, own) / passed, data / passed) if passed >= SAMPLED_NS else None
+
+    def end_window(self, rank: int, window: int) -> RankSpeed | None:
+        """Return how the worker has spent its time since the last call. None: it does not measure that."""
+        self._windows = [self._windows[1], self._sums()]
+        if (shares := self.shares()) is None:
+            return None
+        probe_ns, device = (max(0, self.words[it]) for it in (Word.PROBE, Word.DEVICE))
+        speed = RankSpeed(rank=rank, window=window, own=shares[0], data=shares[1])
+        return replace(speed, probe_ns=probe_ns, device=device, on_gpu=bool(device & 1))
+
+    def _sums(self) -> tuple[int, int, int]:
+        return self.words[Word.SAMPLED], self.words[Word.OWN], self.words[Word.DATA]
+
+    def reading(
+        self, *, sleeps: bool = False, is_halted: bool = False, in_loop: bool = False, is_left: bool = False
+    ) -> Reading:
         """Return what the page shows. The arguments are the fields that it does not show."""
         words = self.words
         number, stage = words[Word.PHASE], words[Word.STAGE]
@@ -157,14 +185,19 @@ class WorkerPage:
             in_loop=in_loop,
             sleeps=sleeps,
             is_halted=is_halted,
+            is_left=is_left,
+            has_stepped=bool(words[Word.UPDATES] or words[Word.TALLY_AT] or (self._beats and not words[Word.FETCHES])),
+            updates=words[Word.UPDATES],
+            fetches=words[Word.FETCHES],
         )
 
 
 class Pages:
     """The pages of one node, round after round."""
 
-    def __init__(self, *, evidence: bool = False, drains: bool = False) -> None:
-        """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain."""
+    def __init__(self, *, evidence: bool = False, drains: bool = False, bad_numbers: str = "nothing") -> None:
+        """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain. `bad_numbers`: the option."""
+        self._bad_numbers = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
         self._evidence = evidence
         self._scratch: Scratch | None = None
@@ -187,7 +220,7 @@ class Pages:
             else:
                 path = os.path.join(self._scratch.path, f"{round_uid}-{local_rank}")
                 page = WorkerPage(path, evidence=self._evidence)
-            page.words[Word.SIGTERM] = self._sigterm
+            page.words[Word.SIGTERM], page.words[Word.BAD_NUMBERS] = self._sigterm, self._bad_numbers
             self._pages.append(page)
         return [page.path for page in self._pages]
 
@@ -310,6 +343,7 @@ class Pages:
         times = {rank: step_s for rank, page in ranks.items() if (step_s := page.step_s) is not None}
         slowest = max(times, key=lambda rank: times[rank], default=0)
         first = next(iter(ranks.values()))
+        own = {rank: shares[0] for rank, page in ranks.items() if (shares := page.shares()) is not None} or {0: 0.0}
         return Progress(
             workers=len(ranks),
             step=self.reached() if step is None else step,
@@ -317,6 +351,9 @@ class Pages:
             step_s=statistics.median(times.values()) if times else 0.0,
             slowest=slowest,
             slowest_s=times.get(slowest, 0.0),
+            own=statistics.median_low(own.values()),
+            busiest=max(own, key=own.__getitem__),
+            busiest_own=max(own.values()),
             phase=next((name for page in active if (name := page.phase)), ""),
             facts=_facts(first.text(FACTS, FACTS_BYTES)),
         )

@@ -91,7 +91,8 @@ class WorkerWatcher:
             self._progress.begin_round()
         states = {} if limits.sleep_s is None else {rank: process_state(pid) for rank, pid in self.pids().items()}
         pages = {rank: page for rank, page in self._pages.of_workers.items() if rank not in group.ended}
-        readings = {rank: page.reading(sleeps=states.get(rank) == "D") for rank, page in pages.items()}
+        is_left = self._agent().has_finished_peer
+        readings = {rank: page.reading(sleeps=states.get(rank) == "D", is_left=is_left) for rank, page in pages.items()}
         self._progress.hangs = self._agent().hangs
         self.idle = self._progress.update(readings, now)
         seat = group.assignment

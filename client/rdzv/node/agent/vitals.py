@@ -1,0 +1,54 @@
+"""Report the vitals of this node's workers, and print each alert once. The daemon compares the vitals of all nodes."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from rdzv.node.agent.facts import Alerted, Measured
+from rdzv.node.agent.model import WorkerGroup
+from rdzv.node.agent.orders import LogLine, Order, Topic
+from rdzv.node.agent.state import Agent
+from rendezvousd.common.text import cut, one_line
+from rendezvousd.common.vitals import ALERT_BYTES, ALERTS_MAX, HEALED, WEIGHTS, Alert, RefusedUpdate, ReplicaSum
+
+PRINTED_MAX = 64
+
+
+def alerted(agent: Agent, fact: Alerted) -> Agent:
+    """Return the agent with an alert of its own, unless it has had one of this kind in this round."""
+    number = agent.worker_group.assignment.round if agent.worker_group is not None else 0
+    if any((it.kind, it.round) == (fact.kind, number) for it in agent.alerts_printed):
+        return agent
+    text = cut(one_line(fact.text), ALERT_BYTES - 64).replace("\n", " ")  # the daemon must return it unchanged
+    return replace(agent, alerts=(*agent.alerts, Alert(fact.kind, text, number))[-ALERTS_MAX:])
+
+
+def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
+    """Print the new alerts, and stop reporting those that the daemon has."""
+    of_job = agent.desired_state.work.alerts if agent.desired_state is not None else ()
+    if not of_job and not agent.alerts:
+        return agent, []
+    new = [it for it in dict.fromkeys((*of_job, *agent.alerts)) if it not in agent.alerts_printed]
+    own, printed = tuple(it for it in agent.alerts if it not in of_job), (*agent.alerts_printed, *new)[-PRINTED_MAX:]
+    lines: list[Order] = [LogLine(Topic.NEWS if it.kind == HEALED else Topic.WARN, it.text) for it in new]
+    return replace(agent, alerts=own, alerts_printed=printed), lines
+
+
+def reservation(agent: Agent) -> str:
+    """Return what must follow the words "job succeeded". Empty: nothing."""
+    found = (it for it in agent.alerts_printed if it.kind == WEIGHTS and it.round == agent.watermark.round)
+    return next((f", but {it.text}" for it in found), "")
+
+
+def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:
+    """Return the worker group with a new measurement. Checksums are reported when all workers have that of one step."""
+    vitals, value = group.vitals, fact.value
+    if isinstance(value, ReplicaSum):
+        sums = (*(it for it in group.sums if it.rank != value.rank), value)
+        is_whole = sum(it.step == value.step for it in sums) == group.assignment.slots
+        return replace(group, sums=sums, vitals=replace(vitals, sums=sums) if is_whole else vitals)
+    if isinstance(value, RefusedUpdate):
+        return replace(group, vitals=replace(vitals, refused=(*vitals.refused, value)))
+    if isinstance(value, tuple):
+        return replace(group, vitals=replace(vitals, speeds=value))
+    return replace(group, vitals=replace(vitals, quiet=value))

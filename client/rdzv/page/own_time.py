@@ -1,0 +1,83 @@
+"""Measure how much of its time this worker works, and waits for data, instead of waiting for other workers.
+
+A thread samples the stack of the training thread. So no function of torch is replaced, and a step costs nothing more.
+Inside a collective or a backward pass only the CPU time counts as work. With a GPU the host may wait at any line, so
+only the wait for data counts, and rdzv.rescue.speed_probe times the device.
+"""
+
+from __future__ import annotations
+
+import gc
+import itertools
+import os
+import sys
+import threading
+import time
+
+from rdzv.page.layout import Word
+
+SAMPLE_S = 0.04
+GOLDEN = 0.618034  # varies the pauses, so that they never follow the rhythm of the steps
+FRAMES = 64
+_WAITS = ("/torch/distributed/", "/torch/nn/parallel/", "/torch/autograd/", "/torch/_ops.py")
+_OURS = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_LOADS = ("/utils/data/dataloader.py", "/stateful_dataloader.py", "/data/passes.py")
+
+
+def start(words: memoryview[int]) -> bool:
+    """Follow the calling thread until it ends. Return False if this worker has no peers to be compared with."""
+    if os.environ.get("WORLD_SIZE", "1") == "1" or "torch.distributed" not in sys.modules:
+        return False
+    thread = threading.get_ident()
+    arguments = words, thread, time.pthread_getcpuclockid(thread)
+    threading.Thread(target=_sample, args=arguments, name="rdzv-own-time", daemon=True).start()
+    return True
+
+
+def _sample(words: memoryview[int], thread: int, clock: int) -> None:
+    last: tuple[int, int] | None = None
+    for count in itertools.count():
+        time.sleep(SAMPLE_S * (0.5 + count * GOLDEN % 1))
+        try:
+            files, now = _files(thread), (time.monotonic_ns(), time.clock_gettime_ns(clock))
+        except (KeyError, OSError):
+            return
+        if last is not None and words[Word.TALLY_AT]:
+            passed = now[0] - last[0]
+            words[Word.SAMPLED] += passed
+            if not words[Word.PHASE] & 1 and not words[Word.DONE]:
+                own, data = split(files, passed, now[1] - last[1], on_gpu=_has_gpu())
+                words[Word.OWN] += own
+                words[Word.DATA] += data
+        last = now
+
+
+def split(files: list[str], passed: int, computed: int, *, on_gpu: bool) -> tuple[int, int]:
+    """Return how much of the time that has passed is this worker's own, and how much of that was for data. `files`: of
+    its stack, the innermost first. `computed`: its CPU time."""
+    innermost = next((it for it in files if not it.endswith(("/threading.py", "/futures/_base.py"))), "")
+    if any(part in innermost for part in _WAITS) or innermost.startswith(_OURS):
+        return 0 if on_gpu else min(passed, computed), 0
+    if any(it.endswith(_LOADS) for it in files):
+        return passed, passed
+    return 0 if on_gpu else passed, 0
+
+
+def _has_gpu() -> bool:
+    return any(getattr(sys.modules.get(it), "is_initialized", bool)() for it in ("torch.cuda", "torch.xpu"))
+
+
+def _files(thread: int) -> list[str]:
+    """Raises KeyError if the thread has ended."""
+    # Python 3.11 can deadlock if it collects garbage while it makes the objects for another thread's frames.
+    if pauses := sys.version_info[:2] == (3, 11) and gc.isenabled():
+        gc.disable()
+    try:
+        frame = sys._current_frames()[thread]
+        files = [frame.f_code.co_filename]
+        while len(files) < FRAMES and (outer := frame.f_back) is not None:
+            files.append((frame := outer).f_code.co_filename)
+        return files
+    finally:
+        if pauses:
+            gc.enable()

@@ -1,0 +1,54 @@
+"""Raise an alert if any optimizer of a script leaves weights that are not finite, also in a loop that we do not see."""
+
+from __future__ import annotations
+
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from rendezvousd.common.vitals import WEIGHTS
+
+if TYPE_CHECKING:
+    from torch.optim import Optimizer
+
+_unchecked: weakref.WeakSet[_LastWeights] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_unchecked.clear)
+
+
+class _LastWeights:
+    """It lives as long as its optimizer, which a script may free long before its end."""
+
+    def __init__(self, optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
+        self._weights = [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
+        self._alert, self._owner = alert, os.getpid()
+
+    def __call__(self, *_: object) -> None:
+        """As a hook it is neither saved nor copied with its optimizer."""
+
+    def __del__(self) -> None:
+        with suppress(Exception):
+            if not sys.is_finalizing() and self._owner == os.getpid():
+                self.check()
+
+    def check(self) -> None:
+        from rdzv.rescue import numbers
+
+        weights, self._weights = self._weights, []
+        if weights and not numbers.is_capturing() and not numbers.are_finite(weights):
+            self._alert(WEIGHTS, "a training has ended with weights that are not finite")
+
+
+def follow(optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
+    """Check the weights of this optimizer when it is freed, or at `check_all`. `alert` gets a kind and a text."""
+    _unchecked.add(last := _LastWeights(optimizer, alert))
+    optimizer.register_state_dict_pre_hook(last)
+
+
+def check_all() -> None:
+    """Call this when the script has succeeded."""
+    for last in list(_unchecked):
+        with suppress(Exception):  # a script may have any kind of tensor
+            last.check()

@@ -1,0 +1,85 @@
+"""The values by which a job that goes bad without dying is noticed, and the alerts that name it.
+
+Launchers report `Vitals`, and the daemon compares those of all nodes. Both raise alerts. The protocol has a message
+with the name and the fields of each class.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+# Kinds of an Alert, as the protocol and the metric spell them.
+NO_FIRST_STEP = "no-first-step"
+NO_EXIT = "no-exit"
+LOADER = "loader"
+SHARED_MEMORY = "shared-memory"
+CHECKPOINT = "checkpoint"
+JOB_SIZE = "job-size"
+GRADIENTS = "gradients"
+HEALED = "healed"
+WEIGHTS = "weights"
+REPLICA = "replica"
+SLOW_RANK = "slow-rank"
+BAD_NODE = "bad-node"
+KINDS = (
+    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE),
+    *(GRADIENTS, HEALED, WEIGHTS, REPLICA, SLOW_RANK, BAD_NODE),
+)
+ALERTS_MAX = 4  # in one message between a node and the daemon
+ALERT_BYTES = 1024
+
+
+class Alert(Struct, frozen=True):
+    """Something that the user of a job must know."""
+
+    kind: str
+    text: str  # one line for people
+    round: int = 0  # 0: it is about the whole job
+
+
+class Quiet(Struct, frozen=True):
+    """A node's workers have been outside of their steps for long."""
+
+    kind: str  # NO_FIRST_STEP or NO_EXIT
+    seconds: int  # it doubles from one report to the next
+    note: str = ""  # for people
+
+
+class RankSpeed(Struct, frozen=True, kw_only=True):
+    """How one worker has spent a window of its steps."""
+
+    rank: int
+    window: int = 0  # counts them
+    own: float = 0.0  # the share of the time in which it did not wait for other workers; on a GPU, the same as `data`
+    data: float = 0.0  # the share in which it waited for a batch
+    probe_ns: int = 0  # the time of a fixed matrix product; 0: unknown
+    device: int = 0  # equal for devices of one model
+    on_gpu: bool = False
+
+
+class RefusedUpdate(Struct, frozen=True, kw_only=True):
+    """A worker has not made an update, because its gradients are not finite."""
+
+    rank: int
+    step: int
+    is_origin: bool = False  # they were not finite before they were summed with those of the others
+    batch: str = ""  # for people
+
+
+class ReplicaSum(Struct, frozen=True, kw_only=True):
+    """The checksum of a worker's weights before the update of a step."""
+
+    rank: int
+    step: int
+    group: int = 0  # equal for workers that must have the same weights
+    value: int = 0
+    heals: bool = False  # a rescue can give this worker the weights of a replica, and the user allows that
+
+
+class Vitals(Struct, frozen=True, kw_only=True):
+    """The newest measurements of a node's workers in their round."""
+
+    quiet: Quiet | None = None
+    speeds: tuple[RankSpeed, ...] = ()
+    refused: tuple[RefusedUpdate, ...] = ()
+    sums: tuple[ReplicaSum, ...] = ()  # all of one step

@@ -1,0 +1,135 @@
+"""Retry a step whose gradients are not finite, and find a replica that differs (Retry, Odd replica)."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+
+from immutables import Map
+from msgspec.structs import replace
+
+from rendezvousd.common.model import DIVERGED, NOT_FINITE
+from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, RefusedUpdate, ReplicaSum
+from rendezvousd.core.model import Cause, Job, Node, Round
+from rendezvousd.core.rules import alerts, health
+from rendezvousd.core.vitals import Repair, Retry
+
+FAULTS_KEPT = 64
+HEALINGS_MAX = 3  # for one node; after them, its script probably changes the weights on purpose
+
+
+def settle(job: Job) -> Job:
+    """Return the job with the verdict on a refused update, once the end of every member is known.
+
+    Rule "Retry": A step whose gradients are not finite is tried again, which uses no restart. If that fails too, the
+    job ends, unless one node was the origin both times and a spare can try. A node with two faults counts as degraded.
+    Why: A fault of the hardware rarely returns at the same step, and one of the data or the model always does.
+    Checked in tests/unit/test_rules_vitals.py.
+    """
+    round_, retry = job.round, job.vitals.retry
+    if round_ is None or job.ending is not None or len(round_.ends) < len(round_.seats):
+        return job
+    if retry is not None and round_.done == len(round_.seats):
+        return _passed(job, retry.step + 1)
+    if not job.cause_open or (retry is not None and retry.round == round_.number):
+        return job
+    first = round_.causes[0]
+    cause = next((it for it in round_.causes if it.failure is not None and it.failure.kind == NOT_FINITE), None)
+    # A collective that another failure has cut short may leave any numbers.
+    if cause is None or not (cause is first or (first.failure is not None and first.failure.likely_secondary)):
+        return job
+    nodes = (it for it in job.nodes.values() if it.worker_group and it.worker_group.round_uid == round_.uid)
+    refused = sorted((it for node in nodes if node.work for it in node.work.vitals.refused), key=lambda it: it.rank)
+    return _decide(job, round_, cause, refused) if refused else job
+
+
+def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate]) -> Job:
+    step = min(it.step for it in refused)
+    job = _passed(job, step)
+    last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
+    where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
+    attempts = 1 if last is None else last.attempts + 1
+    node = _only_node(job, round_, (it.rank for it in origins))
+    if last is not None and last.step == step and not origins:
+        origins, where = last.origins, last.where
+    is_repeated = node is not None and node.name in job.vitals.faults
+    goes_on = attempts == 1 or (attempts == 2 and node is not None and is_repeated and health.has_spare_for(job, node))
+    text, shown = f"step {step} has gradients that are not finite{where}", (origins or refused)[0]
+    if goes_on:
+        job = _count_fault(alerts.add(job, GRADIENTS, f"{text}; its update was refused, and the job tries again"), node)
+    else:
+        text += f", in attempt {attempts} too" + f"; rank {shown.rank} had {shown.batch}" * bool(shown.batch)
+        job = alerts.add(job, GRADIENTS, f"{text}; check the data and the learning rate, or give --bad-numbers=warn")
+    assert cause.failure is not None
+    failure = replace(cause.failure, kind=NOT_FINITE if goes_on else DIVERGED, likely_secondary=False)
+    causes = (replace(cause, text=text, failure=failure), *(it for it in round_.causes if it is not cause))
+    retry = Retry(round=round_.number, step=step, origins=origins, where=where, attempts=attempts)
+    return alerts.remember(replace(job, round=replace(round_, causes=causes)), retry=retry)
+
+
+def _passed(job: Job, step: int) -> Job:
+    """Return the job whose workers have reached the update of this step."""
+    retry = job.vitals.retry
+    if retry is None or step <= retry.step:
+        return job
+    text = f"step {retry.step} is finite in attempt {retry.attempts + 1}, so the fault{retry.where} has left no trace"
+    return alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=None), HEALED, text)
+
+
+def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
+    uids = {alerts.seat_of(round_, it).uid for it in ranks}
+    return job.nodes.get(uids.pop()) if len(uids) == 1 else None
+
+
+def _count_fault(job: Job, node: Node | None) -> Job:
+    if node is None:
+        return job
+    if node.name in job.vitals.faults:
+        then = "a spare takes its seat" if health.has_spare_for(job, node) else "no spare is ready to take its seat"
+        job = alerts.add(job, BAD_NODE, f"node {node.name} has computed bad numbers again, and {then}")
+        job = health.avoid(job, node.name)
+    return alerts.remember(job, faults=(*job.vitals.faults, node.name)[-FAULTS_KEPT:])
+
+
+def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...]) -> Job:
+    """Return the job after this member has reported the checksums of its workers' weights.
+
+    Rule "Odd replica": If replicas were equal, and then a minority differs, the workers stop between two steps. The
+    odd ones rescue nothing, so the next round has the weights of the majority. This uses no restart.
+    Why: Replicas share only their gradients, so a wrong weight stays wrong. Those that never were equal differ by
+    design, or by the rounding of their hardware.
+    Checked in tests/unit/test_rules_vitals.py.
+    """
+    step, known = sums[0].step, alerts.of_round(job)
+    is_same_step = next(iter(known.sums.values()), sums)[0].step == step
+    found = known.sums.set(node.uid, sums) if is_same_step else Map({str(node.uid): sums})
+    if len(found) < len(round_.seats):
+        return alerts.measured(job, sums=found)
+    odd, undecided = _differing(it for of_node in found.values() for it in of_node)
+    job = alerts.measured(_passed(job, step), sums=Map(), were_equal=not odd and not undecided)
+    if not known.were_equal or not (odd or undecided):
+        return job
+    text = f"in step {step}, the weights of {alerts.named(round_, undecided or odd)} differ"
+    if undecided:
+        return alerts.add(job, REPLICA, f"{text} from each other, and no majority shows which are right")
+    text += " from those of the other replicas"
+    seat = alerts.seat_of(round_, min(odd))
+    if not all(it.heals for it in sums) or job.vitals.faults.count(seat.name) >= HEALINGS_MAX:
+        return alerts.add(job, REPLICA, text)
+    job = alerts.add(job, REPLICA, f"{text}; the job continues with the weights of the majority")
+    job = _count_fault(job, job.nodes.get(seat.uid))
+    return alerts.measured(job, repair=Repair(seat.uid, text))
+
+
+def _differing(sums: Iterable[ReplicaSum]) -> tuple[list[int], list[int]]:
+    """Return the ranks that differ from the majority of their replicas, and those whose replicas have none."""
+    groups, odd, undecided = defaultdict(list), list[int](), list[int]()
+    for it in sums:
+        groups[it.group].append(it)
+    for group in groups.values():
+        value, count = Counter(it.value for it in group).most_common(1)[0]
+        if 2 * count > len(group):
+            odd += [it.rank for it in group if it.value != value]
+        else:
+            undecided += [it.rank for it in group]
+    return odd, undecided

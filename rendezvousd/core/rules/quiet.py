@@ -1,0 +1,55 @@
+"""Say where the workers are if they stay outside of their steps for long (Quiet)."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from rendezvousd.common.model import WorkerEvidence
+from rendezvousd.common.text import first_few
+from rendezvousd.common.vitals import NO_FIRST_STEP, Quiet
+from rendezvousd.core.differences import duration
+from rendezvousd.core.model import Job, Node, Round
+from rendezvousd.core.rules import alerts
+
+
+def note(job: Job, node: Node, quiet: Quiet | None) -> Job:
+    """Return the job after this member has reported another silence, or its end.
+
+    Rule "Quiet": If workers make no first step, or do not exit after their peers, an alert says where all of them are,
+    the odd ones first. It is repeated at growing intervals, and breaks no round.
+    Why: A long set-up or upload is healthy, and only the user can tell it from a hang.
+    Checked in tests/unit/test_rules_vitals.py.
+    """
+    known = alerts.of_round(job)
+    last = known.quiet
+    if last is not None and node.uid == known.quiet_node and (quiet is None or quiet.kind != last.kind):
+        job, last = alerts.measured(alerts.end(job, last.kind), quiet=None, wants_places=False), None
+    if quiet is None or (last is not None and (quiet.seconds, bool(quiet.note)) <= (last.seconds, bool(last.note))):
+        return job
+    return alerts.measured(job, quiet=quiet, quiet_node=node.uid, wants_places=True)
+
+
+def name_places(job: Job, round_: Round, workers: Sequence[WorkerEvidence]) -> Job:
+    """Return the job after a hang check has found these workers, with the alert that has waited for it."""
+    known = alerts.of_round(job)
+    if not known.wants_places or (quiet := known.quiet) is None:
+        return job
+    job = alerts.measured(job, wants_places=False)
+    if quiet.kind == NO_FIRST_STEP:
+        what, option = f"no step has ended {duration(quiet.seconds)} after the start", "--start-timeout"
+    elif len(workers) < round_.world_size:
+        what, option = f"workers still run {duration(quiet.seconds)} after their peers have ended", "--exit-timeout"
+    else:
+        what, option = f"the workers still run {duration(quiet.seconds)} after their last step", ""
+    last = quiet.note or "the job goes on" + f" ({option} sets a limit)" * bool(option)
+    return alerts.add(job, quiet.kind, f"{what}: {_places(round_, workers)}; {last}") if workers else job
+
+
+def _places(round_: Round, workers: Sequence[WorkerEvidence]) -> str:
+    groups = defaultdict(list)
+    for it in workers:
+        groups[it.place or f"an unknown place ({it.no_stack or 'no reply'})"].append(it)
+    odd_first = sorted(groups.items(), key=lambda item: (all(it.waits for it in item[1]), len(item[1])))
+    texts = [f"{alerts.named(round_, (it.rank for it in group))} at {place}" for place, group in odd_first]
+    return "; ".join(first_few(texts, "places"))

@@ -1,0 +1,27 @@
+"""Pass what is new in a node's alerts and vitals to the rules that read it (Alert, Quiet, Slow rank, Odd replica)."""
+
+from __future__ import annotations
+
+from rendezvousd.core.model import Job, Node
+from rendezvousd.core.rules import alerts, bad_numbers, hangs, quiet, slow_ranks
+from rendezvousd.core.work import Work
+
+_NOTHING = Work()
+
+
+def apply(job: Job, node: Node, before: Work | None, now: float) -> Job:
+    """Return the job after this node's report. `before`: what it had reported."""
+    work, before = node.work or _NOTHING, before or _NOTHING
+    if work.alerts:
+        job = alerts.adopt(job, (it for it in work.alerts if it not in before.alerts))
+    new, old, round_, group = work.vitals, before.vitals, job.running, node.worker_group
+    if new == old or round_ is None or not node.member or group is None or group.round_uid != round_.uid:
+        return job
+    if new.quiet != old.quiet:
+        job = quiet.note(job, node, new.quiet)
+        job = hangs.request(job, now) if alerts.of_round(job).wants_places else job
+    if new.speeds and new.speeds != old.speeds:
+        job = slow_ranks.note(job, round_, node, new.speeds)
+    if new.sums and new.sums != old.sums:
+        job = bad_numbers.note_sums(job, round_, node, new.sums)
+    return job

@@ -1,0 +1,52 @@
+"""What the daemon remembers of the vitals of a job. None of it is stored: a new leader measures again."""
+
+from __future__ import annotations
+
+from immutables import Map
+from msgspec import Struct
+
+from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+
+
+class Repair(Struct, frozen=True):
+    """Why the workers of a round should stop between two steps: a node is slow, or its replica is odd."""
+
+    uid: str  # of the node
+    text: str  # for people
+    needs_spare: bool = False
+
+
+class RoundVitals(Struct, frozen=True, kw_only=True):
+    """Of one round. The maps with measurements are by node uid, and are emptied by each comparison."""
+
+    quiet: Quiet | None = None  # the longest silence that a node has reported
+    quiet_node: str = ""  # its uid
+    wants_places: bool = False  # the next hang check ends with an alert about that silence
+    speeds: Map[str, tuple[RankSpeed, ...]] = Map()
+    slow_ranks: Map[int, int] = Map()  # in how many windows in a row
+    slow_devices: Map[int, int] = Map()  # the same, for the ranks whose probe is slow
+    sums: Map[str, tuple[ReplicaSum, ...]] = Map()
+    were_equal: bool = False  # all replicas, at the last comparison
+    repair: Repair | None = None
+
+
+class Retry(Struct, frozen=True, kw_only=True):
+    """A step whose update was refused, and that no round has passed since."""
+
+    round: int
+    step: int
+    origins: tuple[RefusedUpdate, ...]
+    where: str  # their ranks and nodes, for people
+    attempts: int
+
+
+class JobVitals(Struct, frozen=True, kw_only=True):
+    """Of all rounds."""
+
+    alerts: tuple[Alert, ...] = ()  # the newest last
+    over: frozenset[str] = frozenset()  # kinds whose last alert no longer applies
+    retry: Retry | None = None
+    faults: tuple[str, ...] = ()  # the name of a node for each time that it has computed wrong numbers
+    avoided: frozenset[str] = frozenset()  # names of nodes that count as degraded
+    round: int = 0  # that `of_round` belongs to
+    of_round: RoundVitals = RoundVitals()

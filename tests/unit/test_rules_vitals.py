@@ -1,0 +1,195 @@
+"""Jobs that go bad without dying (Alert, Quiet, Retry, Odd replica, Slow rank, Swap)."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
+from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RefusedUpdate
+from rendezvousd.core.history import what_happened
+from rendezvousd.core.progress import straggler
+from rendezvousd.core.rules import alerts
+from rendezvousd.core.work import Work
+from tests.job_sim import JobSim, failure
+from tests.vitals import let_go, measures, members, refuse, sums, window
+
+
+def running(names="abc", spare=False):
+    sim = JobSim(str(len(names)))
+    sim.run(*names)
+    if spare:
+        sim.join("s")
+    return sim
+
+
+def texts(sim):
+    return [it.text for it in sim.job.vitals.alerts]
+
+
+def standing(sim):
+    return [it.kind for it in alerts.standing(sim.job)]
+
+
+def test_alert_equal_ones_are_one_event_and_a_crowd_is_cut():
+    sim = running("abcde")
+    before = sim.job
+    for node in members(sim) * 2:
+        node.work = Work(alerts=(Alert("job-size", "too small"), Alert("loader", node.name, 1)))
+        sim.report(node)
+    events = [(it.alert, it.text) for it in what_happened(before, sim.job, [])]
+    assert events == [("job-size", "too small"), *(("loader", it) for it in "abc")]
+
+
+def test_quiet_names_the_odd_rank_first_once_for_each_interval_and_breaks_nothing():
+    sim = running()
+    a, b, c = members(sim)
+    a.does = b.does = {"stack": ("barrier (/site-packages/distributed_c10d.py:1)", "main (/me/train.py:9)")}
+    c.does = {"stack": ("download (/me/data.py:3)",)}
+    for seconds in 180, 360:
+        for node in a, b, c:
+            measures(sim, node, quiet=Quiet(NO_FIRST_STEP, seconds))
+            sim.exchange()
+    places = "rank 2 on c at download (data.py:3); ranks 0, 1 on a, b at main (train.py:9)"
+    assert [it.rpartition("; ")[0] for it in texts(sim)] == [
+        f"no step has ended {it} min after the start: {places}" for it in (3, 6)
+    ]
+    assert (sim.job.running.number, standing(sim)) == (1, [NO_FIRST_STEP])
+    measures(sim, a)
+    assert standing(sim) == []
+
+
+def test_quiet_names_a_worker_that_outlives_the_other_nodes():
+    sim = running("ab")
+    a, b = members(sim)
+    a.finish()
+    b.does = {"stack": ("upload (train.py:30)",)}
+    measures(sim, b, quiet=Quiet(NO_EXIT, 180))
+    sim.exchange()
+    sim.wait(5)
+    assert "after their peers have ended: rank 1 on b at upload (train.py:30)" in texts(sim)[0]
+    assert sim.job.running is not None
+
+
+@pytest.mark.parametrize("ends", [False, True])
+def test_retry_needs_no_restart_and_the_event_names_step_and_rank(ends):
+    sim = running()
+    refuse(sim, 7, {1})
+    assert (sim.job.running.number, sim.job.watermark.restarts_used) == (2, 0)
+    sums(sim, 7, 1, 1, 1)
+    assert standing(sim) == ["gradients"]
+    if ends:
+        for node in members(sim):
+            node.finish()
+        sim.exchange()
+    else:
+        sums(sim, 8, 1, 1, 1)
+    assert standing(sim) == ["healed"]
+    assert texts(sim)[-1].startswith("step 7 is finite in attempt 2, so the fault from rank 1 on b")
+
+
+@pytest.mark.parametrize(("spare", "attempts"), [(False, 2), (True, 3)])
+def test_retry_that_fails_ends_the_job_with_its_own_code(spare, attempts):
+    sim = running(spare=spare)
+    for _ in range(attempts):
+        assert sim.job.ending is None
+        refuse(sim, 7, {1})
+    assert (sim.ending.outcome, sim.ending.exit_code) == (Outcome.FAILED, 94)
+    assert sim.ending.cause.text == (
+        f"step 7 has gradients that are not finite from rank 1 on {'s' if spare else 'b'}, in attempt {attempts} too; "
+        "rank 1 had the samples 1"
+    )
+
+
+@pytest.mark.parametrize(("second", "roster"), [({1}, "asc"), ({2}, "abc"), ((), "abc"), ({1, 2}, "abc")])
+def test_retry_a_node_that_does_it_again_gives_its_seat_to_a_spare(second, roster):
+    sim = running(spare=True)
+    refuse(sim, 7, {1})
+    sim.wait(86400)
+    refuse(sim, 9000, second)
+    assert sim.roster() == list(roster)
+
+
+def test_retry_numbers_that_follow_from_a_crash_are_not_the_cause():
+    sim = running("ab")
+    a, b = members(sim)
+    a.fail(sim.now, failure(0, 94, kind=NOT_FINITE, likely_secondary=True))
+    measures(sim, a, refused=(RefusedUpdate(rank=0, step=7),))
+    b.fail(sim.now, failure(1, 3))
+    sim.exchange()
+    assert (sim.ending.exit_code, texts(sim)) == (3, [])
+
+
+def test_odd_replica_is_named_and_its_round_ends_without_a_restart():
+    sim = running()
+    sums(sim, 4, 5, 5, 5)
+    sums(sim, 100, 9, 6, 6)
+    assert "the weights of rank 0 on a differ from those of the other replicas" in texts(sim)[0]
+    let_go(sim)
+    assert (sim.job.running.number, sim.job.watermark.restarts_used) == (2, 0)
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "more", "count"),
+    [
+        ((1, 1), (2, 3), {}, 1),
+        ((1, 1, 1), (2, 2, 3), {"heals": False}, 1),
+        ((1, 2, 3), (4, 5, 6), {}, 0),
+        ((1, 2, 1, 2), (3, 4, 3, 4), {"groups": (0, 1, 0, 1)}, 0),
+    ],
+    ids=["no majority", "only warn", "never equal", "shards"],
+)
+def test_odd_replica_breaks_no_round_without_proof(first, later, more, count):
+    sim = running("abcd"[: len(first)])
+    for step, values in (4, first), (100, later), (200, later):
+        sums(sim, step, *values, **more)
+    let_go(sim)
+    assert (sim.job.running.number, len(texts(sim))) == (1, count)
+
+
+@pytest.mark.parametrize(
+    ("slow", "why", "roster"),
+    [
+        ({"own": 0.9}, "it computes 90 % of the time, and the others 20 %", "abc"),
+        ({"own": 0.9, "data": 0.7}, "it waits for data 70 % of the time, and the others 5 %", "abc"),
+        ({"own": 0.9, "probe_ns": 400}, "its CPU takes 4.0 times the median in a probe", "asc"),
+        ({"on_gpu": True, "probe_ns": 150}, "its GPU takes 1.5 times the median in a probe", "asc"),
+        ({"on_gpu": True, "probe_ns": 150, "armed": False}, "its GPU takes 1.5 times the median in a probe", "abc"),
+    ],
+)
+def test_slow_rank_is_named_and_a_swap_needs_a_slow_device(slow, why, roster):
+    sim = running(spare=True)
+    for expected in [], [f"rank 1 on b is slow: {why}"]:
+        window(sim, **slow)
+        assert (texts(sim), sim.job.work.change) == (expected, None)
+    window(sim, **slow)
+    let_go(sim)
+    assert (sim.roster(), sim.job.watermark.restarts_used) == (list(roster), 0)
+
+
+def test_swap_needs_a_sound_spare():
+    sim = running()
+    for joins, roster, number in ((), "abc", 1), ("s", "asc", 2), ((), "asc", 2):
+        sim.join(*joins)
+        for _ in range(1 if joins else 4):
+            window(sim, on_gpu=True, probe_ns=200)
+        let_go(sim)
+        assert (sim.roster(), sim.round.number) == (list(roster), number)
+
+
+def test_slow_rank_noise_single_windows_and_other_models_raise_nothing():
+    sim, chance = running(spare=True), random.Random(1)
+    for _ in range(20):
+        window(sim, own=1.0, probe_ns=900)
+        window(sim, own=chance.uniform(0, 0.44), probe_ns=chance.randrange(900))
+        window(sim, on_gpu=True, probe_ns=300, device=3)
+        window(sim, on_gpu=True, probe_ns=300, device=3)
+    assert texts(sim) == []
+
+
+def test_the_straggler_of_equally_long_steps_is_found_by_its_own_time():
+    same = {"workers": 3, "step": 9, "idle_s": 0.0, "step_s": 0.5, "slowest_s": 0.5, "own": 0.2, "busiest": 2}
+    found = straggler({0: Progress(**same, busiest_own=1.0)})
+    assert (found.local_rank, found.ratio) == (2, pytest.approx(5))
+    assert straggler({0: Progress(**same, busiest_own=0.3)}) is None

@@ -1,0 +1,153 @@
+"""A worker refuses bad updates, and leaves alone what others skip or repair."""
+
+from __future__ import annotations
+
+import gc
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from rdzv.page import mine
+from rdzv.page.layout import BadNumbers, Word
+from rdzv.rescue import last_weights, launcher, numbers, speed_probe
+from rdzv.rescue.sentinel import Guarded, Sentinel
+
+
+class Halted(Exception):
+    pass
+
+
+def halt(is_untouched):
+    raise Halted(is_untouched)
+
+
+@pytest.fixture
+def guarded(monkeypatch):
+    def make(kind=torch.optim.Adam, mode=BadNumbers.RETRY, before=id, **options):
+        it = SimpleNamespace(step=1, sent=[], words={Word.BAD_NUMBERS: mode})
+        monkeypatch.setenv("WORLD_SIZE", "2")
+        monkeypatch.setattr(mine, "page", lambda: it)
+        monkeypatch.setattr(launcher, "report", lambda word, _="", **fields: it.sent.append((word, fields)))
+        it.model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
+        it.optimizer = kind(it.model.parameters(), 0.01, **options)
+        it.loss = lambda factor=1.0: it.model(torch.ones(2)).sum() * factor
+        before(it)
+        parts = {"step": lambda: it.step, "batch": str, "replicas": int, "halt": halt}
+        it.sentinel = Sentinel(Guarded(model=it.model, optimizers=[it.optimizer], **parts))
+        return it
+
+    return make
+
+
+def train(it, steps):
+    for _ in range(steps):
+        it.loss().backward()
+        it.optimizer.step()
+        it.step += 1
+
+
+@pytest.mark.parametrize("how", ["own", "closure", "of a peer"])
+@pytest.mark.parametrize("bad", [math.nan, math.inf])
+def test_a_bad_update_does_not_reach_the_weights(guarded, how, bad):
+    it = guarded()
+    train(it, 6)
+    before = numbers.checksum(it.model.parameters())
+    it.loss(bad if how == "own" else 1).backward()
+    if how == "of a peer":
+        it.model[2].weight.grad[0, 0] = bad
+    with pytest.raises(Halted, match="True"):
+        it.optimizer.step((lambda: it.loss(bad).backward()) if how == "closure" else None)
+    assert numbers.checksum(it.model.parameters()) == before
+    assert it.sent[-1] == ("refused", {"rank": 0, "step": 7, "is_origin": how != "of a peer", "batch": ""})
+
+
+@pytest.mark.parametrize("fused", [False, True])
+def test_an_overflow_that_a_scaler_skips_is_left_alone(guarded, fused):
+    it, scaler = guarded(fused=fused), torch.amp.GradScaler("cpu", init_scale=4.0)
+    scaler.scale(it.loss(math.inf)).backward()
+    scaler.step(it.optimizer)
+    scaler.update()
+    assert (it.sent, scaler.get_scale()) == ([], 2.0)
+
+
+class Careful(torch.optim.SGD):
+    def step(self):
+        if all(it.grad.isfinite().all() for it in self.param_groups[0]["params"]):
+            super().step()
+
+
+class Careless(torch.optim.SGD):
+    def step(self):
+        super().step()
+
+
+def repair(it):
+    it.optimizer.register_step_pre_hook(lambda optimizer, *_: optimizer.zero_grad())
+
+
+@pytest.mark.parametrize(
+    ("factor", "more"),
+    [
+        (math.nan, {"kind": Careful}),
+        (math.nan, {"before": repair}),
+        (math.nan, {"mode": BadNumbers.WARN}),
+        (math.nan, {"before": lambda it: setattr(it, "step", None)}),
+        (1e30, {}),
+    ],
+    ids=["skipped", "repaired", "turned off", "replayed", "spike"],
+)
+def test_other_updates_are_left_alone(guarded, factor, more):
+    it = guarded(**more)
+    it.loss(factor).backward()
+    it.optimizer.step()
+    assert it.sent == []
+
+
+def test_an_unknown_optimizer_is_checked_by_its_result(guarded):
+    it = guarded(Careless)
+    it.loss(math.nan).backward()
+    with pytest.raises(Halted):
+        it.optimizer.step()
+
+
+def test_checksums_come_early_and_at_intervals_and_the_probe_draws_nothing(guarded, monkeypatch):
+    monkeypatch.setattr(speed_probe, "EVERY_S", 0)
+    it = guarded()
+    before, it.step = torch.get_rng_state(), 90
+    train(it, 15)
+    assert [fields["step"] for _, fields in it.sent] == [93, 100]
+    assert it.words[Word.PROBE] > 0
+    assert torch.equal(before, torch.get_rng_state())
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64])
+def test_each_bit_changes_the_checksum(dtype):
+    tensor, found = torch.ones(3, dtype=dtype), set()
+    for bit in range(8 * tensor.nbytes):
+        (other := tensor.clone()).view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+        found.add(numbers.checksum([other, torch.tensor(1.0)]))
+    assert numbers.checksum([tensor, torch.tensor(1.0)]) not in found
+
+
+def test_odd_tensors_are_read():
+    finite = [torch.full((9,), 6e4, dtype=torch.float16), torch.eye(2).to_sparse(), torch.ones(0), torch.ones(9)[::2]]
+    assert numbers.are_finite(finite)
+    assert numbers.checksum(finite)
+    assert not numbers.are_finite([*finite, (torch.eye(2) / 0).to_sparse()])
+
+
+@pytest.mark.parametrize(("value", "kinds"), [(1.0, []), (math.nan, ["weights"])])
+@pytest.mark.parametrize("is_freed", [False, True])
+def test_the_last_weights_are_checked_once(value, kinds, is_freed):
+    optimizer, found = torch.optim.SGD([torch.full((2,), value, requires_grad=True)], 0.1), []
+    last_weights.follow(optimizer, lambda kind, _: found.append(kind))
+    assert optimizer.state_dict()
+    if not is_freed:
+        last_weights.check_all()
+        assert found == kinds
+    del optimizer
+    gc.collect(1)
+    last_weights.check_all()
+    assert found == kinds
