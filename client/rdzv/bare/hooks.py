@@ -75,6 +75,10 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
         else:
             name, _, path = place.partition(":")
             hooks.append((name, functools.partial(_wrap, path, target)))
+    _add_to_modules(hooks, preloaded)
+
+
+def _add_to_modules(hooks: list[tuple[str, Hook]], preloaded: Callable[[str], ModuleType | None]) -> None:
     for name, hook in hooks:
         if (module := preloaded(name)) is not None:
             hook(module)
