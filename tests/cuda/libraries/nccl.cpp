@@ -113,6 +113,16 @@ size_t width(ncclDataType_t type) {
   }
 }
 
+// The upper half of a float, rounded to the nearest even one.
+struct Bfloat16 {
+  uint16_t bits;
+  Bfloat16(float value) {
+    auto whole = value_of<uint32_t>(bytes_of(value));
+    bits = value == value ? (whole + 0x7FFF + (whole >> 16) % 2) >> 16 : 0x7FFF;
+  }
+  operator float() const { return value_of<float>(bytes_of(uint32_t{bits} << 16)); }
+};
+
 template <typename T>
 Bytes reduce_as(const std::vector<Bytes> &all, ncclRedOp_t op) {
   Bytes result = all[0];
@@ -120,9 +130,9 @@ Bytes reduce_as(const std::vector<Bytes> &all, ncclRedOp_t op) {
   for (size_t at = 0; at < result.size() / sizeof(T); at++) {
     for (size_t rank = 1; rank < all.size(); rank++) {
       T a = into[at], b = reinterpret_cast<const T *>(all[rank].data())[at];
-      into[at] = op == ncclMax ? std::max(a, b) : op == ncclMin ? std::min(a, b) : op == ncclProd ? a * b : a + b;
+      into[at] = op == ncclMax ? std::max(a, b) : op == ncclMin ? std::min(a, b) : T(op == ncclProd ? a * b : a + b);
     }
-    if (op == ncclAvg) into[at] /= all.size();
+    if (op == ncclAvg) into[at] = into[at] / T(all.size());
   }
   return result;
 }
@@ -133,6 +143,8 @@ Bytes reduce(const std::vector<Bytes> &all, ncclDataType_t type, ncclRedOp_t op)
     case ncclUint8: return reduce_as<uint8_t>(all, op);
     case ncclInt32: return reduce_as<int32_t>(all, op);
     case ncclInt64: return reduce_as<int64_t>(all, op);
+    case ncclFloat16: return reduce_as<_Float16>(all, op);
+    case ncclBfloat16: return reduce_as<Bfloat16>(all, op);
     case ncclFloat32: return reduce_as<float>(all, op);
     case ncclFloat64: return reduce_as<double>(all, op);
     default: fputs("stand-in for NCCL: it cannot reduce this type\n", stderr), abort();

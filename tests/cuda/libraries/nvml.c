@@ -156,6 +156,14 @@ int nvmlDeviceGetMemoryInfo_v2(Device device, struct Memory *memory) {
   return SUCCESS;
 }
 
+// Version 1 has the total, the free and the used bytes. The last include the driver's own.
+int nvmlDeviceGetMemoryInfo(Device device, u64 *bytes) {
+  struct Memory memory = {0};
+  int error = nvmlDeviceGetMemoryInfo_v2(device, &memory);
+  bytes[0] = memory.total, bytes[1] = memory.free, bytes[2] = memory.total - memory.free;
+  return error;
+}
+
 // With too small an array the result is INSUFFICIENT_SIZE, and the count. The stand-in leaves the entries empty.
 int nvmlDeviceGetComputeRunningProcesses_v3(Device device, unsigned *count, void *entries) {
   QUERY(device);

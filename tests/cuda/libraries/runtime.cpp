@@ -1,5 +1,5 @@
 // The CUDA runtime, for LD_PRELOAD. Device memory is host memory. Copies are real and asynchronous, and kernels do
-// nothing. Sources: the comments in NVIDIA's cuda_runtime_api.h and driver_types.h.
+// nothing without ../kernels.py. Sources: the comments in NVIDIA's cuda_runtime_api.h and driver_types.h.
 #include <dlfcn.h>
 #include <sys/file.h>
 #include <sys/mman.h>
@@ -7,6 +7,7 @@
 #include <atomic>
 #include <map>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "host.h"
@@ -25,11 +26,37 @@ struct Process {
   std::vector<CUstream_st *> streams{new CUstream_st};  // the first is the default stream
   CUstream_st *default_stream = streams[0];
   std::map<char *, Allocation> allocations;
+  std::map<const char *, size_t> page_locked;
   std::map<int, std::pair<int, long long>> accounts;  // the file and the bytes, by GPU
   std::atomic<cudaError_t> sticky_error{cudaSuccess};
 } &process = *new Process;
 
 thread_local int device;
+thread_local cudaError_t last_error;  // "produced by any of the runtime calls in the same host thread"
+thread_local int waits;               // calls that have blocked this thread for the device
+thread_local bool has_just_copied;    // torch synchronises after a blocking copy, which is no second wait
+
+bool is_page_locked(const void *pointer) {
+  std::lock_guard lock(process.mutex);
+  for (auto [begin, size] : process.page_locked)
+    if (begin <= pointer && pointer < begin + size) return true;
+  return false;
+}
+
+void page_lock(void *pointer, size_t size) {
+  std::lock_guard lock(process.mutex);
+  process.page_locked[static_cast<char *>(pointer)] = size;
+}
+
+void page_unlock(void *pointer) {
+  std::lock_guard lock(process.mutex);
+  process.page_locked.erase(static_cast<char *>(pointer));
+}
+
+// A GPU has one engine for copies to the host, which ignores priorities. So a copy of the script can wait for all that
+// another stream has queued. These are the bytes that are queued without a wait in between, and their maximum.
+thread_local long queued_bytes;
+std::atomic<long> most_queued_bytes;
 
 template <typename... Arguments>
 cudaError_t driver(const char *name, Arguments... arguments) {
@@ -63,6 +90,8 @@ void account(int gpu, long long bytes) {
 }
 
 cudaError_t wait_for(CUstream_st &stream, long ticket) {
+  waits += !std::exchange(has_just_copied, false);
+  queued_bytes = 0;
   stream.wait(ticket);
   return status();
 }
@@ -100,6 +129,19 @@ void stand_in_long_kernel(int milliseconds) {
 }
 
 void stand_in_device_error(cudaError_t error) { process.sticky_error = error; }
+
+// ---------------------------------------------------------------------------------------------- kernels.py
+
+int stand_in_waits() { return waits; }
+
+long stand_in_most_queued_bytes() { return most_queued_bytes; }
+
+// Return when a kernel may run. torch checks the last error after each launch.
+cudaError_t stand_in_launch(cudaStream_t handle) {
+  has_just_copied = false;
+  stream_of(handle).wait(stream_of(handle).last_ticket());
+  return cudaGetLastError();
+}
 
 // ---------------------------------------------------------------------------------------------- devices
 
@@ -165,12 +207,13 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char *name, void **function, 
   return driver("cuGetProcAddress_v2", name, function, version, flags, result);
 }
 
-cudaError_t cudaGetLastError() { return status(); }
+cudaError_t cudaGetLastError() { return status() ? status() : std::exchange(last_error, cudaSuccess); }
 
-cudaError_t cudaPeekAtLastError() { return status(); }
+cudaError_t cudaPeekAtLastError() { return status() ? status() : last_error; }
 
 // "Blocks until the device has completed all preceding requested tasks", of all streams.
 cudaError_t cudaDeviceSynchronize() {
+  waits++;
   std::unique_lock lock(process.mutex);
   auto streams = process.streams;
   lock.unlock();
@@ -203,12 +246,13 @@ cudaError_t cudaFree(void *pointer) {
 }
 
 cudaError_t cudaHostAlloc(void **pointer, size_t size, unsigned) {
-  *pointer = calloc(1, size);
+  page_lock(*pointer = calloc(1, size), size);
   return initialise();
 }
 
 cudaError_t cudaFreeHost(void *pointer) {
   cudaDeviceSynchronize();
+  page_unlock(pointer);
   free(pointer);
   return cudaSuccess;
 }
@@ -220,6 +264,7 @@ cudaError_t cudaMemGetInfo(size_t *free, size_t *total) {
 
 cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const void *pointer) {
   *attributes = {};
+  if (is_page_locked(pointer)) attributes->type = cudaMemoryTypeHost;
   std::lock_guard lock(process.mutex);
   auto after = process.allocations.upper_bound(static_cast<char *>(const_cast<void *>(pointer)));
   if (after != process.allocations.begin() && pointer < std::prev(after)->first + std::prev(after)->second.size) {
@@ -229,26 +274,42 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const vo
   return cudaSuccess;
 }
 
-// The call "may return before the copy is complete". The stand-in takes all host memory as pageable: it copies data for
-// the device into a buffer first, and waits for data from the device.
+// The call "may return before the copy is complete". The stand-in copies data for the device into a buffer first. It
+// waits for data from the device, unless the host's memory is page-locked.
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyKind kind, cudaStream_t handle) {
   auto &stream = stream_of(handle);
+  has_just_copied = false;
   if (kind == cudaMemcpyHostToDevice) {
     std::string data(static_cast<const char *>(from), size);
     stream.issue([=] { memcpy(to, data.data(), size); });
     return status();
   }
   long ticket = stream.issue([=] { memmove(to, from, size); });
-  return kind == cudaMemcpyDeviceToDevice ? status() : wait_for(stream, ticket);
+  if (kind == cudaMemcpyDeviceToDevice) return status();
+  if (is_page_locked(to)) {
+    most_queued_bytes = std::max(most_queued_bytes.load(), queued_bytes += size);
+    return status();
+  }
+  wait_for(stream, ticket);
+  has_just_copied = true;
+  return status();
 }
 
-// It "page-locks the memory range". All host memory is the same to the stand-in.
-cudaError_t cudaHostRegister(void *, size_t, unsigned) { return status(); }
+// It "page-locks the memory range".
+cudaError_t cudaHostRegister(void *pointer, size_t size, unsigned) {
+  if (setting(WHOLE_HOST, "refuses_pins", 0)) return last_error = cudaErrorMemoryAllocation;
+  page_lock(pointer, size);
+  return status();
+}
 
-cudaError_t cudaHostUnregister(void *) { return status(); }
+cudaError_t cudaHostUnregister(void *pointer) {
+  page_unlock(pointer);
+  return status();
+}
 
 cudaError_t cudaMemcpy(void *to, const void *from, size_t size, cudaMemcpyKind kind) {
-  return cudaMemcpyAsync(to, from, size, kind, nullptr);
+  cudaMemcpyAsync(to, from, size, kind, nullptr);
+  return kind == cudaMemcpyDeviceToHost ? cudaStreamSynchronize(nullptr) : status();
 }
 
 cudaError_t cudaMemcpyPeerAsync(void *to, int, const void *from, int, size_t size, cudaStream_t handle) {
