@@ -78,6 +78,24 @@ def test_after_sigterm_another_job_without_the_flag_loads_an_ordinary_checkpoint
 
 
 @SLOW
+def test_a_drain_whose_save_fails_on_one_rank_ends_and_keeps_the_checkpoint_and_the_snapshot(jobs):
+    jobs.daemon()
+    first = launch(jobs, "first", 2, "full", "wait-7")
+    jobs.until(lambda: "7" in read(jobs, "first", "steps"), "step 7")
+    before = {it: it.read_bytes() for it in jobs.directory.glob("first/checkpoint/*")}
+    first.send(signal.SIGTERM)
+    first.prints("save their step")
+    (jobs.directory / "first/go").touch()
+    assert first.ends() == 128 + signal.SIGTERM
+    assert "No space left on device" in first.text()
+    assert {it: it.read_bytes() for it in jobs.directory.glob("first/checkpoint/*")} == before != {}
+    option = next(it for it in first.text().split() if it.startswith("--rescue-from="))
+    assert launch(jobs, "later", 2, folder="first", options=("--rescue", option)).ends() == 0
+    assert repeated(jobs, "first") == []
+    assert_as_without_faults(jobs, "first", 2)
+
+
+@SLOW
 def test_no_snapshot_is_taken_inside_an_accumulation(jobs):
     jobs.daemon()
     node = launch(jobs, "out", 2, "halves", "update-8", "update-12")  # step 6 has a regular save

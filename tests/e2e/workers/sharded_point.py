@@ -2,7 +2,7 @@
 
 It uses torch.distributed.checkpoint, or Accelerate with a word like `accelerate:zero3`. A word like `update-4` kills
 the last rank once, at this place of step 4. `wait-4` waits there for the file `go`. With `halves`, plain SGD makes an
-update only in even steps.
+update only in even steps. With `full`, the save of a drain fails on the last rank.
 """
 
 import hashlib
@@ -106,6 +106,13 @@ def path():
 counter = Counter()
 chosen = [it.split(":")[1:] for it in words if it.startswith("accelerate:")]
 run = WithAccelerate(*chosen[0]) if chosen else WithDcp()
+if "full" in words and rank == size - 1:  # this rank leaves the drain's save before its collectives
+    stock_save = dcp.save
+    dcp.save = lambda *it, checkpoint_id: (
+        Path("/dev/full").write_text("x")
+        if ".tmp" in str(checkpoint_id)
+        else stock_save(*it, checkpoint_id=checkpoint_id)
+    )
 torch.manual_seed(1 + run.part)
 last = rdzv.latest_checkpoint("checkpoints") if "numbered" in words else Path(path()).exists() and path()
 if last and "afresh" not in words:

@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
-from rdzv.rescue import continuation, fingerprints, job, launcher, places, rehearsal, resuming
+from rdzv.rescue import continuation, fingerprints, job, joint_save, launcher, places, rehearsal, resuming
 from rdzv.rescue.continuation import Position
 from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.holder import Rescue
@@ -220,22 +220,36 @@ class Points:
         """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot. Return
         whether it is at its path."""
         assert self._folder is not None
-        problem, is_first = "", exchange.rank() == 0
-        with reporting.phase(RESCUE):
+        is_published = False
+
+        def name(problem: str) -> None:
+            launcher.log_on_rank_0(
+                f"cannot replace {target}, so only this job and its requeues get the snapshot: {problem}"
+            )
+
+        with reporting.phase(RESCUE), suppress(_Incomplete), ExitStack() as publishing:
+            new = None
             try:
-                with ExitStack() as stack:
-                    mine = stack.enter_context(self._folder.publish(target, **vars(position))) if is_first else None
-                    self.kind.save(state, new := self._ranks.values(mine)[0])
-                    self._ranks.values(None)
-                    if is_first:
-                        for it in (*new.rglob("*"), new):
-                            flush(it)
+                if exchange.rank() == 0:
+                    new = publishing.enter_context(self._folder.publish(target, **vars(position)))
+            except OSError as error:
+                name(reason(error))
+            path = self._ranks.values(new)[0]
+            if path is None or not joint_save.succeeds(lambda: self.kind.save(state, path), name):
+                raise _Incomplete
+            try:
+                with publishing.pop_all():
+                    for it in () if new is None else (*new.rglob("*"), new):
+                        flush(it)
+                is_published = True
             except (OSError, Refused) as error:
-                problem = reason(error)
-                launcher.log_on_rank_0(
-                    f"cannot replace {target}, so only this job and its requeues get the snapshot: {problem}"
-                )
-            return not any(self._ranks.values(problem))
+                name(reason(error))
+            is_published = all(self._ranks.values(is_published))
+        return is_published
+
+
+class _Incomplete(Exception):
+    """Ends the block of `Folder.publish` without a rename."""
 
 
 _followed: list[Points] = []
