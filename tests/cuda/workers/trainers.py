@@ -108,7 +108,8 @@ digest = hashlib.sha256()
 for trained in (with_loop if KIND.endswith("loop") else with_lightning if KIND == "lightning" else with_trainer)():
     for tensor in (*trained.parameters(), *trained.buffers()):
         own = tensor.to_local() if hasattr(tensor, "to_local") else getattr(tensor, "ds_tensor", tensor)
-        assert (own := own.detach().cpu().double()).isfinite().all()
+        own = own.detach().cpu().double()
+        assert own.isfinite().all()
         digest.update(own.numpy().tobytes())
 usual = statistics.median_low(after - before for before, after in itertools.pairwise(waits))
 print(f"rank {RANK}: {digest.hexdigest()[:16]} after {len(waits)} steps with {usual} waits\n", end="", flush=True)
