@@ -88,7 +88,7 @@ def test_nothing_stays_beside_a_folder_whose_name_is_not_utf_8_or_has_an_escape(
 @pytest.mark.system(needs.root() or needs.program("nsenter"))
 def test_a_check_for_an_empty_folder_holds_on_a_mount_point_also_in_the_next_job(jobs):
     with small_disk(out := jobs.directory / "out", size="50m") as inside:
-        assert run(jobs, "trainer", "guard", out, before=inside).ends() == 1
+        assert run(jobs, "trainer", "guard", out, before=inside).ends() == 128 + signal.SIGKILL
         node = run(jobs, "trainer", "guard", out, "--max-restarts=1", before=inside)
         assert node.ends() == 0
         assert "forward 38" not in node.text()

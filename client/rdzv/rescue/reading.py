@@ -42,6 +42,9 @@ def load(path: Path) -> dict[str, Any]:
 def read(file: Path | BinaryIO, *, mmap: bool = False) -> Any:
     """Load tensors and plain values only. No script has named this file, so it must not be able to run code."""
     torch.serialization.add_safe_globals([codecs.encode])  # for bytes; torch 2.4 does not have it
+    if isinstance(file, Path) and not str(file).isprintable():  # torch maps only a file whose name is UTF-8
+        with file.open("rb") as opened:
+            return read(Path(f"/proc/self/fd/{opened.fileno()}"), mmap=mmap)
     try:
         return torch.load(file, map_location="cpu", mmap=mmap, weights_only=True)
     except pickle.UnpicklingError as error:
