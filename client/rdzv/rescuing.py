@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -12,8 +13,9 @@ from rdzv.rescue.folder import Folder
 from rdzv.state.declared import State
 
 if TYPE_CHECKING:
-    from rdzv.rescue.loop_formats import Format
-    from rdzv.rescue.shards.points.points import Kind
+    from rdzv.rescue.points.driver import ScriptCheckpoint
+    from rdzv.rescue.points.formats import Format
+    from rdzv.rescue.points.sharded import ShardedFormat
     from rdzv.state.snapshot import Source
 
 T = TypeVar("T")
@@ -32,28 +34,27 @@ def epochs(state: State, iterable: Iterable[T], /) -> Iterable[T]:
     _require_state(state, "epochs")
     if not launcher.is_open():
         return iterable
-    from rdzv.integrations.loops import calls
+    from rdzv.loops import calls
 
-    return calls.Epochs(_source_of(state), iterable, calls.caller_of(sys._getframe(1), iterable))
+    return calls.Epochs(state, iterable, sys._getframe(1))
 
 
 def batches(state: State, iterable: Iterable[T], /) -> Iterator[tuple[int, T]]:
     """Return the batches of a training with their indexes. Without `rdzvrun --rescue`, this is `enumerate(iterable)`.
 
-    After a failure, it begins with the first batch of the last finished step. That step is repeated, and then `state`
-    and the random state of each rank are as they were. A loop by steps needs no `rdzv.epochs()`, and passes `range(n)`
-    or an endless loader.
+    After a failure, it begins with the batch after a finished step. `state`, the loop's variables and the random state
+    of each rank are as they were there. A loop by steps needs no `rdzv.epochs()`, and passes `range(n)` or an endless
+    loader.
 
-    All ranks call it, and make the same updates. Unless the script does these itself, it also reports progress, and in
-    a drain it saves and raises SystemExit(0). Raises TypeError if `state` is no `rdzv.State`, and RuntimeError if the
-    repeated step makes no update.
+    All ranks call it. Unless the script does these itself, it also reports progress, and in a drain it saves and raises
+    SystemExit(0). Raises TypeError if `state` is no `rdzv.State`.
     """
     _require_state(state, "batches")
     if not launcher.is_open():
         return enumerate(iterable)
-    from rdzv.integrations.loops import calls
+    from rdzv.loops import calls
 
-    return calls.batches(_source_of(state), iterable, calls.caller_of(sys._getframe(1), iterable))
+    return calls.batches(state, iterable, sys._getframe(1))
 
 
 def _require_state(state: object, call: str) -> None:
@@ -87,15 +88,26 @@ def rescue_point(path: str | os.PathLike[str], state: Any = None, /, **values: A
     """
     if not launcher.is_open():
         return
-    from rdzv.rescue import loop
+    from rdzv.loops import calls
+    from rdzv.rescue.points import driver
 
-    target = loop.target_of(os.fspath(path))
-    if values.keys() <= {"step"} and (kind := _sharded_kind(state)) is not None:
-        from rdzv.rescue.shards.points import points
-
-        points.reach(target, state, values, kind)
+    if calls.is_followed():
+        _name_both_calls()
     else:
-        loop.reach(target, state, values, _format_of)
+        driver.reach(os.fspath(path), state, values, lambda: _checkpoint_of(state, values))
+
+
+@functools.cache
+def _name_both_calls() -> None:
+    launcher.log_on_rank_0("rdzv.rescue_point() does nothing inside rdzv.batches(), which rescues this loop. Remove it")
+
+
+def _checkpoint_of(state: Any, values: dict[str, Any]) -> ScriptCheckpoint:
+    from rdzv.rescue.points.sharded import ShardedCheckpoint
+    from rdzv.rescue.points.whole import WholeCheckpoint
+
+    kind = _sharded_kind(state) if values.keys() <= {"step"} else None
+    return WholeCheckpoint(_format_of(state, values)) if kind is None else ShardedCheckpoint(kind(state))
 
 
 def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
@@ -104,13 +116,13 @@ def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
     if (stem := job.present().points) is not None and launcher.is_open():
         from rdzv.integrations import dcp
         from rdzv.integrations.accelerate import shards
-        from rdzv.rescue.shards.points import offer
+        from rdzv.rescue.points import offer
 
         offer.make(Folder(stem), {it.NAME: it.serve for it in (dcp, shards)})
     return result
 
 
-def _sharded_kind(state: Any) -> Callable[[Any], Kind] | None:
+def _sharded_kind(state: Any) -> Callable[[Any], ShardedFormat] | None:
     if isinstance(state, Mapping):
         from rdzv.integrations.dcp import OfDcp
 
@@ -129,7 +141,7 @@ def _is_accelerator(state: object) -> bool:
 def _format_of(state: Any, values: dict[str, Any]) -> Format:
     """Raises TypeError."""
     from rdzv.integrations.accelerate.rescue import OfAccelerator
-    from rdzv.rescue.loop_formats import Format, OfState
+    from rdzv.rescue.points.formats import Format, OfState
 
     if state is None and values:
         return Format(state, values)

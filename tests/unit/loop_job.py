@@ -1,5 +1,7 @@
 """A hand-written loop, and a job that breaks and resumes it in this process."""
 
+import os
+import threading
 from collections import Counter, defaultdict
 from itertools import count
 
@@ -8,8 +10,9 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
-from rdzv.integrations.loops import calls
-from rdzv.rescue import launcher, resuming, training
+from rdzv.loops import calls
+from rdzv.rescue import launcher, resuming, run
+from rdzv.rescue.shards import pace, slots
 
 BATCHES = 6
 
@@ -18,9 +21,31 @@ class Broken(Exception):
     """A peer has died."""
 
 
+class Notes:
+    """A list that no rescue carries."""
+
+    def __init__(self):
+        self.__dict__["__items"] = []
+
+    def append(self, item):
+        vars(self)["__items"].append(item)
+
+    def __getitem__(self, at):
+        return vars(self)["__items"][at]
+
+    def __len__(self):
+        return len(self[:])
+
+    def __eq__(self, other):
+        return self[:] == other
+
+    def __repr__(self):
+        return repr(self[:])
+
+
 class Samples:
     def __init__(self):
-        self.loaded = []
+        self.loaded = Notes()
 
     def __len__(self):
         return 2 * BATCHES
@@ -36,7 +61,7 @@ class Script:
     def __init__(self, breaks_at=None, **values):
         torch.manual_seed(0)
         self.start = 0  # the epoch after its own checkpoint
-        self.breaks_at, self.trained, self.samples = breaks_at, [], Samples()
+        self.breaks_at, self.trained, self.samples = breaks_at, Notes(), Samples()
         self.model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3), torch.nn.BatchNorm1d(4))
         self.optimizer = torch.optim.Adam(self.model.parameters(), lr=0.1)
         self.loader = DataLoader(self.samples, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
@@ -50,6 +75,7 @@ class Script:
         self.at("begin")
         self.optimizer.zero_grad()
         (self.model(batch) - batch.sin()).square().mean().backward()
+        self.at("backward")
         self.optimizer.step()
         self.state.step += 1
 
@@ -70,14 +96,17 @@ class Job:
     def __init__(self, messages, monkeypatch):
         self._messages, self._monkeypatch = messages, monkeypatch
         self.answer = None
+        self.slots = [slots.Slot(os.memfd_create("slot")) for _ in range(3)]
+        monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
 
     def restart(self):
         if (holder := launcher._worker.holder) is not None:
             holder.close()
         for module, name, value in (
-            (calls, "_present", calls._Present()),
+            (calls, "_inside", []),
+            (run, "before_next", []),
             (calls, "_numbers", defaultdict(count)),
-            (training, "_calls", Counter()),
+            (run, "_calls", Counter()),
             (resuming, "_used", []),
             (resuming, "_trained", []),
         ):
@@ -89,10 +118,10 @@ class Job:
             run(script)
         if (holder := launcher._worker.holder) is not None:
             holder.arrive()
-            holder.hold()
+            holder.answer("hold")
             self.answer = self._messages()[-1]
             if self.answer[0] == "holds":
-                holder.write()
+                holder.answer("write")
                 assert self._messages()[-1][0] == "saved"
         self.restart()
 
@@ -106,3 +135,22 @@ class Job:
         run(second := make())
         assert second.result() == wanted
         return second
+
+
+@pytest.fixture
+def job(worker, monkeypatch):
+    monkeypatch.chdir(worker.path.parent)
+    monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)  # beside other tests, more take ten times as long
+    made = Job(worker.messages, monkeypatch)
+    made.restart()
+    opened = list(made.slots)
+    yield made
+    torch.set_num_threads(threads)
+    made.restart()
+    for thread in threading.enumerate():
+        if thread.name == "rdzv-shard-write":
+            thread.join()
+    for it in opened:
+        os.close(it.fd)

@@ -1,7 +1,12 @@
 """`rdzv.epochs()` and `rdzv.batches()`. This process is the worker of each round, and the test its launcher."""
 
+# ruff: noqa: F811
 import copy
+import os
 import pickle
+import time
+from collections import defaultdict
+from functools import partial
 from itertools import count, cycle, islice
 
 import pytest
@@ -10,23 +15,10 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv import reporting
-from rdzv.integrations.loops import signs
-from rdzv.integrations.loops.step import Step
 from rdzv.integrations.phases import CurrentPhase
-from tests.unit.loop_job import BATCHES, Job, Script
+from rdzv.loops.place import LoopPlace
+from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
-
-
-@pytest.fixture
-def job(worker, monkeypatch):  # noqa: F811
-    monkeypatch.chdir(worker.path.parent)
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)  # beside other tests, more take ten times as long
-    made = Job(worker.messages, monkeypatch)
-    made.restart()
-    yield made
-    torch.set_num_threads(threads)
-    made.restart()
 
 
 def test_without_the_flag_they_are_the_iterable_and_enumerate():
@@ -43,12 +35,12 @@ def test_with_the_flag_the_epochs_have_the_length_and_the_methods_of_the_iterabl
     assert (len(epochs), epochs.index(4)) == (3, 2)
 
 
-@pytest.mark.parametrize("steps", [1, 4, BATCHES, BATCHES + 1, 2 * BATCHES + 3])
+@pytest.mark.parametrize("steps", [2, 4, BATCHES, BATCHES + 1, 2 * BATCHES + 3])
 def test_the_next_round_repeats_one_step_and_loads_no_skipped_sample(job, caplog, steps):
     second = job.resume(Script.by_epochs, ("begin", steps))
     assert second.trained == [divmod(it, BATCHES) for it in range(steps - 1, 3 * BATCHES)]
     assert len(second.samples.loaded) == 2 * len(second.trained)
-    assert caplog.messages == [f"rdzv: resuming from the rescue of step {steps}"]
+    assert caplog.messages == [f"rdzv: resuming from the snapshot of step {steps - 1} in memory"]
 
 
 @pytest.mark.slow
@@ -111,7 +103,7 @@ def test_a_loader_with_a_state_loads_it(job):
 @pytest.mark.parametrize("place", ["average", "after average", "evaluation", "begin"])
 @pytest.mark.parametrize("kind", ["module", "part", "tensor"])
 def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
-    seen = []
+    seen = Notes()
 
     def make(breaks_at=None):
         script = Script(breaks_at, large=torch.zeros(20_000))
@@ -173,22 +165,21 @@ def test_averages_that_count_their_updates_survive_an_exception_after_them(job, 
     assert len(caplog.messages) == 1
 
 
-def test_an_average_that_changes_after_a_break_is_not_rescued(job):
+def test_an_average_that_changes_after_a_break_changes_once(job):
     def run(script):
         script.state.average = Average(script.model)
-        for _ in rdzv.epochs(script.state, range(2)):
+        for _ in rdzv.epochs(script.state, range(4)):
             for _, batch in rdzv.batches(script.state, script.loader):
                 script.learn(batch)
                 break
             script.state.average.update(script.model)
 
-    job.fail(run, Script(("begin", 1)))
-    assert job.answer[0] == "holds nothing"
+    assert len(job.resume(run, ("begin", 3)).samples.loaded) == 4
 
 
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_the_code_after_a_break_gets_the_original_sum_of_losses(job, caplog, evaluates):
-    seen = set()
+    seen = Notes()
 
     def run(script):
         state = script.state
@@ -199,12 +190,12 @@ def test_the_code_after_a_break_gets_the_original_sum_of_losses(job, caplog, eva
                 state.total += loss
                 if i == 1:
                     break
-            seen.add((epoch, state.total))
+            seen.append((epoch, state.total))
             if evaluates:
                 list(rdzv.batches(state, range(2)))
 
     job.resume(run, ("begin", 2), lambda breaks_at=None: Script(breaks_at, total=0.0))
-    assert (len(seen), len(caplog.messages)) == (2, 1)
+    assert (len(set(seen)), len(caplog.messages)) == (2, 1)
 
 
 def test_a_scheduler_that_follows_the_loss_gets_its_original_result(job, caplog):
@@ -212,12 +203,11 @@ def test_a_scheduler_that_follows_the_loss_gets_its_original_result(job, caplog)
         schedule = script.state.schedule = torch.optim.lr_scheduler.ReduceLROnPlateau(script.optimizer, patience=0)
         for _, batch in rdzv.batches(script.state, script.loader):
             script.learn(batch)
-            schedule.step(1 / script.state.step if script.trained or script.state.step == 1 else 2)
+            schedule.step(script.model[0].weight.sum().sin().item())
             script.trained.append(batch)
 
     job.resume(run, ("begin", 3))
-    assert "has advanced state.schedule differently" in caplog.messages[1]
-    assert len(caplog.messages) == 2
+    assert len(caplog.messages) == 1
 
 
 @pytest.mark.parametrize("place", ["begin", "tail"])
@@ -267,18 +257,18 @@ def test_an_epoch_may_add_a_group_to_the_optimizer(job, steps):
     job.resume(run, ("begin", steps))
 
 
-def test_weights_that_are_swapped_for_an_evaluation_are_not_rescued(job):
+def test_weights_that_are_swapped_for_an_evaluation_do_no_harm(job):
     def run(script):
         def tail():
             if script.state.step == 5:
                 script.model[0].weight.data.neg_()
                 script.model.eval()
                 script.at("evaluation")
+                script.model.train()[0].weight.data.neg_()
 
         script.by_epochs(tail=tail)
 
-    job.fail(run, Script(("evaluation", 5)))
-    assert job.answer[0] == "holds nothing"
+    assert job.resume(run, ("evaluation", 5)).trained[0] == (0, 4)
 
 
 @pytest.mark.parametrize("steps", [4, 5])
@@ -325,7 +315,7 @@ def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights(job):
 
 
 @pytest.mark.parametrize(
-    ("breaks_at", "start", "first"), [(6, 1, (0, 5)), (8, 1, (1, 1)), (3, 1, (1, 0)), (6, 2, (2, 0))]
+    ("breaks_at", "start", "first"), [(6, 1, (1, 0)), (8, 1, (1, 1)), (3, 1, (1, 0)), (6, 2, (2, 0))]
 )
 def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, breaks_at, start, first):
     job.fail(Script.by_epochs, Script(("begin", breaks_at)))
@@ -336,7 +326,7 @@ def test_the_later_of_the_rescue_and_the_checkpoint_of_the_script_counts(job, br
 
 
 @pytest.mark.parametrize("kind", ["range", "bar", "count"])
-@pytest.mark.parametrize(("start", "first"), [(5, 7), (8, 7), (9, 9)])
+@pytest.mark.parametrize(("start", "first"), [(5, 7), (7, 7), (8, 8)])
 def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, kind, start, first):
     steps = pytest.importorskip("tqdm").trange if kind == "bar" else range
 
@@ -354,72 +344,130 @@ def test_a_loop_by_steps_that_loads_its_checkpoint_loses_no_step(job, kind, star
     assert second.trained == list(range(first, 12))
 
 
-def test_a_script_that_loads_its_last_checkpoint_gets_the_end_of_its_training(job):
-    job.fail(Script.by_epochs, first := Script(("after", 3 * BATCHES)))
-    (second := Script()).model.load_state_dict(first.model.state_dict())
-    second.start = 3
-    second.by_epochs()
-    assert (second.trained, second.state.step) == ([(2, 5)], 3 * BATCHES)
+def with_checkpoints(script, *, passes_over=False):
+    """Plain SGD counts no steps."""
+    script.optimizer = script.state.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
+    if os.path.exists("last.pt"):
+        script.start, script.state.step, weights = torch.load("last.pt")
+        script.model.load_state_dict(weights)
+    for epoch in rdzv.epochs(script.state, range(0 if passes_over else script.start, 3)):
+        if passes_over and epoch < script.start:
+            continue
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.trained.append((epoch, i))
+            script.learn(batch)
+        torch.save((epoch + 1, script.state.step, script.model.state_dict()), "last.pt")
+    script.at("after")
+    os.remove("last.pt")
 
 
-@pytest.mark.parametrize("when", ["of", "after"])
-def test_a_learning_rate_from_a_plain_counter_is_named(job, caplog, when):
-    def run(script):
-        counter = 0
-        for _ in rdzv.batches(script.state, range(9)):
-            counter += 1  # noqa: SIM113  enumerate() would be named
-            if when == "after":
-                script.learn(torch.rand(2, 4))
+@pytest.mark.parametrize(
+    ("breaks_at", "first"), [(("begin", 6), (0, 5)), (("begin", 9), (1, 2)), (("after", 18), (2, 5))]
+)
+def test_the_step_before_a_checkpoint_is_repeated_for_its_random_state(job, breaks_at, first):
+    assert job.resume(with_checkpoints, breaks_at).trained[0] == first
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+def test_a_later_checkpoint_wins_if_the_script_passes_over_epochs(job, is_known):
+    run = partial(with_checkpoints, passes_over=True)
+    job.fail(run, Script(("begin", 6)))
+    saved = torch.load("last.pt")
+    saved[2]["0.weight"] += not is_known
+    torch.save(saved, "last.pt")
+    job.fail(run, second := Script(("begin", 6)))
+    assert second.trained == [(1, 0)]
+    torch.testing.assert_close(second.model.state_dict(), saved[2], rtol=0, atol=0)
+
+
+def test_plain_variables_are_carried(job, caplog):
+    def one_epoch(script, counter):
+        total, began_at = 0.0, time.monotonic()
+        for _, batch in rdzv.batches(script.state, script.loader):
+            counter += 1
             script.optimizer.param_groups[0]["lr"] = 0.1 / counter
-            if when == "of":
-                script.learn(torch.rand(2, 4))
+            script.learn(batch + total)
+            total, began_at = total + batch.mean().item() / 9, max(began_at, time.monotonic())
+        return counter, total
 
-    job.fail(run, Script(("begin", 4)))
-    run(Script())
-    (line,) = caplog.messages[1:]
-    assert f"learning rate {when} the repeated step is 0.1, and it was 0.025" in line
-    assert "keep the counter in the state" in line
-
-
-@pytest.mark.parametrize("read", [torch.nn.Module.state_dict, pickle.dumps])
-@pytest.mark.parametrize(("place", "lines"), [("epoch", 1), ("step", 1), ("earlier step", 0), ("tail", 0)])
-def test_a_checkpoint_before_the_repeated_update_is_named(job, caplog, read, place, lines):
     def run(script):
-        def save(*places):
-            if place in places:
-                read(torch.nn.Sequential(script.model))  # as DDP wraps it
+        counter, best = 0, None
+        for epoch in rdzv.epochs(script.state, range(3)):
+            counter, total = one_epoch(script, counter)
+            best = best or (epoch, total)
+        results.append((counter, best))
+
+    results = Notes()
+    job.resume(run, ("backward", 15))
+    assert (results[0], len(caplog.messages)) == (results[1], 1)
+
+
+@pytest.mark.parametrize("place", ["epoch", "step", "tail"])
+def test_a_checkpoint_has_the_weights_of_its_place(job, caplog, place):
+    def run(script):
+        def save(where):
+            if place == where:
+                torch.save(script.model.state_dict(), path := f"{script.state.step}.pt")
+                seen.append((path, torch.load(path)["0.weight"].sum().item()))
 
         for _ in rdzv.epochs(script.state, range(2)):
             save("epoch")
-            for i, batch in rdzv.batches(script.state, script.loader):
-                save("step", "earlier step" if i == 2 else "")
+            for _, batch in rdzv.batches(script.state, script.loader):
+                save("step")
                 script.learn(batch)
                 save("tail")
 
-    job.resume(run, ("begin", 4))
-    assert len(caplog.messages) == 1 + lines
-    assert caplog.text.count("before it repeats step 4, and gets the weights after that step") == lines
+    seen = Notes()
+    job.resume(run, ("begin", 9))
+    assert (len(set(seen)), len(caplog.messages)) == (len(dict(seen[:])), 1)
 
 
-@pytest.mark.parametrize(("is_late", "place"), [(False, "begin"), (False, "tail"), (True, "begin"), (True, "tail")])
-def test_a_sum_of_losses_is_restored_unless_the_failure_came_before_it(job, caplog, is_late, place):
+def test_a_second_pass_of_an_epoch_gets_the_results_of_the_first(job, caplog):
     def run(script):
-        state = script.state
-        state.total, state.schedule = 0.0, torch.optim.lr_scheduler.StepLR(script.optimizer, 2)
-        for _, batch in rdzv.batches(state, script.loader):
-            loss = script.model(batch).sin().sum().item()
-            state.total += 0 if is_late else loss
-            script.learn(batch)
-            script.at("tail")
-            state.total += loss if is_late else 0
-            state.schedule.step()
-        totals.append(state.total)
+        for _ in rdzv.epochs(script.state, range(2)):
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch)
+            shift = batch.mean()
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch + shift)
 
-    totals, is_lost = [], is_late and place == "tail"
-    job.resume(run, (place, 2))
-    assert (totals[0] != totals[1]) == is_lost
-    assert len(caplog.messages) == 1 + is_lost
-    assert ("has computed state.total again" in caplog.text) == is_lost
+    job.resume(run, ("backward", 3 * BATCHES + 2))
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("of_loader", [False, True])
+def test_a_generator_that_logs_survives_the_skipped_batches(job, caplog, of_loader):
+    class Reader:
+        def __init__(self):
+            self.rows, self.at = torch.rand(BATCHES, 2, 4), 0
+
+        def __iter__(self):
+            while self.at < BATCHES:
+                yield self.rows[self.at]
+                self.at += 1
+
+    def logged(batches, meters):
+        for batch in batches:
+            yield batch
+            assert sum(meters["loss"]) / len(meters["loss"])
+
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            meters, script.source = defaultdict(list), script.loader if of_loader else Reader()
+            for _, batch in rdzv.batches(script.state, logged(script.source, meters)):
+                script.learn(batch)
+                meters["loss"].append(1.0)
+
+    job.resume(run, ("backward", BATCHES + 4))
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize(("place", "answer"), [("backward", "holds"), ("tail", "holds nothing")])
+def test_without_memory_a_survivor_writes_the_same_point(job, caplog, place, answer):
+    job.slots = []
+    second = job.resume(lambda it: it.by_epochs(tail=lambda: it.at("tail")), (place, 8))
+    assert (job.answer[0], second.trained[0]) == (answer, (1, 2) if answer == "holds" else (0, 0))
+    assert "a survivor writes the state at a failure" in caplog.messages[0]
 
 
 @pytest.mark.parametrize("steps", [3, BATCHES, BATCHES + 2])
@@ -487,7 +535,7 @@ def test_a_gan_is_rescued_between_its_two_updates(job, caplog, place):
             state.step += 1
 
     assert job.resume(run, (place, 3), make).trained[0] == 2 + (place == "between")
-    assert ("between two updates" in caplog.text) == (place == "between")
+    assert len(caplog.messages) == 1
 
 
 @pytest.mark.parametrize("steps", [1, 2, 4])
@@ -524,46 +572,76 @@ def test_a_counter_around_the_batches_is_named_before_any_failure(job, caplog, w
     script = Script()
     for _ in wrap(rdzv.batches(script.state, script.loader)):
         script.learn(torch.rand(2, 4))
-    assert [it.partition("() around")[0] for it in caplog.messages] == [f"rdzv: {name}"] * bool(name)
+    assert [it.partition("() around")[0].split()[-1] for it in caplog.messages] == [name] * bool(name)
 
 
-@pytest.mark.parametrize("is_declared", [False, True])
-def test_a_generator_outside_the_state_is_named_before_any_failure(job, caplog, is_declared):
-    noise, idle, script = torch.Generator(), torch.Generator(), Script()
-    order = script.loader.generator
-    vars(script.state).update({"noise": noise} if is_declared else {})
-    for _, batch in rdzv.batches(script.state, script.loader):
-        script.learn(batch + torch.rand(4, generator=noise))
-    assert idle is not order
-    assert len(caplog.messages) == caplog.text.count("rdzv.State(..., noise=noise)") == (not is_declared)
+def endless(loader):
+    while True:
+        yield from loader
 
 
-def test_an_iterator_in_the_body_is_named(job, caplog):
+@pytest.mark.parametrize("begin", [iter, endless, cycle, lambda it: iter(list(it))])
+@pytest.mark.parametrize("steps", [3, BATCHES, 2 * BATCHES + 2])
+@pytest.mark.parametrize("has_epochs", [False, True])
+def test_an_iterator_in_the_body_goes_on_where_it_was(job, caplog, begin, steps, has_epochs):
     def run(script):
-        batches = iter(script.loader)
+        loader = DataLoader(script.samples, 2, shuffle=True)
+        ahead = next(batches := begin(loader))
+        for _ in rdzv.epochs(script.state, range(4)) if has_epochs else [0]:
+            for _ in rdzv.batches(script.state, range(5 if has_epochs else 20)):
+                script.trained.append(script.state.step)
+                script.learn(ahead)
+                try:
+                    ahead = next(batches)
+                except StopIteration:
+                    ahead = next(batches := iter(loader))
+
+    assert job.resume(run, ("backward", steps)).trained[0] == steps
+    assert len(caplog.messages) == 1
+
+
+def test_a_new_generator_is_named_before_any_failure(job, caplog):
+    script, source = Script(), endless(torch.ones(1, 2, 4))
+    for _ in rdzv.batches(script.state, range(4)):
+        script.learn(next(source))
+        source = endless(torch.ones(1, 2, 4))
+    assert "cannot save this training: `source` gets a new iterator" in caplog.text
+
+
+def test_another_input_of_the_model_is_named(job, caplog):
+    def run(script):
         for _ in rdzv.batches(script.state, range(BATCHES)):
-            script.learn(next(batches))
+            script.trained.append(None)
+            script.learn(torch.rand(2, 4) + len(script.trained))
 
-    job.fail(run, Script(("begin", 4)))
+    job.fail(run, Script(("backward", 4)))
     run(Script())
-    assert "may lose or repeat samples" in caplog.text
+    assert "step 5 on rank 0 has another input than before" in caplog.text
 
 
-def test_a_replayed_step_without_an_update_is_an_error(job):
-    job.fail(Script.by_epochs, Script(("begin", 4)))
-    second = Script()
-    second.learn = lambda _: None
-    with pytest.raises(RuntimeError, match="makes no update at the batch of its rescue"):
-        second.by_epochs()
+@pytest.mark.slow
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_a_stream_of_datasets_has_all_samples_in_later_epochs(job, shuffles):
+    datasets = pytest.importorskip("datasets")
+
+    def make(breaks_at=None):
+        script = Script(breaks_at)
+        stream = datasets.Dataset.from_dict({"x": torch.rand(BATCHES, 2, 4).tolist()}).to_iterable_dataset()
+        script.loader = stream.shuffle(seed=0, buffer_size=3) if shuffles else stream
+        script.learn = lambda row: Script.learn(script, torch.tensor(row["x"]))
+        return script
+
+    assert len(job.resume(Script.by_epochs, ("backward", 3), make).trained) == 3 * BATCHES - 3
 
 
 @pytest.mark.parametrize(
     ("change", "text"),
     [
         (lambda it: setattr(it.state, "optimizer", None), "needs a torch optimizer"),
-        (lambda it: setattr(it.state, "lock", [object()]), "state.lock is too large or has other objects"),
-        (lambda it: torch.optim.lr_scheduler.StepLR(it.optimizer, 1), "a scheduler that is not in the rdzv.State"),
-        (lambda it: setattr(it, "optimizer", torch.optim.SGD(it.model.parameters())), "not in its rdzv.State"),
+        (
+            lambda it: setattr(it, "at", lambda _: torch.optim.SGD(it.model.parameters()).step()),
+            "not in its rdzv.State",
+        ),
     ],
 )
 def test_what_no_rescue_would_have_is_named_and_the_loop_trains(job, caplog, change, text):
@@ -573,11 +651,13 @@ def test_what_no_rescue_would_have_is_named_and_the_loop_trains(job, caplog, cha
     assert len(script.trained) == 3 * BATCHES
 
 
-def test_a_loop_that_has_given_up_keeps_no_hook_and_no_batch(job):
-    script = Script(lock=[object()])
-    for i, batch in rdzv.batches(script.state, script.loader):
-        script.learn(batch)
-        assert not i or not signs._stand_ins(DataLoader, "__iter__")
+def test_one_iterator_for_several_epochs_trains_on_without_hooks(job, caplog):
+    script, stock = Script(), DataLoader.__iter__
+    batches = rdzv.batches(script.state, script.loader)
+    for epoch in rdzv.epochs(script.state, range(3)):
+        script.learn(next(batches)[1])
+        assert (DataLoader.__iter__ is stock) == (epoch > 0)
+    assert "one rdzv.batches() is used in several epochs" in caplog.text
 
 
 def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
@@ -598,9 +678,7 @@ def test_the_script_can_still_pickle_its_model(job):
 @pytest.mark.parametrize("span", [1, 3])
 @pytest.mark.parametrize(("old", "new"), [(2, 3), (3, 2), (4, 1), (2, 4)])
 def test_at_another_world_size_no_sample_of_a_distributed_sampler_is_lost(old, new, span):
-    known = {"epoch": 0, "epoch_item": 0, "passes": 0, "epoch_began": [], "pass_began": []}
-    for first in range(span, 72 // old, span):
-        step = Step(size=old, first=first, last=first + span - 1, span=span, length=72 // old, **known)
-        resumed = step.first_at(72 // new, new)
+    for index in range(span, 72 // old, span):
+        resumed = LoopPlace(index=index, span=span, length=72 // old).index_at(72 // new, (old, new))
         assert resumed % span == 0
-        assert 0 <= (first + span) * old - (resumed + span) * new < span * new
+        assert 0 <= index * old - resumed * new < span * new

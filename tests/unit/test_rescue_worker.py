@@ -9,15 +9,19 @@ import time
 import zipfile
 from collections import namedtuple
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import rdzv
 from rdzv.bare.wire import RESCUE_SOCKET, Channel
-from rdzv.rescue import holder, launcher, loop, reading, resuming
+from rdzv.rescue import launcher, reading, resuming, run
+from rdzv.rescue.adapter import Description
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.training import Description, Training
+from rdzv.rescue.points import driver
+from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.stores import at_failure
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.tensors import SMALL, is_finite
@@ -37,7 +41,7 @@ class Worker:
 
     def restart(self, *, loads=True):
         """Go on as the worker of the next round."""
-        loop._loops.pop().close()
+        driver._drivers.pop().close()
         self.__init__(self.path, self._channel)
         if loads:
             saved = torch.load(self.path)
@@ -59,7 +63,7 @@ class Worker:
     def ask(self, what):
         """Return the last message after `hold` or `write`."""
         launcher._worker.holder.arrive()
-        getattr(launcher._worker.holder, what)()
+        launcher._worker.holder.answer(what)
         return self.messages()[-1]
 
     def messages(self):
@@ -76,12 +80,13 @@ def worker(tmp_path, monkeypatch):
     for name, value in {"RENDEZVOUSD_JOB_UID": "job", "RENDEZVOUSD_ROUND_UID": "round", "WORLD_SIZE": "1"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(launcher, "_worker", launcher._Worker())
+    monkeypatch.setattr(run, "before_next", [])
     monkeypatch.setattr(resuming, "_used", [])
     monkeypatch.setattr(resuming, "_trained", [])
     (tmp_path / "out").mkdir()
     yield Worker(tmp_path / "out/ckpt.pt", Channel(ours))
-    while loop._loops:
-        loop._loops.pop().close()
+    while driver._drivers:
+        driver._drivers.pop().close()
     ours.close()
     for thread in threading.enumerate():
         if thread.name == "rdzv-rescue":
@@ -223,7 +228,7 @@ def test_a_failed_rescue_says_why_and_leaves_the_earlier_checkpoint(worker, monk
 
 
 def test_a_rescue_is_skipped_if_repeating_is_quicker(worker, monkeypatch):
-    monkeypatch.setattr(holder, "BYTES_A_S", 1.0)
+    monkeypatch.setattr(at_failure, "BYTES_A_S", 1.0)
     worker.train(2)
     assert "repeating the steps is quicker" in worker.ask("hold")[2]
 
@@ -526,40 +531,46 @@ def test_a_wrong_call_is_an_error(worker):
         rdzv.rescue_point(worker.path, worker.model)
 
 
+def begin_run(worker, **more):
+    def objects():
+        raise Refused("it is not covered")
+
+    description = Description(model=worker.model, output=str(worker.path.parent), **more)
+    made = TrainerRun(SimpleNamespace(identity=lambda: description, objects=objects))
+    made.resume(None, asks_newest=False, advice="")
+    return made
+
+
 def resume(worker, content):
     """Begin a trainer's training twice. The first time leaves this rescue."""
-    first, second, description = Training(), Training(), Description(output=str(worker.path.parent))
-    first.choose(worker.model, description, None, asks_newest=False, advice="")
+    first = begin_run(worker)
     header = {reading.FORMAT: reading.VERSION, "job": first.record.fields["owner"], "step": 5, "is_final": False}
     path = first.folder.file(".pt")
-    torch.save(header | {"ranks": [], "weights": torch.ones(9000)} | (content if type(content) is dict else {}), path)
+    torch.save(header | {"ranks": [{}], "weights": torch.ones(9000)} | (content if type(content) is dict else {}), path)
     if callable(content):
         content(path)
     resuming._used.clear()
-    second.choose(worker.model, description, None, asks_newest=False, advice="")
-    return second
+    return begin_run(worker)
 
 
 @pytest.mark.parametrize(
     ("content", "why"),
     [
         ({"more": Path("code")}, "pathlib"),
-        ({reading.FORMAT: 3}, "version 3 of the format"),
+        ({reading.FORMAT: 99}, "version 99 of the format"),
         (lambda it: it.write_bytes(b"PK"), "cannot read"),
         (damage, "it is damaged"),
     ],
 )
 def test_a_rescue_that_is_newer_damaged_or_has_code_is_named_and_left_alone(worker, caplog, content, why):
     training = resume(worker, content)
-    assert (training.saved, training.folder.file(".pt").exists(), why in caplog.text) == (None, True, True)
+    assert (training.resumed, training.folder.file(".pt").exists(), why in caplog.text) == (None, True, True)
     assert why in next(text for word, _, text in worker.messages() if word == "not resumed")
 
 
 def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(worker, monkeypatch):
     def begin(name):
-        description = Description(output=str(worker.path.parent), settings={"rate": name.partition("-")[0]})
-        (training := Training()).choose(worker.model, description, None, asks_newest=False, advice="")
-        return training
+        return begin_run(worker, settings={"rate": name.partition("-")[0]})
 
     (ended := begin("low-relu")).record.end("")
     interrupted = begin("high")
@@ -571,9 +582,7 @@ def test_a_new_training_does_not_get_the_end_of_one_that_the_script_has_skipped(
 
 def test_weights_that_fsdp_has_freed_are_not_read(worker):
     """After Lightning's sanity check, the root module of FSDP has its gathered weights."""
-    training = Training()
-    training.choose(worker.model, Description(output=str(worker.path.parent)), None, asks_newest=False, advice="")
-    training.begin(None, worker.model, worker.optimizer, [], "its model is sharded")
+    (training := begin_run(worker)).begin()
     storage = worker.model[0].weight.untyped_storage()
     size = storage.nbytes()
     storage.resize_(0)
@@ -587,7 +596,7 @@ def test_weights_that_fsdp_has_freed_are_not_read(worker):
 
 
 def test_a_whole_rescue_is_used(worker):
-    assert resume(worker, {}).saved["step"] == 5
+    assert resume(worker, {}).resumed.step == 5
 
 
 def test_a_state_that_the_next_round_could_not_read_is_refused():

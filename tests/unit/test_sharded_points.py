@@ -18,7 +18,7 @@ from rdzv.integrations.accelerate.shards import OfShardedAccelerator
 from rdzv.integrations.dcp import OfDcp
 from rdzv.node.launcher.rescues import Rescues
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards.points import offer
+from rdzv.rescue.points import offer
 from rdzv.state import generators
 from tests.unit.test_trainings import options
 

@@ -20,11 +20,10 @@ from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards import copier, finding, generations, image, label, memory, pace, slots
 from rdzv.rescue.shards.choice import Generations
 from rdzv.rescue.shards.files import Files
-from rdzv.rescue.shards.keeper import Keeper, Start
-from rdzv.rescue.shards.parts import Parts
+from rdzv.rescue.shards.keeper import SlotKeeper, Start
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
-from rdzv.state.modules import ModuleTensors
 
 
 class Rank:
@@ -34,9 +33,13 @@ class Rank:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(40, 300), torch.nn.Linear(300, 1))
         self.optimizer, self.files = torch.optim.AdamW(self.model.parameters()), Files(training)
-        self.parts = Parts(ModuleTensors(self.model), self.optimizer)
-        self.keeper = Keeper(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
+        self.parts = ShardTensors(found=self.tensors())
+        self.keeper = SlotKeeper(self.files, slots.of_this_worker(), self.parts, Exchange(), start or Start())
         self.steps, self.states = 0, {}
+
+    def tensors(self):
+        weights, state = dict(self.model.named_parameters()), self.optimizer.state
+        return {(name, key): it for name, own in weights.items() for key, it in {"": own, **state.get(own, {})}.items()}
 
     def step(self, count=1):
         for _ in range(count):
@@ -44,7 +47,8 @@ class Rank:
             self.keeper.before_update()
             self.optimizer.step()
             self.steps += 1
-            self.states[self.steps] = {key: it.detach().clone() for key, it in self.parts.read()[0].items()}
+            self.parts.found = self.tensors()
+            self.states[self.steps] = {key: it.detach().clone() for key, it in self.parts.found.items()}
             self.keeper.mark()
             self.keeper.end_step(self.steps, lambda: {"ranks": {0: {}}})
 
@@ -382,16 +386,6 @@ def test_a_frozen_host_removes_no_snapshot_of_a_later_round(rank):
     (shard,) = rank.files.labels()
     rank.files.remove_before(replace(shard.name, generation=0, number=99))
     assert rank.files.labels() == [shard]
-
-
-def test_missing_moments_are_made_and_extra_ones_removed(rank):
-    rank.step(2)
-    rank.keeper.wait()
-    own, other = finding.Search(rank.files.training, Exchange()).newest.own, Rank(rank.files.training)
-    other.optimizer.state[other.model[0].weight]["extra"] = torch.ones(())
-    examples = {key: torch.empty((0,) * own.tensor(key).ndim) for key in own.table if key[1]}
-    image.fill(other.parts.allot(examples, {}) | {(name, ""): it for name, it in other.parts.weights.items()}, [own])
-    torch.testing.assert_close(other.parts.read()[0], rank.states[2], rtol=0, atol=0)
 
 
 def test_another_shape_is_refused(rank):

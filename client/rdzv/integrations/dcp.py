@@ -23,23 +23,23 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.integrations.private_names import wrap_method
 from rdzv.rescue import fingerprints, reading
-from rdzv.rescue.continuation import Position, position_in
+from rdzv.rescue.points.continuation import Position, position_in
+from rdzv.rescue.points.offer import Offer, packed, unpacked
 from rdzv.rescue.shards.finding import POLL_S, Resumed
-from rdzv.rescue.shards.parts import Key, Parts, locals_of
-from rdzv.rescue.shards.points.offer import Offer, packed, unpacked
+from rdzv.rescue.shards.parts import WEIGHT, ShardTensors, locals_of
 from rdzv.state import exchange, shards, tensors
 from rdzv.state.errors import Refused
-from rdzv.state.exchange import RankStates
+from rdzv.state.exchange import Exchange, RankStates
 
 NAME = "dcp"
 _NO_POSITION = ("last_epoch", "_step_count", "_growth_tracker", "num_batches_tracked")  # no script resumes by these
 
 
-class _Flat(Parts):
+class _Flat(ShardTensors):
     """The values of a state, by the keys that its checkpoint has."""
 
     def __init__(self, state: Mapping[str, Any]) -> None:
-        self.trained = {}
+        super().__init__(is_portable=True)
         self.take(state)
 
     def take(self, state: Mapping[str, Any]) -> None:
@@ -50,18 +50,12 @@ class _Flat(Parts):
         self.paths = {key: list(it) for key, it in planner.mappings.items()}
         self.weights = {key: it for key, it in planner.state_dict.items() if _is_large(it)}
         self.others = {key: it for key, it in planner.state_dict.items() if key not in self.weights}
+        self.found = {(key, WEIGHT): it for key, it in self.weights.items()}
 
-    @property
-    def is_portable(self) -> bool:
-        return True
-
-    def obstacle(self) -> str:
+    def check(self) -> None:
         if not any(map(shards.is_distributed, self.weights.values())):
-            return "the dictionary of rdzv.rescue_point() has no DTensor: give it the values by name"
-        return self.obstacle_of_tensors()
-
-    def outline(self) -> bytes:
-        return fingerprints.digest([(key, it.shape) for key, it in self.weights.items()]).encode()
+            raise Refused("the dictionary of rdzv.rescue_point() has no DTensor: give it the values by name")
+        super().check()
 
     def identity(self) -> bytes:
         """Only ranks of HSDP are replicas, and only if they have the same keys. A data loader has one for each rank."""
@@ -70,13 +64,6 @@ class _Flat(Parts):
             return str(exchange.rank()).encode()
         regions = {key: shards.shard_of(key, it).region for key, it in self.weights.items()}
         return fingerprints.digest((regions, sorted(self.others))).encode()
-
-    def read(self) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
-        return {(key, ""): it for key, it in self.weights.items()}, {}
-
-    def check(self, found: Mapping[Key, Tensor]) -> None:
-        if why := self.obstacle():
-            raise Refused(why)
 
 
 @contextmanager
@@ -97,7 +84,7 @@ def _is_large(value: object) -> bool:
 
 
 class OfDcp:
-    """A `Kind` of rdzv.rescue.shards.points.points."""
+    """A `ShardedFormat` of rdzv.rescue.points.sharded."""
 
     name = NAME
     files = r"__\d+(_\d+\.distcp|\.metadata(\.tmp)?)"
@@ -110,10 +97,16 @@ class OfDcp:
     def is_of(self, state: Any) -> bool:
         return isinstance(state, Mapping) and state.keys() == self._keys
 
-    def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> Parts:
+    def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> ShardTensors:
         self._flat = _Flat(self._state)
         del self._state
         return self._flat
+
+    def compare(self, ranks: Exchange) -> None:
+        self._flat.check()
+        found = ranks.values(mine := self._flat.identity())
+        self._flat.replicas = tuple(at for at, it in enumerate(found) if it == mine)
+        self._flat.shard_count = len(set(found))
 
     def counters(self, state: Any) -> Position:
         return position_in(state)
@@ -129,7 +122,7 @@ class OfDcp:
     def rank_state(self, with_buffers: bool) -> dict[str, Any]:
         return {}
 
-    def small(self, ranks: RankStates, replicas: tuple[int, ...]) -> dict[str, Any]:
+    def small(self, ranks: RankStates) -> dict[str, Any]:
         return {"ranks": {}, "paths": self._flat.paths, "values": packed(self._flat.others)}
 
     def save(self, state: Any, path: Path) -> None:
@@ -155,7 +148,7 @@ def _is_saving() -> bool:
     return any(frame.f_globals.get("__name__", "").startswith(dcp.__name__) for it in stacks for frame, _ in it)
 
 
-class _Reader:
+class _SnapshotReader:
     """Reads a snapshot as a `FileSystemReader` reads a folder."""
 
     def __init__(self, snapshot: Resumed) -> None:
@@ -208,11 +201,11 @@ class _Reader:
 
 def serve(offer: Offer) -> None:
     """Let `dcp.load` of the offer's path read the snapshot."""
-    readers: list[_Reader] = []
+    readers: list[_SnapshotReader] = []
 
-    def reader_for(stock_reader: Any) -> _Reader | None:
+    def reader_for(stock_reader: Any) -> _SnapshotReader | None:
         if (snapshot := offer.take(stock_reader.path)) is not None and not readers:
-            readers.append(_Reader(snapshot))
+            readers.append(_SnapshotReader(snapshot))
         return None if snapshot is None else readers[0]
 
     def read_metadata(stock: Callable[..., Any], reader: Any, *args: Any, **named: Any) -> Any:

@@ -11,7 +11,7 @@ NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
-NAME.draws-*  see rdzv.rescue.draws
+NAME.draws-*  see rdzv.rescue.data.draws
 NAME.*.tmp    a rescue that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.

@@ -36,12 +36,11 @@ UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued i
 
 
 class Holding(Protocol):
-    """See rdzv.rescue.holder.Holder."""
+    """Keeps the last finished step of a training; see rdzv.rescue.stores.store."""
 
-    def hold(self) -> None: ...
-    def write(self) -> None: ...
+    def answer(self, order: str) -> None: ...
     def arrive(self) -> None: ...
-    def wait_for_write(self) -> None: ...
+    def close(self) -> None: ...
     def give_up(self, why: str) -> None: ...
 
 
@@ -141,11 +140,10 @@ def arm(holder: Holding, training: str) -> None:
 
 def _answer(order: Body) -> None:
     if (holder := _worker.holder) is not None:  # otherwise the launcher is about to read that it is disarmed
-        (holder.hold if order["do"] == "hold" else holder.write)()
+        holder.answer(order["do"])
 
 
 def disarm(holder: Holding) -> None:
-    holder.wait_for_write()
     if _worker.holder is holder:
         _worker.holder = None
         send("disarmed")
@@ -202,7 +200,7 @@ def script_ends(error: BaseException | None) -> None:
     if (holder := _worker.holder) is None:
         return
     if error is None or not is_secondary(error):
-        disarm(holder)
+        holder.close()
         return
     holder.arrive()
     text = "".join(traceback.format_exception(error, limit=-FRAMES))

@@ -9,9 +9,7 @@ import pickle
 import re
 import zipfile
 from collections import OrderedDict
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -23,12 +21,10 @@ from rdzv.state import exchange, tensors
 from rdzv.state.errors import Refused
 
 FORMAT = "rdzv.rescue"  # the key of the version
-VERSION = 2
+VERSION = 3
 READERS = 4  # threads that compute checksums
 BLOCK_BYTES = 4 << 20
 READING_NODES = 4  # in a larger job, only rank 0 reads the large tensors
-
-_alone: list[None] = []
 
 
 def load(path: Path) -> dict[str, Any]:
@@ -94,30 +90,15 @@ def _without_tensors(value: Any) -> Any:
     return None if isinstance(value, Tensor) else value
 
 
-@contextmanager
-def alone() -> Iterator[None]:
-    """Let `fetch` use no collective in this block, because other ranks may be elsewhere."""
-    _alone.append(None)
-    try:
-        yield
-    finally:
-        _alone.pop()
-
-
-def fetch(mapped: Tensor, device: torch.device, *, copy: bool = False) -> Tensor:
-    """Return the elements of a tensor of the file. All ranks call this in the same order.
-
-    `copy`: the result is new memory on `device`. Otherwise it may be on any device, and is valid only for now.
-    """
-    is_shared = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > READING_NODES and exchange.size() > 1 and not _alone
+def fetch(mapped: Tensor) -> Tensor:
+    """Return the elements of a tensor of the file, on any device. All ranks call this in the same order."""
+    is_shared = int(os.environ.get("GROUP_WORLD_SIZE", "1")) > READING_NODES and exchange.size() > 1
     if not is_shared or tensors.is_small(mapped) or not (tensors.is_plain(mapped) and tensors.has_own_elements(mapped)):
-        return mapped.to(device, copy=True) if copy else mapped
+        return mapped
     between = exchange.group_device()
     if exchange.rank() == 0:
         sent = mapped.detach().to(between, copy=True, memory_format=torch.contiguous_format)
     else:
         sent = torch.empty(mapped.shape, dtype=mapped.dtype, device=between)
     dist.broadcast(sent.view(-1).view(torch.uint8), src=0)
-    if not copy:
-        return sent
-    return sent.to(device) if mapped.is_contiguous() else torch.empty_like(mapped, device=device).copy_(sent)
+    return sent

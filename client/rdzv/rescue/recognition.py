@@ -18,6 +18,7 @@ from rendezvousd.common.text import listed
 
 SHARDED = "sharded"  # stands for final weights that no rank has
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
+_OF_SEED = re.compile("seed|random_state")
 # A part of a path with a time, a long id or a version of a logger.
 _STAMPED = re.compile(r"[^/]*(\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d)[^/]*")
 
@@ -76,6 +77,8 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
     is_edited = not known.is_of_this_submission and old.script != new.script
     is_resized, is_in_order = old.world_size != new.world_size, old.order == new.order
     names = [it for it in _differing(new.settings, old.settings) if not (is_resized and _OF_SIZE.search(it))]
+    if known.is_of_this_job and is_in_order and not known.has_ended:  # a script may take its seed from the clock
+        names = [it for it in names if not _OF_SEED.search(it) or not _is_same_folder(new, old)]
     settings = listed([f"{it} is {new.settings[it]} and not {old.settings[it]}" for it in names]) if names else ""
     if is_edited or not known.is_of_this_job:
         # The script may skip the trainings that it had finished, so the interrupted one comes earlier.
@@ -99,13 +102,17 @@ def _other_than_ended(new: Identity, known: Known) -> str:
         return _details(new, old)
     if new.layers != old.layers:
         return "its layers have other classes or settings"
-    if _STAMPED.sub("", new.output) != _STAMPED.sub("", old.output):
+    if not _is_same_folder(new, old):
         return "it has another folder"
     if new.weights != old.weights and SHARDED in known.final_weights:
         return "it begins with other weights"
     if new.weights != old.weights and new.weights in known.final_weights:
         return "it begins with the weights with which that one has ended"
     return _other_beginning(new, old)
+
+
+def _is_same_folder(new: Identity, old: Identity) -> bool:
+    return _STAMPED.sub("", new.output) == _STAMPED.sub("", old.output)
 
 
 def _other_beginning(new: Identity, old: Identity) -> str:

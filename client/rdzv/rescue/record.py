@@ -10,6 +10,8 @@ at_begin     fingerprints of the frozen weights and of the optimizer
 has_shards   it may have snapshots; see rdzv.rescue.shards
 loaded       the checkpoint from which a sharded training has taken its final weights, and its time
 births, is_deleted  see rdzv.rescue.deletion
+last_point   the step from which a loop that has ended is repeated
+saves        the steps at which a loop's script has saved, by the fingerprint of its weights
 has_ended, final_weights
 """
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import secrets
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -49,6 +50,7 @@ class Chosen:
     owner: str = ""
     checkpoint: str | None = None  # a regular one
     has_rescue: bool = False
+    has_snapshot: bool = False  # that rescue is one
     is_exact: bool = True  # False: the script is another one, and has asked for this state
     is_void: bool = False  # the script has gone back on purpose
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
@@ -169,11 +171,10 @@ def _decide(
     owner = old.get("owner", old.get("job", "")) if is_own else secrets.token_hex(8)
     origin = old.get("origin") if is_own else found.asked.path
     asked = replace(found.asked, is_origin=found.asked.path == origin)
-    saved = [
-        *(_rescue(folder, owner) if snapshot is None else _snapshot(snapshot, owner, old)),
-        *_checkpoints(old, is_own=is_own),
-    ]
-    chosen = choice.choose(asked, saved)
+    rescues = [*_rescue(folder, owner), *([] if snapshot is None else _snapshot(snapshot, owner, old))]
+    rescues = sorted(rescues, key=lambda it: (it.is_of_this_job, it.step))[-1:]  # a training may change its store
+    snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
+    chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
     if chosen is not None and chosen.is_rescue and not _is_whole(folder):
         chosen = choice.choose(asked, saved := saved[1:])
     _explain(request, found, asked, saved, chosen, snapshot)
@@ -189,7 +190,8 @@ def _decide(
         if chosen is not None and chosen.is_rescue and snapshot is None:  # so that it can be dropped, also from a copy
             folder.note_rescue(Path(chosen.path), step=chosen.step)
     if chosen is not None and chosen.is_rescue:
-        return Chosen(folder=None, owner=owner, has_rescue=True, is_exact=is_own or not found.match.difference)
+        is_exact = is_own or not found.match.difference
+        return Chosen(folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, is_exact=is_exact)
     is_void = (unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
 
@@ -297,7 +299,8 @@ def _snapshot(found: Resumed, owner: str, fields: dict[str, Any]) -> list[Saved]
     if saved["is_final"] and loaded and written_ns_of(loaded) != written_ns:
         launcher.not_resumed(f"this training had ended with the weights in {loaded}, which have been replaced since")
         return []
-    known = {"is_of_this_job": saved["job"] == owner, "is_final": saved["is_final"], "place": saved["place"]}
+    is_final = saved["is_final"] or fields.get("last_point", sys.maxsize) <= saved["step"]
+    known = {"is_of_this_job": saved["job"] == owner, "is_final": is_final, "place": saved["place"]}
     return [
         Saved(path=str(found.files.path), step=saved["step"], written_ns=found.written_ns(), is_rescue=True, **known)
     ]

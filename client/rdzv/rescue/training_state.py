@@ -1,329 +1,228 @@
-"""What the rescue of a trainer has, and how it is put back. rdzv.rescue.training decides when."""
+"""Read the state of a training: all that its steps have changed in the objects of its adapter.
+
+The *small* state of a rank is copied in each step. *Large* tensors are read later, so they must stay as they are until
+the next update. Those that are seen to change earlier, like a queue in the forward pass, are *staged*: copied at once.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch.nn import Module
+from torch.nn import Module, Parameter
 
-from rdzv.rescue import checks, fingerprints, launcher, reading
-from rdzv.state import changes, generators, modules, tensors, values
-from rdzv.state.attributes import Attributes
-from rdzv.state.changes import Probe
+from rdzv.rescue.adapter import Objects
+from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
+from rdzv.state import generators, modules, shards, tensors, torch_private, values
+from rdzv.state.changes import Probe, checksums
+from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.exchange import RankStates
-from rdzv.state.modules import ModuleTensors
-from rendezvousd.common.text import listed
+from rdzv.state.objects import codec
+from rdzv.state.objects.graph import ObjectGraph, Part, spelled
+from rdzv.state.objects.reach import Positioned
 
-TRAINER = "trainer"  # the name of this holder of attributes
-_CPU = torch.device("cpu")
-
-
-class Framework(Protocol):
-    """What only a framework's own module knows."""
-
-    def rank_state(self) -> dict[str, Any]:
-        """Return the small state of this rank, just before an update."""
-
-    def put_rank_state(self, state: dict[str, Any]) -> None: ...
-
-    def extra_state(self, loop_position: Any) -> dict[str, Any]:
-        """Return what else a rescue has. The writer calls this, with the argument of `Training.begin_step`. All ranks
-        try it once."""
-
-    def put_extra_state(self, extra: dict[str, Any]) -> Iterable[str]:
-        """Called in the replayed step, when all large state is as it was saved. Return the names of what is lost."""
-
-    def kept_frozen(self) -> Iterable[Tensor]:
-        """Return the frozen weights below adapters that a regular checkpoint has too."""
-
-    def stateful(self) -> Sequence[Any]:
-        """Return the schedulers and the gradient scaler."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class SmallState:
-    """All small state, just after an update."""
-
-    ranks: RankStates
-    buffers: dict[str, tensors.Packed]  # of this rank; in a large job they stand for those of all
-    settings: modules.Settings
-    groups: list[list[str | None]]  # the names of the optimizer's parameters
-    states: list[Any]  # of `Framework.stateful`
+UPDATED = (Part.SETTINGS, Part.MOMENTS)
+_LEARNS = attrgetter("requires_grad")
 
 
 class TrainingState:
-    """The model, the optimizer and the attributes of one training. The keys of its results are those of the file."""
+    """Follows the objects of one training from its beginning. Only the training thread calls it."""
 
-    def __init__(
-        self, framework: Framework, model: ModuleTensors, optimizer: Any, holders: Iterable[tuple[str, object]]
-    ) -> None:
-        self._framework, self._model, self._optimizer = framework, model, optimizer
-        self._holders: dict[str, object] = {}
-        for name, holder in holders:
-            while name in self._holders:
-                name += "'"
-            self._holders[name] = holder
-        self._attributes: Attributes[str] = Attributes(of_layers=False)
-        self._attributes.follow(self._holders)
-        self._layers: Attributes[str] = Attributes(of_layers=True)
-        self._layers.follow({f"model.{name}": it for name, it in model.layers.items() if name})
-        self._of_model = set(map(id, model.parameters.values()))
-        self._modules: dict[int, ModuleTensors | None] = {}  # by id; None: it wraps the model, or is a part of it
-        self._first_marks = self._marks()
-        self._kinds = list(map(type, framework.stateful()))
-        self._shape, self._groups = self._present_shape(), self._names_in_groups()
-        self._buffers: dict[str, tensors.Packed] = {}
-        self._lost: set[str] = set()
-        self._uneven: set[str] = set()  # large state that differs between the ranks
-        others = {name: it for name, it in self._large()[0].items() if name.startswith(f"{TRAINER}.")}
-        self._unchanged = {name: self._probe_of(it) for name, it in others.items()}  # like a reference model
-        self._left_out = self._below_adapters()
-        self._frozen = {name: changes.Samples([it]) for name, it in self._left_out.items() if tensors.is_plain(it)}
+    def __init__(self, objects: Objects, follow: Callable[[Any, str], Positioned]) -> None:
+        """`follow`: see `ObjectGraph`. Raises Refused."""
+        self.objects, models = objects, objects.models.values()
+        for model in models:
+            reshard(model)
+            if any(type(it).get_extra_state is not Module.get_extra_state for it in model.modules()):
+                raise Refused("a module has a state of its own (get_extra_state)")
+        derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
+        self.graph = ObjectGraph(follow, hidden=derived)
+        self._masters = [] if objects.masters is None else objects.masters.tensors()
+        self._trained: set[str] = set()
+        self._buffers: set[str] = set()
+        self._early: set[str] = set()  # these change before the update
+        self._overwritten: set[str] = set()  # DDP gives these the same elements again in each forward pass
+        self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
+        self._addresses: list[int] = []
+        self._moved: set[str] = set()
+        self._staged: dict[str, Tensor] = {}
+        self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
+        self.add(self._roots())
+        left_out = {id(it) for model in models for it in self._below_adapters(model)}
+        self._carry(it for model in models for it in model.parameters() if id(it) not in left_out)
+        found = [modules.ModuleTensors(model).buffers(small=it) for model in models for it in (True, False)]
+        self._buffers = self._carry(it for buffers in found for it in buffers.values())
+        for value in () if objects.declared is None else (objects.declared, *self._declared().values()):
+            self._carry([value, *tensors.leaves(value)])
+            if (value is objects.declared or type(value) in (list, dict)) and (node := self.graph.node_of(value)):
+                node.force()
+        self.graph.tensors.look(is_audit=True)
 
-    # -------------------------------------------------------------------------------------------------- reading
+    def add(self, roots: Iterable[tuple[str, Any, Part]], tag: str = "") -> list[str]:
+        """Follow more objects; see `ObjectGraph.add`."""
+        declared = [it for it in self._declared().values() if _declares_state(it)]
+        names = self.graph.add(roots, [*self.objects.stateful, *declared], tag)
+        self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
+        self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
+        for group in (group for it in self.optimizers for group in it.param_groups):
+            if (node := self.graph.node_of(group)) is not None:
+                node.force()
+        self._parameters = self.of_kind(Parameter)
+        return names
 
-    def at_begin(self) -> dict[str, str]:
-        """Return fingerprints of what a rescue leaves to the script: frozen weights below adapters, and the modules of
-        the trainer, like a reference model."""
-        others = self._large()[0]
-        found = {f"{name}.{key}": it for name in self._unchanged for key, it in others[name].parameters.items()}
-        return {name: str(fingerprints.of_all_elements(it)) for name, it in (self._left_out | found).items()}
+    def remove(self, root: object, names: list[str]) -> None:
+        """Take back an `add`."""
+        self.graph.remove(root, names)
+        self._parameters = self.of_kind(Parameter)
+
+    def of_kind(self, kind: Any) -> dict[str, Any]:
+        return {name: it for name, it in self.graph.named.items() if issubclass(type(it), kind)}
 
     def state_bytes(self) -> int:
-        """Return the size of a checkpoint and of the whole model, which a script may save after it."""
-        state = tensors.leaves([list(self._model.parameters.values()) * 2, list(self._optimizer.state.values())])
-        return sum(it.numel() * it.element_size() for it in state)
+        """Return about the size of this rank's part of a checkpoint."""
+        found = self.graph.tensors.large.items()
+        return sum((COPIES if name in self._trained else 1) * int(shards.local_of(it).nbytes) for name, it in found)
 
-    def has_large_state(self, holder: object) -> bool:
-        """Return whether a holder of attributes has modules or large tensors, which the rescue carries."""
-        prefixes = tuple(f"{name}." for name, it in self._holders.items() if it is holder)
-        return any(name.startswith(prefixes) for found in self._large() for name in found)
+    def trained(self) -> list[Tensor]:
+        return locals_of(it for name, it in self.graph.tensors.large.items() if name in self._trained)
 
-    def trains_other_parameters(self) -> bool:
-        """Return whether a callback has changed which parameters are trained, since the last call."""
-        before, self._shape = self._shape, self._present_shape()
-        if before != self._shape:
-            self._groups = self._names_in_groups()
-        return before != self._shape
+    def per_rank_names(self) -> list[str]:
+        return [] if self.objects.declared is None else [f"state.{it}" for it in per_rank_of(self.objects.declared)]
 
-    def rank_state(self, *, with_buffers: bool, with_marks: bool) -> dict[str, Any]:
-        """Return the small state of this rank, just before an update. Raises Refused."""
-        if list(map(type, self._framework.stateful())) != self._kinds:
-            raise Refused("a callback has changed its schedulers")
-        found, others = self._large()
-        self._buffers = {name: tensors.pack(it.buffers(small=True)) for name, it in found.items()}
-        state = {
+    def small(self, parts: Iterable[Part], *, is_audit: bool) -> dict[str, Any]:
+        """Return a copy of this rank's small state in these parts, as data."""
+        found = self.parts(parts, is_audit=is_audit)
+        self.graph.tensors.look(is_audit=is_audit)
+        small = self.graph.tensors.small.items()
+        resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
+        return {
             "random": generators.read(),
-            "modes": self._model.modes().training,
-            "attributes": _joined(self._attributes.small()),
-            "layers": _joined(self._layers.small()),
-            "framework": self._framework.rank_state(),
+            "parts": found,
+            "learning": bytes(map(_LEARNS, self._parameters.values())),
+            "tensors": tensors.pack({name: it for name, it in small if name not in self._buffers}),
+            "buffers": tensors.pack({name: it for name, it in small if name in self._buffers}),
+            "resized": {
+                name: codec.detached(values.read_content(self._declared()[name])) for name in resized if resized[name]
+            },
         }
-        if with_marks:
-            parts = {name: list(it.parameters.values()) for name, it in found.items() if name}
-            parts |= {name: list(tensors.leaves(it)) for name, it in others.items()}
-            state["large"] = {name: list(map(tensors.fingerprint, tensors.spread(it))) for name, it in parts.items()}
-        return state | {"buffers": self._buffers} if with_buffers else state
 
-    def compare(self, ranks: RankStates) -> None:
-        """Find large state that differs between the ranks, because the writer alone saves it. The last call counts: an
-        average may begin with the random weights of its rank, and be replaced in the first step."""
-        rows = [it["large"] for it in ranks]
-        self._uneven = {name for row in rows for name in row if any(it.get(name) != row[name] for it in rows)}
+    def put_learning(self, learning: bytes) -> None:
+        for it, learns in zip(
+            self._parameters.values(), learning * (len(learning) == len(self._parameters)), strict=False
+        ):
+            if it.requires_grad != bool(learns):
+                it.requires_grad_(bool(learns))
 
-    def small(self, ranks: RankStates) -> SmallState:
-        states = [values.snapshot(it.state_dict()) for it in self._framework.stateful()]
-        settings = modules.settings_of(self._optimizer)
-        return SmallState(ranks=ranks, buffers=self._buffers, settings=settings, groups=self._groups, states=states)
+    def parts(self, parts: Iterable[Part], *, is_audit: bool) -> dict[str, Any]:
+        return {it.value: self.graph.capture(it, is_audit=is_audit) for it in parts}
 
-    def large(self, small: SmallState, *, is_early: bool) -> tuple[Probe, Callable[[], dict[str, Any]]]:
-        """Return a probe of the large state as it is now, and a function that joins it with the small one."""
-        found, others = self._large()
-        whole = self._model.buffers(small=False).values() if is_early else ()  # a queue changes in few elements
-
-        def read() -> dict[str, Any]:
-            changed = {name: it for name, it in found.items() if not self._is_unchanged(name)}
-            marks = self._marks()
-            return {
-                "modules": {name: self._weights(it) for name, it in changed.items()},
-                "trained": [name for name, it in self._model.parameters.items() if it.requires_grad],
-                "tensors": others,
-                "optimizer": modules.state_of(self._optimizer, small.settings),
-                "groups": small.groups,
-                "states": small.states,
-                "ranks": [{"buffers": small.buffers} | it for it in small.ranks],
-                "uneven": sorted(self._uneven),
-                "marks": {name: it for name, it in marks.items() if self._first_marks.get(name) != it},
-            }
-
-        return checks.probe_of(found.values(), tensors.leaves(others), whole), read
-
-    def optimized(self) -> list[Tensor]:
-        return modules.optimized([self._optimizer])
-
-    def weights(self) -> dict[str, Tensor]:
-        return self._weights(self._model) | self._model.buffers(small=True)
-
-    def _weights(self, module: ModuleTensors) -> dict[str, Tensor]:
-        found = module.parameters
-        if module is self._model:
-            found = {name: it for name, it in found.items() if name not in self._left_out or self._has_changed(name)}
-        return {name: it.detach() for name, it in (found | module.buffers(small=False)).items()}
-
-    def _below_adapters(self) -> dict[str, Tensor]:
-        """As peft itself, a rescue leaves out the frozen model below its adapters: the script loads that. A layer that
-        peft has copied for the training may have had random weights."""
-        if not any(hasattr(it, "peft_config") for it in self._model.layers.values()):
-            return {}
-        kept = {*map(id, self.optimized()), *map(id, self._framework.kept_frozen())}
-        frozen = {
-            name: it for name, it in self._model.parameters.items() if not it.requires_grad and id(it) not in kept
-        }
-        return {name: it for name, it in frozen.items() if ".original_module." not in name}
-
-    def _has_changed(self, name: str) -> bool:
-        """Return whether a weight that was frozen is trained by now, or has got its adapter merged into it."""
-        weight = self._left_out[name]
-        return weight.requires_grad or (name in self._frozen and not self._frozen[name].are_those_of([weight]))
-
-    def _probe_of(self, module: ModuleTensors) -> Probe:
-        return checks.probe_of([module], (), ())
-
-    def _is_unchanged(self, name: str) -> bool:
-        return name in self._unchanged and self._unchanged[name].holds()
-
-    def _large(self) -> tuple[dict[str, ModuleTensors], dict[str, Any]]:
-        """Return the model, by the name "", with the other modules; and the other large attributes."""
-        found, others = {"": self._model}, {}
-        for name, value in _joined(self._attributes.large()).items():
-            if not isinstance(value, Module):
-                if id(next(tensors.leaves(value))) not in self._of_model:
-                    others[name] = value
-                continue
-            if id(value) not in self._modules:
-                module = ModuleTensors(value)
-                is_apart = self._of_model.isdisjoint(map(id, module.parameters.values()))
-                self._modules[id(value)] = module if is_apart else None
-            if (known := self._modules[id(value)]) is not None and known.module is value:
-                found[name] = known
-        return found, others
-
-    def _marks(self) -> dict[str, Any]:
-        """Return digests of what is not carried, with the buffers that no checkpoint has."""
-        buffers = {f"model.{name}": tensors.fingerprint(it) for name, it in self._model.transient_buffers().items()}
-        return _joined(self._attributes.marks()) | _joined(self._layers.marks()) | buffers
-
-    def _present_shape(self) -> object:
-        return [len(group["params"]) for group in self._optimizer.param_groups], self._model.modes().learning
-
-    def _names_in_groups(self) -> list[list[str | None]]:
-        names = {id(it): name for name, it in self._model.parameters.items()}
-        return [[names.get(id(it)) for it in group["params"]] for group in self._optimizer.param_groups]
-
-    # ------------------------------------------------------------------------------------------------ restoring
-
-    def put_rank_state(self, state: dict[str, Any], *, with_random: bool) -> None:
-        found, modes = self._large()[0], self._model.modes()
-        for name, packed in state["buffers"].items():
-            if name in found:
-                found[name].put(tensors.unpack(packed).items())
-            elif packed:
-                self._lost.add(f"the buffers of {name}")
-        if len(state["modes"]) == len(modes.training):
-            replace(modes, training=state["modes"]).put_back()
-        lost = self._attributes.put_small(self._split(state["attributes"]), self._model.device)
-        if "layers" in state:  # release 0.4 has none
-            lost |= self._layers.put_small(self._split(state["layers"]), self._model.device)
-        self._lost |= set(map(".".join, lost))
-        self._framework.put_rank_state(state["framework"])
-        if with_random:
-            generators.put(state["random"])
-
-    def put_optimizer(self, saved: Mapping[str, Any]) -> None:
-        groups, parameters = saved.get("groups", self._groups), self._model.parameters
-        if groups != self._groups and all(name in parameters for group in groups for name in group):
-            modules.regroup(self._optimizer, [[parameters[name] for name in group] for group in groups])
-        self._optimizer.state.clear()  # or it would exist twice
-        self._optimizer.load_state_dict(self._on_devices(saved["optimizer"]))
-        for part, state in zip(self._framework.stateful(), saved["states"], strict=True):
-            part.load_state_dict(_copied(state))
-
-    def _on_devices(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return an optimizer's state where its own `load_state_dict` would put it, without a copy in host memory."""
-        inner = getattr(self._optimizer, "optimizer", self._optimizer)
-        is_stock = type(inner).load_state_dict is torch.optim.Optimizer.load_state_dict  # others may keep it on the CPU
-        numbers = [it for group in state["param_groups"] for it in group["params"]]
-        devices = {number: it.device for number, it in zip(numbers, self.optimized(), strict=False) if is_stock}
-
-        def placed(number: int, of_parameter: Any) -> Any:
-            device = devices.get(number, _CPU)
-            return values.mapped(
-                of_parameter, lambda it: it.clone() if tensors.is_small(it) else reading.fetch(it, device, copy=True)
+    def require_carried(self, uncarried: Mapping[str, tuple[str, object]]) -> None:
+        """Raise Refused for a result of `ObjectGraph.uncarried`."""
+        for name, (what, _) in uncarried.items():
+            raise Refused(
+                f"{spelled(name)} gets {what}, which a rescue cannot make again. Make it before the training, or in an "
+                "object with state_dict() and load_state_dict()"
             )
 
-        rest = _copied({name: it for name, it in state.items() if name != "state"})
-        return {"state": {number: placed(number, it) for number, it in state["state"].items()}, **rest}
+    def large(self) -> dict[Key, Tensor]:
+        """Return the large tensors themselves, as the last captures have found them."""
+        graph, trained = self.graph, self._trained
+        found = graph.tensors.large | graph.new_large(Part.OBJECTS) | graph.new_large(Part.SETTINGS)
+        keyed = {(name, WEIGHT if name in trained else OTHER): it for name, it in found.items()}
+        return keyed | {(name, MOMENT): it for name, it in graph.new_large(Part.MOMENTS).items()}
 
-    def put_weights(self, saved: Mapping[str, Mapping[str, Tensor]]) -> None:
-        """`saved`: by the name of a module."""
-        found = self._large()[0]
-        for name, weights in saved.items():
-            fetched = ((key, reading.fetch(it, self._model.device)) for key, it in weights.items())
-            if name in found:
-                found[name].put(fetched)
+    def settled(self, *, keeps_addresses: bool) -> tuple[dict[Key, Tensor], Probe]:
+        """Return the large tensors or their staged copies, and a probe of them. `keeps_addresses`: also stage those
+        that steps replace. Raises Refused."""
+        if self.objects.masters is not None:
+            self.objects.masters.check()
+        found = self.large()
+        staged = self._early | self._moving(found) if keeps_addresses else self._early
+        for key in (
+            [it for it in found if it[0] in staged or it[0] in self._overwritten] if staged or self._overwritten else ()
+        ):
+            found[key] = self._stage(key[0], found[key]) if key[0] in staged else found[key].data
+        probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
+        return found, Probe(probed, probed)
+
+    def stage(self, names: Iterable[str]) -> None:
+        self._early.update(names)
+
+    def watch_until_update(self) -> None:
+        """Find out, in `before_update`, which large tensors change from now on. This waits for a GPU."""
+        found = {name: shards.local_of(it) for (name, kind), it in self.large().items() if kind != MOMENT}
+        found = {name: it for name, it in found.items() if name not in self._early and tensors.is_readable(it)}
+        self._watched = found, checksums(list(found.values())), list(map(torch_private.version, found.values()))
+
+    def before_update(self) -> None:
+        if self._watched is not None:
+            (found, sums, versions), self._watched = self._watched, None
+            for (name, it), before, now, version in zip(
+                found.items(), sums, checksums(list(found.values())), versions, strict=True
+            ):
+                if before != now:
+                    self._early.add(name)
+                elif version != torch_private.version(it):
+                    self._overwritten.add(name)
+
+    def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:
+        addresses = list(map(Tensor.data_ptr, locals_of(found.values())))
+        if addresses != self._addresses:
+            self._addresses = addresses
+            for (name, _), address in zip(found, addresses, strict=True):
+                last, count = self._moves.get(name, (address, 0))
+                self._moves[name] = address, count + (last != address)
+            self._moved = {name for name, (_, count) in self._moves.items() if count > 1}
+        return self._moved
+
+    @torch.no_grad()  # type: ignore[untyped-decorator]
+    def _stage(self, name: str, tensor: Tensor) -> Tensor:
+        """The copy of a GPU's tensor is in pinned memory of the host, and complete when the stream gets here."""
+        copy = self._staged.get(name)
+        if copy is None or (copy.shape, copy.dtype) != (tensor.shape, tensor.dtype):
+            if shards.is_distributed(tensor):
+                copy = torch.empty_like(tensor, requires_grad=False)
             else:
-                deque(fetched, maxlen=0)  # other ranks may have this module
+                copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
+        self._staged[name] = copy.copy_(tensor, non_blocking=True)
+        return copy
 
-    def put_large(self, saved: Mapping[str, Any], *, is_last: bool) -> None:
-        """`is_last`: all hooks have run that had run before the rescue, so all that is still missing is named."""
-        others = values.mapped(saved["tensors"], lambda it: reading.fetch(it, _CPU).cpu())
-        missing = set(map(".".join, self._attributes.put(self._split(others), self._model.device)))
-        self.put_weights(saved["modules"])
-        if not is_last:
-            return
-        missing |= {
-            *self._framework.put_extra_state(saved["more"]),
-            *(saved["modules"].keys() - self._large()[0].keys()),
-        }
-        trained = set(saved["trained"])
-        for name, parameter in self._model.parameters.items():
-            parameter.requires_grad_(name in trained)
-        if lost := sorted(self._lost | missing | self._differing(saved)):
-            launcher.log_on_rank_0(f"the rescue does not have {listed(lost)}, which the training had changed")
-        if uneven := saved["uneven"]:
-            launcher.log_on_rank_0(f"the rescue has {listed(uneven)} of one rank only, and the others had other values")
+    def _roots(self) -> list[tuple[str, Any, Part]]:
+        it = self.objects
+        inner = [(f"optimizer{at or ''}", modules.innermost(found)) for at, found in enumerate(it.optimizers)]
+        updated = [("masters", self._masters), *inner, *((type(found).__name__, found) for found in it.stateful)]
+        others = [*([] if it.declared is None else [("state", it.declared)]), *it.others]
+        groups = (it.models.items(), Part.OBJECTS), (updated, Part.SETTINGS), (others, Part.OBJECTS)
+        return [(name, value, part) for found, part in groups for name, value in found]
 
-    def _differing(self, saved: Mapping[str, Any]) -> set[str]:
-        """Return what is not carried, and has another value in this process."""
-        if "marks" in saved:
-            now = self._marks()
-            return {name for name, it in saved["marks"].items() if now.get(name) != it}
-        now = _joined(dict(self._layers.items()))  # release 0.4 has the constants of layers, and other marks
-        return {name for name, it in saved["changed"].items() if type(now.get(name)) is not type(it) or now[name] != it}
+    def _declared(self) -> dict[str, Any]:
+        found = {} if self.objects.declared is None else vars(self.objects.declared)
+        return {name: it for name, it in found.items() if not name.startswith("_")}
 
-    def _split(self, saved: Mapping[str, Any]) -> dict[tuple[str, str], Any]:
-        """Release 0.4 also has the attributes of some objects in attributes, which are followed from now on."""
-        found = {}
-        for name, value in saved.items():
-            owner, _, attribute = name.rpartition(".")
-            holder, _, key = owner.rpartition(".")
-            helper = vars(self._holders[holder]).get(key) if holder in self._holders else None
-            if hasattr(helper, "__dict__") and not isinstance(helper, Module):
-                self._attributes.follow({owner: helper})
-            found[owner, attribute] = value
-        return found
+    def _carry(self, found: Iterable[Any], *, as_large: bool = False) -> set[str]:
+        names = [name for it in found for part in _with_inner(it) if (name := self.graph.names.get(id(part)))]
+        self.graph.tensors.carry(names, as_large=as_large)
+        return set(names)
+
+    def _below_adapters(self, model: Module) -> list[Tensor]:
+        """As peft itself, a rescue leaves out the frozen model below its adapters: the script loads that. A layer that
+        peft has copied for the training may have had random weights."""
+        if not any(hasattr(it, "peft_config") for it in model.modules()):
+            return []
+        kept, found = set(map(id, self.objects.kept_frozen)), model.named_parameters()
+        return [it for name, it in found if not (it.requires_grad or id(it) in kept or ".original_module." in name)]
 
 
-def _joined(found: Mapping[tuple[str, str], Any]) -> dict[str, Any]:
-    return {f"{owner}.{attribute}": it for (owner, attribute), it in found.items()}
+def _with_inner(value: Any) -> list[Any]:
+    names = value.__tensor_flatten__()[0] if hasattr(type(value), "__tensor_flatten__") else ()
+    return [value, *(part for it in names for part in _with_inner(getattr(value, it)))]
 
 
-def _copied(value: Any) -> Any:
-    """Return a value without tensors in the rescue's file, which is only mapped and may be removed."""
-    return values.mapped(value, torch.clone)
+def _declares_state(value: Any) -> bool:
+    """The attributes of torch's objects have more than their `state_dict()`. A pass keeps the position of a loader."""
+    is_open = values.is_model_or_optimizer(value) or type(value).__module__.startswith("torch.")
+    is_loader = hasattr(value, "__iter__") and not hasattr(value, "__next__")
+    return values.has_state_dict(value) and not (is_open or is_loader or hasattr(value, "param_groups"))

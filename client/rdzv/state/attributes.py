@@ -113,7 +113,7 @@ class Attributes(Generic[Owner]):
             # An attribute that has become a parameter or a module is no longer in `vars`, and must not be hidden.
             if owner is not None and (attribute in vars(owner) or not _is_registered(owner, attribute)):
                 with suppress(plain.Unfit):
-                    vars(owner)[attribute] = _fill(vars(owner).get(attribute), value, device)
+                    vars(owner)[attribute] = fill(vars(owner).get(attribute), value, device)
                     lost.remove((name, attribute))
         return lost
 
@@ -311,7 +311,7 @@ def _read_large(value: Any) -> Any:
     return _ABSENT if next(tensors.leaves(found), None) is None else found
 
 
-def _fill(present: Any, saved: Any, device: torch.device | None) -> Any:
+def fill(present: Any, saved: Any, device: torch.device | None) -> Any:
     if type(saved) is not tuple or not saved or type(saved[0]) is not str or saved[0] != DECLARED:
         return plain.fill(present, saved, device)
     if not _declares(present):

@@ -10,6 +10,7 @@ the optimizers do. So a constant table costs nothing in a step, and neither does
 
 from __future__ import annotations
 
+import zlib
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import compress
@@ -36,6 +37,9 @@ from rdzv.state.values import LARGE_BYTES
 PLANS_MAX = 32
 _NBYTES = attrgetter("nbytes")
 _WORDS: dict[int, Any] = {1: "B", 2: "H", 4: "I", 8: "Q", 16: "Q"}  # by the bytes of an element
+_INTEGERS = {1: torch.uint8, 2: torch.int16}
+COLUMNS = 1021  # a prime, so that a checksum shows elements that have only moved
+SUMMED_BYTES = 1 << 30
 AUDIT_EVERY = 4096  # steps, after the powers of two
 AUDITED = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
 
@@ -49,8 +53,20 @@ class Samples:
 
     def __init__(self, tensors: Sequence[Tensor], count: int = SAMPLE) -> None:
         self._count = count
+        self._digest: int | None = None
         self._of_host, others = self._read(tensors)
-        self._copies = [views[0].clone() if len(views) == 1 else torch.cat(views) for views in others]
+        self._copies = [
+            views[0].clone(memory_format=torch.contiguous_format) if len(views) == 1 else torch.cat(views)
+            for views in others
+        ]
+
+    def digest(self) -> int:
+        """Return a checksum of the copies. The first call waits for a GPU once."""
+        if self._digest is None:
+            devices = dict.fromkeys(it.device for it in self._copies)
+            joined = (torch.cat([it.view(torch.uint8) for it in self._copies if it.device == at]) for at in devices)
+            self._digest = zlib.crc32(b"".join([self._of_host, *map(bytes_of, joined)]))
+        return self._digest
 
     def are_those_of(self, tensors: Sequence[Tensor]) -> bool:
         """This runs no kernel on a GPU. Raises Refused for a tensor whose elements cannot be read."""
@@ -109,6 +125,32 @@ class Probe:
             and self._samples.are_those_of(self._sampled)
             and all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
         )
+
+    def holds_quickly(self) -> bool:
+        """The same, with kernels in the place of many small copies. The GPU must not be stuck in a collective."""
+        has_stamps = self._stamps == torch_private.stamps(self._stamped)
+        return has_stamps and self._samples.digest() == Samples(self._sampled).digest()
+
+
+@torch.no_grad()  # type: ignore[untyped-decorator]
+def checksums(tensors: Sequence[Tensor]) -> list[int]:
+    """Return a checksum of the elements of each plain tensor. It waits for each GPU once."""
+    found: list[Any] = []
+    for tensor in tensors:
+        is_data = tensor.is_cpu and tensor.nbytes > SUMMED_BYTES and not tensor.requires_grad  # it may be a mapped file
+        block = (sample(tensor, AUDITED) if is_data else tensor.detach()).resolve_conj().reshape(-1).contiguous()
+        if not block.numel() or (block.is_cpu and block.nbytes < LARGE_BYTES):
+            found.append(zlib.crc32(bytes_of(block)))
+            continue
+        words = block.as_strided(block.shape, (1,)).view(_INTEGERS.get(block.element_size(), torch.int32))
+        whole = len(words) // COLUMNS * COLUMNS  # sums in the type of the words need no converted copy
+        sums = torch.cat([words[:whole].view(-1, COLUMNS).sum(0, dtype=words.dtype), words[whole:]])
+        found.append((sums * (2 * torch.arange(len(sums), device=sums.device) ** 3 + 1)).sum())
+    for device in {it.device for it in found if isinstance(it, Tensor)}:
+        places = [at for at, it in enumerate(found) if isinstance(it, Tensor) and it.device == device]
+        for at, checksum in zip(places, torch.stack([found[at] for at in places]).tolist(), strict=True):
+            found[at] = checksum
+    return found
 
 
 def is_audit(count: int) -> bool:

@@ -11,6 +11,10 @@ class Hopeless(Refused):
     """The same holds on all nodes, so no other one needs to try."""
 
 
+class NoRoom(Refused):
+    """A node lacks the memory for copies of a state."""
+
+
 def reason(error: Exception) -> str:
     """Return one line about an exception."""
     return str(error) if isinstance(error, Refused) else f"{type(error).__name__}: {error}".partition("\n")[0]

@@ -76,6 +76,9 @@ class Gather:
         """Return one row of each rank, on the device. A long message is cut short."""
         row = bytearray(len(message).to_bytes(LENGTH_BYTES, "little") + message[: self._width - LENGTH_BYTES])
         row += bytes(self._width - len(row))
+        return self._send(row).view(-1, self._width)
+
+    def _send(self, row: bytearray) -> torch.Tensor:
         if self._is_direct:
             sent = torch.frombuffer(row * dist.get_world_size(), dtype=torch.uint8)
             dist.all_to_all_single(table := torch.empty_like(sent), sent)
@@ -85,7 +88,7 @@ class Gather:
             # It has the second name until torch 2.12. The list form is one broadcast for each rank in torch 2.16.
             (getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor)(table, sent)
         self._confirm()
-        return table.view(-1, self._width)
+        return table
 
     def grow(self, longest: int) -> bool:
         """Make room for a message of this length. Return whether the last attempt has cut it short."""
@@ -110,6 +113,7 @@ class RankStates:
 
     def __init__(self, message_of: Callable[[int], bytes | memoryview], count: int) -> None:
         self._message_of, self._count = message_of, count
+        self.is_flagged = False  # by any rank
 
     @classmethod
     def of(cls, messages: Sequence[bytes | memoryview]) -> RankStates:
@@ -128,6 +132,7 @@ class RankStates:
 class _Kind(IntEnum):
     VALUE = 0
     PROBLEM = 1  # the text of one
+    FLAGGED = 2  # a value
 
 
 class Exchange:
@@ -138,14 +143,15 @@ class Exchange:
         self.collectives = nccl.Collectives()
         self._gathers: dict[bool, Gather] = {}  # that of each step keeps its own width
 
-    def gather(self, read: Callable[[bool], Any]) -> RankStates:
+    def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """Return the values that `read` returns on all ranks, for one step. Its argument is `has_optional`.
+        `is_flagged` is called after it.
 
         Raises Refused on all ranks if `read` has raised on any, so that all of them stop exchanging at the same step.
         """
         while True:
             limit = TABLE_BYTES if self.has_optional else TABLE_BYTES_MAX
-            if (states := self._exchange(lambda: read(self.has_optional), limit, is_step=True)) is not None:
+            if (states := self._exchange(lambda: read(self.has_optional), limit, is_flagged)) is not None:
                 return states
             if not self.has_optional:
                 raise Refused(f"the small state of its {size()} ranks has more than {limit >> 20} MB")
@@ -158,7 +164,7 @@ class Exchange:
 
     def table(self, mine: Any) -> RankStates:
         """The same, but a value is decoded only when it is read."""
-        if (states := self._exchange(lambda: mine, TABLE_BYTES_MAX, is_step=False)) is None:
+        if (states := self._exchange(lambda: mine, TABLE_BYTES_MAX, None)) is None:
             raise Refused(f"a state of its {size()} ranks has more than {TABLE_BYTES_MAX >> 20} MB")
         return states
 
@@ -171,18 +177,23 @@ class Exchange:
         self.collectives.confirm()
         return list(found.tolist())
 
-    def _exchange(self, read: Callable[[], Any], limit: int, *, is_step: bool) -> RankStates | None:
-        """None: the table would have more than `limit` bytes."""
+    def _exchange(
+        self, read: Callable[[], Any], limit: int, is_flagged: Callable[[], bool] | None
+    ) -> RankStates | None:
+        """None: the table would have more than `limit` bytes. `is_flagged` is None outside of the steps."""
         wait_for_gpu()
         self.collectives.confirm()
         kind, data = _encoded(read)
-        if size() == 1:
+        kind = _Kind.FLAGGED if kind is _Kind.VALUE and is_flagged is not None and is_flagged() else kind
+        if self.size() == 1:
             if kind is _Kind.PROBLEM:
                 raise Refused(pickle.loads(data))
-            return RankStates.of([data])
-        gather = self._gather(is_step=is_step)
+            states = RankStates.of([data])
+            states.is_flagged = kind is _Kind.FLAGGED
+            return states
+        gather = self._gather(is_step=is_flagged is not None)
         while True:
-            number = next(_numbers)
+            number = self._next_number()
             table = gather.attempt(_HEADER.pack(RESCUE_WIRE, kind, number, zlib.crc32(data)) + data)
             lengths, versions, kinds, numbers, checksums = zip(
                 *_HEAD.iter_unpack(heads_of(table, _HEAD.size)), strict=True
@@ -198,7 +209,14 @@ class Exchange:
         states = _states_in(table, lengths, checksums)
         if _Kind.PROBLEM in kinds:
             raise Refused(states[kinds.index(_Kind.PROBLEM)])
+        states.is_flagged = _Kind.FLAGGED in kinds
         return states
+
+    def size(self) -> int:
+        return size()
+
+    def _next_number(self) -> int:
+        return next(_numbers)
 
     def _gather(self, *, is_step: bool) -> Gather:
         device = group_device()

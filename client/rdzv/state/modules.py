@@ -117,11 +117,6 @@ class ModuleTensors:
         found = ((name, place.get(key)) for name, place, key, is_saved in self._buffers if is_saved)
         return {name: it for name, it in found if it is not None and tensors.is_small(it) is small}
 
-    def transient_buffers(self) -> dict[str, Tensor]:
-        """Return the buffers that no checkpoint has. Most are caches."""
-        found = ((name, place.get(key)) for name, place, key, is_saved in self._buffers if not is_saved)
-        return {name: it for name, it in found if it is not None}
-
     def modes(self) -> Modes:
         return Modes.of(*self._lists)
 
@@ -148,6 +143,13 @@ def _overwrite(target: Tensor, value: Tensor) -> None:
 def optimized(optimizers: Iterable[Any]) -> list[Tensor]:
     """Return the parameters in the groups of these optimizers."""
     return [it for optimizer in optimizers for group in optimizer.param_groups for it in group["params"]]
+
+
+def innermost(optimizer: Any) -> Any:
+    """Return the optimizer that has the groups of a wrapper, such as Accelerate's."""
+    while "param_groups" not in vars(optimizer) and "optimizer" in vars(optimizer):
+        optimizer = optimizer.optimizer
+    return optimizer
 
 
 def settings_of(optimizer: Any) -> Settings:

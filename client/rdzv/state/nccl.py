@@ -87,7 +87,7 @@ class Collectives:
         if not torch.cuda.is_initialized():
             return
         if (begun := sum(map(torch_private.nccl_collectives, torch_private.all_groups()))) != self._confirmed:
-            confirm_collectives(_check_groups)
+            confirm_collectives(check_groups)
         if (size := dist.get_world_size() if dist.is_initialized() else 1) < self._size:
             raise Refused("its process group has ended")
         self._confirmed, self._size = begun, size
@@ -99,6 +99,7 @@ def any_failure() -> str:
     return "NCCL operation timed out" if "timeout" in text else text
 
 
-def _check_groups() -> None:
+def check_groups() -> None:
+    """Raise DistBackendError if a collective has failed or was aborted."""
     if (text := any_failure()) or any(map(torch_private.is_aborted, torch_private.all_groups())):
         raise dist.DistBackendError(text or ABORTED)

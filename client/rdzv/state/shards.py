@@ -44,11 +44,16 @@ def shard_of(key: str, tensor: Tensor) -> Shard:
 
 
 def local_of(tensor: Tensor) -> Tensor:
-    """Return the elements that this worker has of a DTensor, of a parameter of ZeRO-3, or of a replica."""
+    """Return the elements that this worker has of a DTensor, of a parameter of ZeRO-3 or FSDP1, or of a replica."""
     if type(tensor) is Tensor:
         return tensor
-    local: Tensor | None = getattr(tensor, "ds_tensor", None)
+    local: Tensor | None = getattr(tensor, "ds_tensor", getattr(tensor, "_local_shard", None))
     return torch_private.local(tensor) if local is None else local
+
+
+def is_borrowed(value: object) -> bool:
+    """Return whether this is a parameter that only shows a part of a flat one of FSDP1."""
+    return hasattr(value, "_fsdp_flattened") and not hasattr(value, "_is_flat_param")
 
 
 def shards_of(tensors: Mapping[str, Tensor]) -> list[Shard]:
@@ -66,7 +71,7 @@ def is_chunk(tensor: Tensor) -> bool:
     return type(last).__name__ == "Shard" and all(it.is_replicate() for it in outer)
 
 
-def is_sharded(tensors: Mapping[str, Tensor]) -> bool:
+def is_sharded(tensors: Mapping[Any, Tensor]) -> bool:
     """Return whether a worker needs others to read these tensors: FSDP, tensor parallelism, ZeRO-3."""
     return any(map(is_distributed, tensors.values())) or not all(it.is_replica for it in shards_of(tensors))
 

@@ -45,6 +45,28 @@ def is_readable(value: Any) -> bool:
     return is_plain(value) and (value.untyped_storage().nbytes() > 0 or not value.numel())
 
 
+def plain_alias(tensor: Tensor) -> Tensor:
+    """Return a plain tensor with the memory of one of a subclass, or the tensor itself."""
+    if type(tensor) in PLAIN or torch.nn.parameter.is_lazy(tensor):
+        return tensor
+    with torch.no_grad():
+        return tensor.as_subclass(Tensor)
+
+
+def writable(tensor: Tensor) -> Tensor:
+    """Return an alias that can be overwritten, also if a graph has saved the tensor or `expand` has made it."""
+    if tensor.is_inference():
+        return torch.empty(0, dtype=tensor.dtype, device=tensor.device).set_(
+            tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride()
+        )
+    return tensor.data if has_own_elements(tensor) else torch.empty_like(tensor)
+
+
+def dense_strides(tensor: Tensor) -> list[int]:
+    """Return the strides of a copy."""
+    return list((tensor if tensor.is_contiguous() else torch.empty_like(tensor, device="meta")).stride())
+
+
 def is_small(tensor: Tensor) -> bool:
     """Return whether each step can afford a copy of this tensor."""
     return bool(tensor.numel() <= SMALL and tensor.layout == torch.strided)
@@ -52,7 +74,7 @@ def is_small(tensor: Tensor) -> bool:
 
 def has_own_elements(tensor: Tensor) -> bool:
     """Return whether each element has its own memory. That is not so after `expand`."""
-    return tensor.layout is not torch.strided or 0 not in tensor.stride()
+    return tensor.layout is not torch.strided or 0 not in tensor.stride() or tensor.is_contiguous()
 
 
 def leaves(value: Any) -> Iterator[Tensor]:

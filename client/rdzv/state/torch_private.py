@@ -56,6 +56,16 @@ def local(tensor: torch.Tensor) -> torch.Tensor:
     return found
 
 
+def distributed_like(tensor: Any, dtype: torch.dtype, form: tuple[list[int], list[int | None]] | None) -> Any:
+    """Return a DTensor of zeros on the mesh of another one. `form`: its shape, and the dimension that each dimension
+    of the mesh cuts. None: as in the other one."""
+    if form is None:
+        return torch.zeros_like(tensor, dtype=dtype, requires_grad=False)
+    module = sys.modules.get("torch.distributed._tensor") or sys.modules["torch.distributed.tensor"]
+    placements = [module.Replicate() if it is None else module.Shard(it) for it in form[1]]
+    return module.zeros(form[0], dtype=dtype, device_mesh=tensor.device_mesh, placements=placements)
+
+
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Overwrite plain tensors of one type, without the GIL. This does not wait for a GPU."""
     torch._foreach_copy_(targets, sources, non_blocking=True)
@@ -165,19 +175,6 @@ def repeat_first(batches: Any, count: int) -> None:
     batches._next_data = first().__next__
 
 
-def has_overflow(scaler: Any, optimizer: Any) -> bool:
-    """Return whether a GradScaler has skipped this optimizer since its last update. It waits for the GPU."""
-    return any(map(bool, scaler._found_inf_per_device(optimizer).values()))
-
-
-def set_overflow(scaler: Any, optimizer: Any, *, is_found: bool) -> None:
-    """Decide whether the next `scaler.step(optimizer)` is skipped."""
-    if not scaler._found_inf_per_device(optimizer):
-        scaler.unscale_(optimizer)
-    for it in scaler._found_inf_per_device(optimizer).values():
-        it.fill_(float(is_found))
-
-
 def collectives() -> int:
     """Return how many collectives the default process group has begun. 0: there is none, or it does not count them."""
     with suppress(RuntimeError, AttributeError):
@@ -214,8 +211,35 @@ def sorts_buckets_on_cpu(wrapper: Any) -> bool:
 def sort_buckets(wrapper: Any) -> bool:
     """Let a DDP wrapper sort its buckets now, as its next forward pass would. Return False if it has not had a backward
     pass."""
-    wrapper._has_rebuilt_buckets = wrapper.reducer._rebuild_buckets()
+    wrapper._has_rebuilt_buckets = has_sorted_buckets(wrapper) or wrapper.reducer._rebuild_buckets()
+    return has_sorted_buckets(wrapper)
+
+
+def has_sorted_buckets(wrapper: Any) -> bool:
     return bool(wrapper._has_rebuilt_buckets)
+
+
+def bucket_layout(wrapper: Any) -> list[list[int]]:
+    """Return the numbers of the parameters in each bucket of a DDP wrapper. It needs their memory for a moment."""
+    numbers = {id(it): at for at, it in enumerate(wrapper._build_params_for_reducer()[0])}
+    buckets = wrapper.reducer._get_zeros_like_grad_buckets()
+    return [[numbers.get(id(it), -1) for it in bucket.parameters()] for bucket in buckets]
+
+
+def put_bucket_layout(wrapper: Any, layout: list[list[int]]) -> None:
+    """Give a DDP wrapper that has had no backward pass these buckets, if they have its parameters."""
+    parameters, _ = wrapper._build_params_for_reducer()
+    if sorted(chain(*layout)) != list(range(len(parameters))) or wrapper._has_rebuilt_buckets:
+        return
+    stock = dist._compute_bucket_assignment_by_size
+    dist._compute_bucket_assignment_by_size = lambda *_: (layout[::-1], [wrapper.bucket_bytes_cap] * len(layout))
+    try:
+        wrapper._remove_autograd_hooks()
+        wrapper.__setstate__({"process_group": wrapper.process_group})  # makes a new reducer
+    finally:
+        dist._compute_bucket_assignment_by_size = stock
+    for hook, state in wrapper._comm_hooks:
+        dist._register_comm_hook(wrapper.reducer, state, hook)
 
 
 def end_checkpoint_process() -> None:

@@ -43,7 +43,7 @@ class Saves(transformers.TrainerCallback):
             torch.distributed.barrier()
             began = time.perf_counter()
             if IS_RESCUED:
-                trainer.callback_handler.callbacks[-1].training.save_now()
+                trainer.callback_handler.callbacks[-1].run.save_now()
             else:
                 trainer._save_checkpoint(trainer.model, None)
             costs["save_s"].append(time.perf_counter() - began)

@@ -13,7 +13,8 @@ import torch
 import torch.distributed.checkpoint as dcp
 import transformers
 
-from rdzv.rescue.shards import copier, holder, keeper, slots
+from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.shards import copier, keeper, slots
 from tests.e2e.workers import sharding_on_cpu
 
 SHARDING, MODEL, FOLDER = sys.argv[1], sys.argv[2], Path(sys.argv[3]).parent
@@ -41,8 +42,8 @@ def add_wait(ms):
 
 
 # Not the all-reduce of the agreement, in which a rank waits for the backward pass of its peer.
-timed(holder.ShardHolder, "end_step", time.perf_counter, add_wait)
-timed(keeper.Keeper, "wait", time.perf_counter, add_wait)
+timed(TrainerRun, "end_step", time.perf_counter, add_wait)
+timed(keeper.SlotKeeper, "wait", time.perf_counter, add_wait)
 timed(copier.Copier, "copy", time.thread_time, lambda ms: cpu.update({trainer.state.global_step: ms}))
 
 

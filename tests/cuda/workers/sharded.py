@@ -11,23 +11,21 @@ import sys
 import threading
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import torch
 import torch.distributed as dist
 
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.holder import Rescue
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.finding import Search
-from rdzv.rescue.shards.holder import ShardHolder
-from rdzv.rescue.shards.keeper import Keeper
-from rdzv.rescue.shards.parts import Parts
+from rdzv.rescue.shards.keeper import SlotKeeper
+from rdzv.rescue.shards.parts import ShardTensors
+from rdzv.rescue.stores.each_step import EachStep
+from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.writer import Contents
 from rdzv.state.changes import Probe
 from rdzv.state.exchange import Exchange
-from rdzv.state.modules import ModuleTensors
 
 rank, training = int(os.environ["RANK"]), os.path.join(os.environ["HARNESS_DIR"], "training")
 torch.cuda.set_device(gpu := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
@@ -35,22 +33,15 @@ dist.init_process_group("nccl")
 group = dist.new_group() if "subgroup" in sys.argv else dist.group.WORLD
 
 
-class OnGpu(Parts):
-    def obstacle(self):
-        return ""
-
-    def identity(self):
-        return b"replicas, so the shard of rank 0 alone would be a snapshot"
-
-
 model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)}), Exchange(), 0
 search = Search(training, ranks)
 if search.newest is not None:
     done = search.newest.plan.name.step
     print(f"resumes from step {done}: {search.newest.own.tensor(('weights', '')).tolist()}\n", end="")
-parts = OnGpu(ModuleTensors(model), SimpleNamespace(param_groups=[{"params": [model["weights"]]}], state={}))
-keeper = Keeper(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
-holder = ShardHolder(Folder(Path(training)), ModuleTensors(model), ranks, keeper)
+# They are replicas, so the shard of rank 0 alone would be a snapshot.
+parts = ShardTensors(found={("weights", ""): model["weights"]}, replicas=(0, 1))
+keeper = SlotKeeper(Files(training), slots.of_this_worker(), parts, ranks, search.start(resumes=True))
+holder = EachStep(Folder(Path(training)), ranks, keeper)
 
 
 def summed(step):
@@ -72,7 +63,6 @@ for step in range(done + 1, 9):
     gradient = None if "update" in sys.argv else summed(step)
     holder.begin_update(lambda _: None)
     model["weights"].data.copy_(summed(step) if gradient is None else gradient)
-    holder.end_update(Rescue(step=step, target=Path(training), probe=Probe((), ()), read=read))
-    holder.end_step()
+    holder.end_update(FinishedStep(step=step, target=Path(training), probe=Probe((), ()), read=read), is_settled=True)
 holder.close()
 dist.destroy_process_group()

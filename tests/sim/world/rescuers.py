@@ -1,4 +1,4 @@
-"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher and rdzv.rescue.holder.
+"""Workers under `--rescue`: their end of the socket to the launcher, as in rdzv.rescue.launcher.
 
 The launcher's end is the real `rdzv.node.launcher.rescues`.
 """

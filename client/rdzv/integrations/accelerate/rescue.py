@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from rdzv.integrations.accelerate.private import NAMES
-from rdzv.rescue.loop_formats import Format, Offer
+from rdzv.rescue.points.formats import Format, Offer
 from rdzv.rescue.writer import Contents
 from rdzv.state.exchange import Exchange, RankStates
 from rendezvousd.common.text import listed

@@ -3,25 +3,28 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
-
 from rdzv.integrations.accelerate.private import NAMES
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.private_names import wrap_method
-from rdzv.rescue.continuation import Position
+from rdzv.rescue import sharing
+from rdzv.rescue.adapter import Objects
+from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.offer import Offer, packed, unpacked
+from rdzv.rescue.released import ReleasedRestore
+from rdzv.rescue.restore import Restore, SavedStep, packed_row
 from rdzv.rescue.shards.finding import Resumed
-from rdzv.rescue.shards.parts import Parts, parts_of, reshard
-from rdzv.rescue.shards.points.offer import Offer, packed, unpacked
-from rdzv.rescue.shards.state import ShardedState
-from rdzv.state import exchange, tensors, values
+from rdzv.rescue.shards.parts import ShardTensors
+from rdzv.rescue.training_state import UPDATED, TrainingState
+from rdzv.state import tensors, values
 from rdzv.state.errors import Refused
-from rdzv.state.exchange import RankStates
+from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.modules import ModuleTensors
+from rdzv.state.objects.graph import Part
 
 NAME = "accelerate"
 
@@ -30,47 +33,8 @@ def is_sharded(accelerator: Any) -> bool:
     return accelerator.distributed_type.value in ("FSDP", "DEEPSPEED")
 
 
-class _Objects:
-    """The `Framework` of a `ShardedState`: all that `save_state` writes beside the model and its optimizer."""
-
-    def __init__(self, accelerator: Any, engine: Any) -> None:
-        self._accelerator, self._engine = accelerator, engine
-
-    def rank_state(self) -> dict[str, Any]:
-        return {"loaders": packed([it.state_dict() for it in self._loaders()])}
-
-    def put_rank_state(self, state: dict[str, Any]) -> None:
-        for loader, saved in zip(self._loaders(), unpacked(state["loaders"]), strict=True):
-            loader.load_state_dict(saved)
-
-    def extra_state(self, loop_position: None) -> dict[str, Any]:
-        found = [it.state_dict() for it in self._objects()]
-        if not all(tensors.is_plain(it) and tensors.is_small(it) for it in tensors.leaves(found)):
-            raise Refused("a registered object has large tensors, which the snapshot of a sharded model does not have")
-        return {"step": self._accelerator.step, "objects": packed(found)}
-
-    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
-        self._accelerator.step = extra["step"]
-        for it, saved in zip(self._objects(), unpacked(extra["objects"]), strict=True):
-            it.load_state_dict(saved)
-        return []
-
-    def kept_frozen(self) -> list[Tensor]:
-        return []
-
-    def stateful(self) -> Sequence[Any]:
-        return () if self._engine is None else deepspeed.stateful(self._engine)
-
-    def _loaders(self) -> list[Any]:
-        return [it for it in self._accelerator._dataloaders if getattr(it, "use_stateful_dataloader", False)]
-
-    def _objects(self) -> list[Any]:
-        it = self._accelerator
-        return list(filter(values.has_state_dict, (*it._schedulers, it.scaler, *it._custom_objects)))
-
-
 class OfShardedAccelerator:
-    """A `Kind` of rdzv.rescue.shards.points.points."""
+    """A `ShardedFormat` of rdzv.rescue.points.sharded."""
 
     name = NAME
     files = (
@@ -81,51 +45,75 @@ class OfShardedAccelerator:
     def __init__(self, accelerator: Any) -> None:
         self._accelerator, self._models = accelerator, list(getattr(accelerator, "_models", ()))
         self._engine = self._models[0] if accelerator.distributed_type.value == "DEEPSPEED" and self._models else None
-        self._objects = _Objects(accelerator, self._engine)
+        self._copied = ShardTensors()
 
     def is_of(self, state: Any) -> bool:
         return state is self._accelerator and getattr(state, "_models", []) == self._models
 
-    def begin(self, stack: ExitStack, before_update: Callable[[], None], snapshot: Resumed | None = None) -> Parts:
-        if why := self._obstacle():
-            raise Refused(why)
-        reshard(self._models[0])
-        if self._engine is None:
-            model = ModuleTensors(self._models[0])
-            parts = parts_of(model, self._accelerator._optimizers[0])
-        else:
-            model, parts = ModuleTensors(self._engine.module), deepspeed.follow(self._engine, stack, before_update)
-        if parts is None:
-            raise Refused("FSDP1 is not covered")
-        self._state = ShardedState(self._objects, model, parts, (), replicas=(), resumed=snapshot)
-        return parts
+    def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> ShardTensors:
+        self._state = self._follow()
+        if self._engine is not None:
+            deepspeed.around_updates(self._engine, stack, before_update)
+        self.read(self._accelerator, Path())
+        return self._copied
+
+    def compare(self, ranks: Exchange) -> None:
+        found, copied = sharing.compare(self._copied.found, ranks, per_rank=(), is_apart=False), self._copied
+        copied.replicas, copied.shard_count = found.replicas, found.shard_count
+        copied.is_portable = found.is_portable and self._state.objects.is_portable
+        self._layout = {"copiers": values.encode({}), "placing": sharing.placing_of(copied.found)}
 
     def load(self, snapshot: Resumed) -> None:
         """Raises RuntimeError."""
-        saved, rank = snapshot.saved, exchange.rank()
-        with ExitStack() as stack:
-            try:
-                self.begin(stack, lambda: None, snapshot)
-            except Refused as why:
-                raise RuntimeError(f"rdzv: cannot resume from the snapshot in {snapshot.files.path}: {why}") from None
-        self._state.put_optimizer(saved)
-        self._state.put_large(saved, is_last=True)
-        own = saved["ranks"][rank % len(saved["ranks"])] | {"modes": ()}  # the script sets these
-        self._state.put_rank_state(own, with_random=rank < len(saved["ranks"]))
+        saved, modes = SavedStep(snapshot.saved, snapshot, snapshot.files.path), ModuleTensors(self._models[0]).modes()
+        try:
+            state = self._follow()
+            restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            restore.put_rank_state()
+            restore.put_optimizer()
+            restore.put_large(is_last=True)
+        except Refused as why:
+            raise RuntimeError(f"rdzv: cannot resume from the snapshot in {saved.path}: {why}") from None
+        modes.put_back()  # the script sets these
+        self._accelerator.step = saved.shared["step"]
+        contents = *unpacked(saved.shared["objects"]), *unpacked(saved.position["loaders"])
+        for it, content in zip((*self._registered(), *self._loaders()), contents, strict=True):
+            it.load_state_dict(content)
 
     def counters(self, state: Any) -> Position:
         return Position(step=None)
 
     def read(self, state: Any, target: Path) -> None:
-        """Its parts follow the optimizer."""
+        self._updated = values.encode(self._state.parts(UPDATED, is_audit=False))
+        self._row = packed_row(self._state.small([Part.OBJECTS], is_audit=False))
+        self._copied.found, _ = self._state.settled(keeps_addresses=True)
 
     def rank_state(self, with_buffers: bool) -> dict[str, Any]:
-        return self._state.rank_state(with_buffers=with_buffers, with_marks=False)
+        loaders = {"framework": {"loaders": packed([it.state_dict() for it in self._loaders()])}}
+        return (self._row if with_buffers else {"state": self._row["state"]}) | loaders
 
-    def small(self, ranks: RankStates, replicas: tuple[int, ...]) -> dict[str, Any]:
-        self._state.replicas = replicas
-        _, read = self._state.large(self._state.small(ranks), is_early=False)
-        return read() | {"more": self._objects.extra_state(None)}
+    def small(self, ranks: RankStates) -> dict[str, Any]:
+        found = [it.state_dict() for it in self._registered()]
+        if not all(tensors.is_plain(it) and tensors.is_small(it) for it in tensors.leaves(found)):
+            raise Refused("a registered object has large tensors. Use rdzv.batches()")
+        rows, more = {at: self._row | ranks[at] for at in self._copied.replicas}, {"step": self._accelerator.step}
+        return self._layout | {"ranks": rows, "updated": self._updated, "more": more | {"objects": packed(found)}}
+
+    def _follow(self) -> TrainingState:
+        """Raises Refused."""
+        if why := self._obstacle():
+            raise Refused(why)
+        model = self._models[0] if self._engine is None else self._engine.module
+        objects = Objects(models={"model": model}, optimizers=self._accelerator._optimizers)
+        objects = objects if self._engine is None else deepspeed.with_engine(objects, self._engine)
+        return TrainingState(objects, lambda it, _: it)
+
+    def _loaders(self) -> list[Any]:
+        return [it for it in self._accelerator._dataloaders if getattr(it, "use_stateful_dataloader", False)]
+
+    def _registered(self) -> list[Any]:
+        it = self._accelerator
+        return list(filter(values.has_state_dict, (*it._schedulers, it.scaler, *it._custom_objects)))
 
     def save(self, state: Any, path: Path) -> None:
         state.save_state(str(path))

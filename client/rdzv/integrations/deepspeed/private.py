@@ -5,7 +5,6 @@ from __future__ import annotations
 from rdzv.integrations.private_names import PrivateNames
 
 COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")  # of the engine
-OF_LAYERS = ("_external_params",)  # in stage 3; its keys are addresses
 SCALERS = ("loss_scaler", "loss_scale_config")  # of its optimizer, which has one of them or none
 
 # `zero2` is the optimizer of stages 1 and 2, `zero3` that of stage 3, and `mixed` that of stage 0 with 16 bits.

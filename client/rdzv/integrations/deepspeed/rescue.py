@@ -3,51 +3,43 @@
 from __future__ import annotations
 
 import sys
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from rdzv.integrations.deepspeed.private import COUNTERS, NAMES, OF_LAYERS, SCALERS
-from rdzv.rescue.shards.parts import Key, Parts
-from rdzv.state import exchange, shards, tensors
+from rdzv.integrations.deepspeed.private import COUNTERS, NAMES, SCALERS
+from rdzv.rescue.adapter import Objects
+from rdzv.state import exchange, tensors
 from rdzv.state.errors import Refused
-from rdzv.state.modules import ModuleTensors
 
 COMPARED = 4096  # elements of a partition, with those of its master
 
 
-class _Stage0(Parts):
-    """Each rank has all. With 16 bits the optimizer has masters, and the model's own weights count as frozen ones."""
+class _Zero(ABC):
+    """The `Masters` of a stage. The weights of the forward pass are made from them, so only they are copied."""
 
-    def identity(self) -> bytes:
-        return b"replica"
-
-
-class _Zero(Parts):
-    """The weights of the forward pass are made from the masters, so only these are copied."""
-
-    def __init__(self, model: ModuleTensors, zero: Any) -> None:
+    def __init__(self, zero: Any) -> None:
         self._zero = zero
-        super().__init__(model, zero.optimizer)
 
+    @abstractmethod
     def _partitions(self) -> list[tuple[Tensor, Tensor]]:
         """Return each master of this rank, with the weights that are made from it."""
-        raise NotImplementedError
 
-    def read(self) -> tuple[dict[Key, Tensor], dict[Key, Any]]:
+    @abstractmethod
+    def refresh(self) -> None: ...
+
+    def tensors(self) -> list[Tensor]:
+        return [master for master, _ in self._partitions()]
+
+    def check(self) -> None:
         for master, low in self._partitions():
             if not tensors.same_bits(tensors.sample(master, COMPARED).to(low), tensors.sample(low, COMPARED).clone()):
                 raise Refused("a hook changes the weights, and not their masters in the optimizer")
-        return super().read()
-
-    def _trained(self) -> dict[str, Tensor]:
-        return {f"partition {at}": master for at, (master, _) in enumerate(self._partitions())}
-
-    def _frozen(self) -> dict[str, Tensor]:
-        return {name: shards.local_of(it) for name, it in self._model.parameters.items() if not it.requires_grad}
 
 
 class _Stage2(_Zero):
@@ -62,8 +54,6 @@ class _Stage2(_Zero):
 
 
 class _Stage3(_Zero):
-    own_attributes = OF_LAYERS
-
     def refresh(self) -> None:
         self._zero.checkpoint_event_prologue()  # drops the gathered copies of persistent parameters
         for master, low in self._partitions():
@@ -75,7 +65,7 @@ class _Stage3(_Zero):
         return list(zip(zero.fp32_partitioned_groups_flat, zero.fp16_partitioned_groups_flat, strict=True))
 
 
-# By the name of the engine's optimizer: its root in NAMES, and its parts.
+# By the name of the engine's optimizer: its root in NAMES, and its masters.
 _ZERO: dict[str, tuple[str, type[_Zero]]] = {
     "DeepSpeedZeroOptimizer": ("zero2", _Stage2),
     "DeepSpeedZeroOptimizer_Stage3": ("zero3", _Stage3),
@@ -112,9 +102,18 @@ def is_engine(value: object) -> bool:
     return isinstance(value, getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", ()))
 
 
-def stateful(engine: Any) -> list[Any]:
-    """Return the small state of an engine, with the scheduler that it steps."""
-    return [Counters(engine), *([engine.lr_scheduler] if hasattr(engine.lr_scheduler, "state_dict") else [])]
+def with_engine(objects: Objects, engine: Any) -> Objects:
+    """Return the objects with the optimizer, the counters and the scheduler of an engine without an obstacle."""
+    optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
+    schedulers = [engine.lr_scheduler] if not objects.stateful and hasattr(engine.lr_scheduler, "state_dict") else []
+    return replace(
+        objects,
+        optimizers=[optimizer.optimizer if kind in (*_ZERO, _MIXED) else optimizer],
+        stateful=[*objects.stateful, Counters(engine), *schedulers],
+        masters=_ZERO[kind][1](optimizer) if kind in _ZERO else None,
+        needs_copies=True,
+        is_portable=False,
+    )
 
 
 def obstacle(engine: Any) -> str:
@@ -135,10 +134,10 @@ def obstacle(engine: Any) -> str:
     return next((f"DeepSpeed with {name} is not covered" for name, is_used in uncovered.items() if is_used), "")
 
 
-def follow(
+def around_updates(
     engine: Any, stack: ExitStack, before_update: Callable[[], None], after_update: Callable[[], object] = bool
-) -> Parts:
-    """Return the parts of an engine without an obstacle. Its update is in `engine.step()`, which Accelerate calls in
+) -> None:
+    """Call these functions around each update of an engine. That is in `engine.step()`, which Accelerate calls in
     the backward pass, before any hook of a trainer."""
 
     def step(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
@@ -150,7 +149,3 @@ def follow(
         return result
 
     NAMES.wrap(stack, engine, "step", step)
-    model, optimizer, kind = ModuleTensors(engine.module), engine.optimizer, type(engine.optimizer).__name__
-    if kind in _ZERO:
-        return _ZERO[kind][1](model, optimizer)
-    return _Stage0(model, optimizer.optimizer if kind == _MIXED else optimizer)

@@ -7,7 +7,7 @@ import importlib
 import os
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -19,8 +19,10 @@ from torch import Tensor
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
-from rdzv.rescue import fingerprints, launcher, rehearsal
-from rdzv.rescue.training import Description, Training, outermost, start_workers
+from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.replay import TrainerRun, start_workers
+from rdzv.rescue.run import outermost
 from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import tensors
 from rdzv.state.errors import Refused
@@ -56,7 +58,7 @@ def _fit(stock: Callable[..., Any], trainer: Any, model: Any, *more: Any, **name
             launcher.name_obstacle(why)
         else:
             asks_newest = named.get("ckpt_path", more[3] if len(more) > 3 else None) == "last"
-            added.append(_subclass(RescueCallback, base)(trainer, callback, stack, package, asks_newest=asks_newest))
+            added.append(_subclass(LightningAdapter, base)(trainer, callback, stack, package, asks_newest=asks_newest))
         savers = trainer.checkpoint_callbacks  # Lightning has put them last
         trainer.callbacks = [*(it for it in trainer.callbacks if it not in savers), *added, *savers]
         try:
@@ -97,6 +99,7 @@ def _describe(trainer: Any) -> Description:
     )
     data = trainer.fit_loop._data_source.instance
     return Description(
+        model=module,
         output=output,
         home=root if root != os.getcwd() and Path(os.path.abspath(output)).is_relative_to(root) else "",
         settings=settings | fingerprints.settings_of(getattr(trainer.datamodule, "hparams", {}), "datamodule."),
@@ -123,8 +126,8 @@ def _obstacle(trainer: Any) -> str:
     return ""
 
 
-class RescueCallback:
-    """A callback of one call of `fit()`, and the `Framework` of its `Training`.
+class LightningAdapter:
+    """A callback of one call of `fit()`, and the `Adapter` of its run.
 
     Lightning reads no file of a rescue. It gets the position of its loop, and the replayed step restores all else.
     """
@@ -139,7 +142,7 @@ class RescueCallback:
         asks_newest: bool,
     ) -> None:
         """`stack` takes all changes of the trainer back."""
-        self.training = Training()
+        self.run = TrainerRun(self, self._put_shared)
         self._trainer, self._callback, self._stack, self._asks_newest = trainer, callback, stack, asks_newest
         self._call = importlib.import_module(f"{package}.trainer.call")
         self._epoch = trainer.fit_loop.epoch_loop
@@ -172,18 +175,18 @@ class RescueCallback:
             self._replace(target, name, method)
 
     def on_train_batch_start(self, trainer: Any, _: Any, batch: Any, *__: Any) -> None:
-        if self.training.is_armed:
-            self.training.batches.note(batch, trainer.fit_loop._combined_loader.flattened)
+        if self.run.is_armed:
+            self.run.batches.note(batch, trainer.fit_loop._combined_loader.flattened)
 
     def on_before_optimizer_step(self, *_: Any) -> None:
-        self.training.begin_update()
+        self.run.begin_update()
 
     def on_train_batch_end(self, *_: Any) -> None:
-        self.training.refresh_snapshot()
+        self.run.after_hooks()
 
     def on_validation_batch_start(self, *_: Any, **__: Any) -> None:
         self._has_validated = True
-        self.training.pause()
+        self.run.pause()
 
     def on_train_epoch_end(self, *_: Any) -> None:
         if self._sums:
@@ -191,12 +194,12 @@ class RescueCallback:
             self._sums.clear()
 
     def on_exception(self, _: Any, __: Any, error: BaseException) -> None:
-        self.training.fail(error)
+        self.run.fail(error)
 
     def teardown(self, *_: Any, **__: Any) -> None:
-        self.training.close()
+        self.run.close()
 
-    def rank_state(self) -> dict[str, Any]:
+    def position(self) -> dict[str, Any]:
         logged = {key: _states(it) | {"_forward_cache": it._forward_cache} for key, it in self._epoch._results.items()}
         return {
             "position": self._position,
@@ -210,15 +213,15 @@ class RescueCallback:
             "has_validated": self._has_validated,
         }
 
-    def put_rank_state(self, own: dict[str, Any]) -> None:
-        trainer, device = self._trainer, self._trainer.strategy.root_device
+    def seek(self, position: dict[str, Any]) -> None:
+        own, trainer, device = position, self._trainer, self._trainer.strategy.root_device
         for callback in self._declaring():
             if (state := own["callbacks"].get(callback.state_key)) is not None:
                 callback.load_state_dict(state)
-        saved = self.training.saved
+        saved = self.run.resumed
         assert saved is not None
         # The checkpoints of a training that has ended are written, and a later one may have removed them.
-        savers = saved["more"]["savers"] if saved["is_final"] else own["savers"]
+        savers = saved.shared["savers"] if saved.is_final else own["savers"]
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
             if saver in self._without_folder:
                 saver.dirpath = state["dirpath"]
@@ -243,10 +246,10 @@ class RescueCallback:
         )
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
-    def extra_state(self, _: Any) -> dict[str, Any]:
-        added, is_sharded = {}, self.training.is_sharded
+    def _shared(self) -> dict[str, Any]:
+        added, is_copied = {}, self.run.is_copied
         # A snapshot is made in each step. So hooks, which may also write files, run only if one reads what they add.
-        is_wanted = not is_sharded or any(self._hooks("on_load_checkpoint"))
+        is_wanted = not is_copied or any(self._hooks("on_load_checkpoint"))
         if is_wanted and (hooks := list(self._hooks("on_save_checkpoint"))):
             stock = set(checkpoint := self._skeleton())
             with WithoutCollectives():
@@ -254,21 +257,29 @@ class RescueCallback:
                     hook(checkpoint)
             added = {name: it for name, it in checkpoint.items() if name not in stock}
         extra = {"added": added, "savers": self._read_savers()}
-        if is_sharded and not all(map(tensors.is_small, tensors.leaves(added))):
+        if is_copied and not all(map(tensors.is_small, tensors.leaves(added))):
             raise Refused("on_save_checkpoint adds large tensors, which the snapshot of a sharded model does not have")
-        return dict(snapshot(extra)) if is_sharded else extra  # another thread stores it during the next step
+        return dict(snapshot(extra)) if is_copied else extra  # another thread stores it during the next step
 
-    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
+    def _put_shared(self, extra: dict[str, Any]) -> None:
         for hook in self._hooks("on_load_checkpoint") if extra["added"] else ():
             hook(self._skeleton() | extra["added"])
-        return []
 
-    def kept_frozen(self) -> list[Tensor]:
-        """A checkpoint of Lightning has all weights."""
-        return list(self._trainer.lightning_module.parameters())
+    def identity(self) -> Description:
+        return _describe(self._trainer)
 
-    def stateful(self) -> Sequence[Any]:
-        return [*(it.scheduler for it in self._trainer.lr_scheduler_configs), self._trainer.precision_plugin]
+    def objects(self) -> Objects:
+        trainer, module = self._trainer, self._trainer.lightning_module
+        if why := _obstacle(trainer):
+            raise Refused(why)
+        callbacks = ((type(it).__name__, it) for it in trainer.callbacks)
+        return Objects(
+            models={"model": module},
+            optimizers=trainer.optimizers,
+            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks],
+            stateful=[*(it.scheduler for it in trainer.lr_scheduler_configs), trainer.precision_plugin],
+            kept_frozen=list(module.parameters()),  # a checkpoint of Lightning has all weights
+        )
 
     def _replace(self, target: Any, name: str, method: Callable[..., Any]) -> None:
         NAMES.wrap(self._stack, target, name, method)
@@ -284,8 +295,8 @@ class RescueCallback:
     def _put_position(self) -> None:
         """Call this when the strategy is set up and the rescue is chosen."""
         fit_loop = self._trainer.fit_loop
-        if self.training.saved is not None:
-            fit_loop.load_state_dict(self.training.saved_rank_state()["framework"]["position"]["loop"])
+        if self.run.resumed is not None:
+            fit_loop.load_state_dict(self.run.resumed.position["position"]["loop"])
             if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
                 fit_loop._load_combined_loader_states()
                 iter(fit_loop._data_fetcher)
@@ -293,7 +304,7 @@ class RescueCallback:
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
-        self.training.place = str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or "")
+        self.run.place = str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or "")
 
     def _read_savers(self) -> list[tuple[dict[str, Any], dict[str, Any]]]:
         return [
@@ -310,7 +321,7 @@ class RescueCallback:
         """Return the callbacks whose `state_dict` is read in each step. The others have their tensors in attributes."""
         apart = [self._callback, *self._savers()]
         callbacks = (it for it in self._trainer.callbacks if it not in apart)
-        return [it for it in callbacks if not (_is_own(it.state_dict) and self.training.state.has_large_state(it))]
+        return [it for it in callbacks if not (_is_own(it.state_dict) and _has_large_state(it))]
 
     def _hooks(self, name: str) -> Iterator[Callable[[dict[str, Any]], None]]:
         trainer, module = self._trainer, self._trainer.lightning_module
@@ -334,21 +345,19 @@ class RescueCallback:
 
     def _restore(self, stock: Callable[..., None], path: Any = None, *more: Any, **named: Any) -> None:
         """Lightning reads its checkpoint here. The process group exists by now."""
-        trainer, training, asked = self._trainer, self.training, None if path is None else os.fspath(path)
+        trainer, run, asked = self._trainer, self.run, None if path is None else os.fspath(path)
         self._note_place()
-        chosen = training.choose(
-            trainer.lightning_module, _describe(trainer), asked, asks_newest=self._asks_newest, advice=ADVICE
-        )
-        if chosen != asked and chosen is not None and not chosen.startswith(str(training.folder.stem)):
+        chosen = run.resume(asked, asks_newest=self._asks_newest, advice=ADVICE)
+        if chosen != asked and chosen is not None and not chosen.startswith(str(run.folder.stem)):
             for saver in self._without_folder:  # or it would forget its best models
                 saver.dirpath = os.path.dirname(chosen)
         self._note_place()
         stock(chosen, *more, **named)
-        if self._leaves and training.is_shared:
-            self._callback.checkpoint = str(training.folder.file(".ckpt"))
+        if self._leaves and run.is_shared:
+            self._callback.checkpoint = str(run.folder.file(".ckpt"))
             self._stack.callback(setattr, self._callback, "checkpoint", None)
-        if training.saved is not None:
-            own = training.saved_rank_state()["framework"]
+        if run.resumed is not None:
+            own = run.resumed.position
             self._callback.load_state_dict(own["batch"] | {"is_begun": True})
             if own["position"]["data"] and trainer.datamodule is not None:
                 trainer.datamodule.load_state_dict(own["position"]["data"])
@@ -363,24 +372,21 @@ class RescueCallback:
         stock()
 
     def _begin(self) -> None:
-        trainer, module = self._trainer, self._trainer.lightning_module
+        module = self._trainer.lightning_module
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
-        others = [it for it in trainer.callbacks if it is not self]
-        holders = [("model", module), ("the model", SimpleNamespace(hparams=module.hparams))]
-        holders += ((type(it).__name__, it) for it in others)
-        self.training.begin(self, module, next(iter(trainer.optimizers), None), holders, _obstacle(trainer))
-        self._must_resume = self.training.saved is not None
+        self.run.begin()
+        self._must_resume = self.run.resumed is not None
 
     def _resume(self) -> None:
         """Call this before the first batch of the replayed step."""
-        trainer, saved, self._must_resume = self._trainer, self.training.saved, False
+        trainer, saved, self._must_resume = self._trainer, self.run.resumed, False
         assert saved is not None
-        self._void = self.training.record.begun_since(saved["step"])
+        self._void = self.run.record.begun_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         validation = self._epoch.val_loop._combined_loader
-        if self.training.saved_rank_state()["framework"]["has_validated"] or trainer.num_sanity_val_steps:
+        if saved.position["has_validated"] or trainer.num_sanity_val_steps:
             start_workers(validation.flattened if validation is not None else ())
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
@@ -393,9 +399,9 @@ class RescueCallback:
         if self._must_resume:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
-            self.training.begin_step(None)
-            self._callback.numbers_steps = not self.training.has_ended_before
-            if self.training.is_armed:
+            self.run.begin_step(self._shared)
+            self._callback.numbers_steps = not self.run.has_ended_before
+            if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}
                 self._position = {"loop": trainer.fit_loop.state_dict(), "data": snapshot(data)}
         stock(*more)
@@ -404,32 +410,32 @@ class RescueCallback:
         self._closure = closure
         result = stock(optimizer, closure, *more, **named)  # it runs the forward and the backward pass too
         self._closure = None
-        self.training.end_update(self._trainer.global_step + 1)
+        self.run.end_update(self._trainer.global_step + 1)
         return result
 
     def _after_batch(self, stock: Callable[..., None], *more: Any) -> None:
-        if self.training.is_replaying:
+        if self.run.is_replaying:
             return  # a validation between two batches of this step is done, and had other weights
-        self.training.refresh_snapshot()
-        self.training.finalize_snapshot()
-        if self._callback.must_stop and self.training.save_now() and self._leaves:
+        self.run.after_hooks()
+        self.run.end_step()
+        if self._callback.must_stop and self.run.save_now() and self._leaves:
             leave()
-        rehearsal.after_step(self._trainer.global_step, self.training.keep)
+        self.run.between_steps(self._trainer.global_step, asks_to_stop=False)
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
-            self.training.wait_for_copy()
+            self.run.release_weights()
         stock(*more)
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        self.training.wait_for_copy()
+        self.run.release_weights()
         return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
-        if self.training.is_replaying:
+        if self.run.is_replaying:
             return
-        self.training.finalize_snapshot()
+        self.run.end_step()
         is_whole = not named.get("weights_only", more[0] if more else False)
         can_resume = is_whole and not loaders.problem(self._trainer.train_dataloader)
-        with self.training.saving(os.fspath(filepath), self._trainer.global_step, can_resume=can_resume):
+        with self.run.saving(os.fspath(filepath), self._trainer.global_step, can_resume=can_resume):
             stock(filepath, *more, **named)
         self._void.discard(os.path.abspath(filepath))
 
@@ -451,16 +457,20 @@ class RescueCallback:
         self._trainer._signal_connector.received_sigterm = True
 
     def _swap(self, stock: Callable[[Any], None], module: Any) -> None:
-        self.training.swap(partial(stock, module))
+        self.run.swap(partial(stock, module))
 
     def _finish(self, stock: Callable[[], None]) -> None:
-        self.training.finish()
+        self.run.finish()
         stock()
 
 
 def _is_own(method: Any) -> bool:
     """Return whether the script or a third package has defined this method."""
     return getattr(method, "__module__", "").partition(".")[0] not in ("lightning", "pytorch_lightning", "rdzv")
+
+
+def _has_large_state(callback: Any) -> bool:
+    return not all(map(tensors.is_small, tensors.leaves(callback.state_dict())))
 
 
 def _is_number(value: Any) -> bool:

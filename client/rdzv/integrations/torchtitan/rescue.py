@@ -5,19 +5,16 @@ from __future__ import annotations
 import dataclasses
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
-from torch import Tensor
-
-from rdzv import reporting, stopping
+from rdzv import reporting
 from rdzv.integrations.torchtitan.private import NAMES, TESTED
-from rdzv.rescue import fingerprints, launcher, rehearsal
-from rdzv.rescue.shards.parts import Parts
-from rdzv.rescue.training import Description, Training
-from rdzv.state import exchange, shards, values
-from rdzv.state.modules import ModuleTensors
+from rdzv.rescue import fingerprints, launcher
+from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.replay import TrainerRun
+from rdzv.state import exchange, values
 
 ADVICE = "--checkpoint.enable would use it"
 _SHAPING = ("model", "optimizer", "lr_scheduler", "training", "parallelism", "debug")  # sections of its configuration
@@ -33,7 +30,7 @@ def load(stock: Callable[..., bool], manager: Any, step: int = -1) -> bool:
     if why := _obstacle(manager, trainer):
         launcher.name_obstacle(why)
         return stock(manager, step)
-    return _Follower(manager, trainer).begin(stock, step)
+    return TitanAdapter(manager, trainer).begin(stock, step)
 
 
 def _obstacle(manager: Any, trainer: Any) -> str:
@@ -62,37 +59,26 @@ def _stateful_class(loader: Any) -> Any:
     return next((it for it in type(loader).__mro__ if it.__name__ == "StatefulDataLoader"), None)
 
 
-class _OfOneSize(Parts):
-    @property
-    def is_portable(self) -> bool:
-        return False  # each rank has its own stream of samples
-
-
-class _Follower:
-    """The `Framework` of one call of `train()`."""
+class TitanAdapter:
+    """The `Adapter` of one call of `train()`."""
 
     def __init__(self, manager: Any, trainer: Any) -> None:
-        self._manager, self._trainer, self._training = manager, trainer, Training()
+        self._manager, self._trainer, self._run = manager, trainer, TrainerRun(self)
         self._loader, self._stack = _stateful_class(trainer.dataloader), ExitStack()
         self._position: dict[str, Any] = {}  # before the present step
 
     def begin(self, stock: Callable[..., bool], step: int) -> bool:
         """Load what the training resumes from. Return whether there is anything."""
-        manager, trainer, training = self._manager, self._trainer, self._training
-        (model,), (optimizer,) = trainer.model_parts, trainer.optimizers
+        manager, trainer, run = self._manager, self._trainer, self._run
         number = manager._find_load_step() if manager.enable and step == -1 else step
         asked = manager._create_checkpoint_id(number) if manager.enable and number != -1 else None
-        chosen = training.choose(
-            model, self._describe(), asked, asks_newest=manager.enable and step == -1, advice=ADVICE
-        )
-        if training.saved is not None:
-            self._put_position(training.saved_rank_state()["framework"], len(training.saved["ranks"]))
+        chosen = run.resume(asked, asks_newest=manager.enable and step == -1, advice=ADVICE)
+        if run.resumed is not None:
+            self._put_position(run.resumed.position, run.resumed.size)
             has_loaded = True
         else:
             has_loaded = stock(manager, step if chosen in (None, asked) else int(str(chosen).rpartition("-")[2]))
-        is_sharded = any(map(shards.is_distributed, model.parameters()))
-        parts = _OfOneSize(ModuleTensors(model), optimizer) if is_sharded else optimizer
-        training.begin(self, model, parts, [("model", model)], "")
+        run.begin()
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (trainer, "should_continue_training", self._continues),
             (trainer, "train_step", self._step),
@@ -105,31 +91,33 @@ class _Follower:
             NAMES.wrap(self._stack, target, name, method)
         return has_loaded
 
-    def rank_state(self) -> dict[str, Any]:
+    def position(self) -> dict[str, Any]:
         return self._position
 
-    def put_rank_state(self, state: dict[str, Any]) -> None:
-        """`begin` has put the position back."""
+    def seek(self, position: dict[str, Any]) -> None:
+        self._position = position  # `begin` has given it to the trainer
 
-    def extra_state(self, loop_position: Any) -> dict[str, Any]:
-        return {}
+    def objects(self) -> Objects:
+        trainer = self._trainer
+        return Objects(
+            models={f"model{at or ''}": it for at, it in enumerate(trainer.model_parts)},
+            optimizers=list(trainer.optimizers),
+            stateful=[trainer.lr_schedulers],
+            is_portable=False,  # each rank has its own stream of samples
+        )
 
-    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
-        return []
-
-    def kept_frozen(self) -> list[Tensor]:
-        return []
-
-    def stateful(self) -> Sequence[Any]:
-        return [self._trainer.lr_schedulers]
-
-    def _describe(self) -> Description:
+    def identity(self) -> Description:
         config = self._trainer.job_config
         found = {name: dataclasses.asdict(getattr(config, name)) for name in _SHAPING if hasattr(config, name)}
         names = {"the model": f"{config.model.name} {config.model.flavor}", "the data set": config.training.dataset}
         home = config.job.dump_folder
         settings = fingerprints.settings_of(found) | names
-        return Description(output=os.path.join(home, config.checkpoint.folder), home=home, settings=settings)
+        return Description(
+            model=self._trainer.model_parts[0],
+            output=os.path.join(home, config.checkpoint.folder),
+            home=home,
+            settings=settings,
+        )
 
     def _put_position(self, position: dict[str, Any], size: int) -> None:
         if size != exchange.size():
@@ -139,52 +127,49 @@ class _Follower:
 
     def _noted(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
-            self._training.batches.note(batch, [self._trainer.dataloader])
+            self._run.batches.note(batch, [self._trainer.dataloader])
             yield batch
 
     # ------------------------------------------------------------------------------------ stand-ins for methods
 
     def _continues(self, stock: Callable[[], bool]) -> bool:
         if not (continues := stock()):
-            self._training.finish()
+            self._run.finish()
             reporting.progress(done=True)
         return continues
 
     def _step(self, stock: Callable[..., None], batches: Iterator[Any]) -> None:
-        trainer, training = self._trainer, self._training
-        step, has_ended_before = trainer.step, training.has_ended_before
-        if training.is_armed:
+        trainer, run = self._trainer, self._run
+        step, has_ended_before = trainer.step, run.has_ended_before
+        if run.is_armed:
             loader = values.snapshot(self._loader.state_dict(trainer.dataloader))
             self._position = {"step": step - 1, "tokens": trainer.ntokens_seen, "loader": loader}
-        training.begin_step(None)
+        run.begin_step()
         stock(self._noted(batches))
-        training.finalize_snapshot()
+        run.end_step()
         reporting.report_step(None if has_ended_before else step)
-        if training.is_armed and stopping.should_stop():
-            training.save_now()
-            stopping.leave()
-        rehearsal.after_step(step, training.keep)
+        run.between_steps(step)
 
     def _update(self, stock: Callable[..., None], *more: Any, **named: Any) -> None:
-        self._training.begin_update()
+        self._run.begin_update()
         stock(*more, **named)
 
     def _schedule(self, stock: Callable[[], None]) -> None:
         stock()
-        self._training.end_update(self._trainer.step)
+        self._run.end_update(self._trainer.step)
 
     def _save(self, stock: Callable[..., None], step: int, last_step: bool = False) -> None:
         manager = self._manager
         if not manager._should_save(step, last_step):
             return stock(step, last_step=last_step)
         path = manager._create_checkpoint_id(step)
-        with reporting.phase("checkpoint"), self._training.saving(path, step, can_resume=not last_step):
+        with reporting.phase("checkpoint"), self._run.saving(path, step, can_resume=not last_step):
             return stock(step, last_step=last_step)
 
     def _close(self, stock: Callable[[], None]) -> None:
         if (error := sys.exc_info()[1]) is not None:
-            self._training.fail(error)
+            self._run.fail(error)
         else:
-            self._training.close()
+            self._run.close()
         self._stack.close()
         stock()

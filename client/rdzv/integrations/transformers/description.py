@@ -11,7 +11,7 @@ import transformers
 from torch import Tensor
 
 from rdzv.rescue import fingerprints
-from rdzv.rescue.training import Description
+from rdzv.rescue.adapter import Description
 
 # Of TrainingArguments. The others choose what is logged, evaluated and saved, or only change the speed.
 _SHAPING = re.compile(
@@ -41,7 +41,12 @@ def describe(trainer: Any) -> Description:
     collator = trainer.data_collator
     details = {"collators": getattr(collator, "__qualname__", type(collator).__qualname__)}
     return Description(
-        output=args.output_dir, settings=settings, details=details, data=trainer.train_dataset, samples=samples
+        model=trainer.model,
+        output=args.output_dir,
+        settings=settings,
+        details=details,
+        data=trainer.train_dataset,
+        samples=samples,
     )
 
 

@@ -1,4 +1,4 @@
-"""The random state with which a Trainer reads ahead in its loader."""
+"""Let the loader of a Trainer go on in the middle of an epoch: with its order, and the random state of its reads."""
 
 from __future__ import annotations
 
@@ -6,6 +6,30 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from rdzv.state import generators
+
+
+class _RestOfEpoch:
+    """Stands for Accelerate's sampler that skips batches. That hides the original one, which then misses its epoch."""
+
+    def __init__(self, skipping: Any) -> None:
+        self._skipping = skipping
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._skipping)
+
+    def __len__(self) -> int:
+        return len(self._skipping)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(getattr(vars(self).get("_skipping"), "batch_sampler", None), name)
+
+
+def skip_first_batches(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+    """Stands for Accelerate's function."""
+    place = vars(getattr(loader := stock(*more, **named), "base_dataloader", loader))
+    if hasattr(place.get("batch_sampler"), "skip_batches"):
+        place["batch_sampler"] = _RestOfEpoch(place["batch_sampler"])
+    return loader
 
 
 class Fetches:

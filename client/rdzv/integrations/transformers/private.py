@@ -31,6 +31,7 @@ NAMES = PrivateNames(
         "trainer.get_batch_samples",
         "loader.collate_fn",
         "module.deepspeed_load_checkpoint",
+        "module.skip_first_batches",
     ),
     read=(
         "trainer._get_train_sampler",

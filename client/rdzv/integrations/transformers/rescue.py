@@ -7,7 +7,7 @@ import dataclasses
 import json
 import os
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -23,14 +23,16 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.transformers import RendezvousCallback, callback_of, train_with_callback
 from rdzv.integrations.transformers.batch import recording_in
 from rdzv.integrations.transformers.description import describe, saved_embeddings
-from rdzv.integrations.transformers.fetches import Fetches
+from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
 from rdzv.integrations.transformers.private import NAMES, SUMS
-from rdzv.rescue import launcher, rehearsal
-from rdzv.rescue.draws import Draws
+from rdzv.rescue import launcher
+from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.folder import HIDDEN
-from rdzv.rescue.training import Training, outermost, start_workers
-from rdzv.rescue.training_state import TRAINER
+from rdzv.rescue.replay import TrainerRun, start_workers
+from rdzv.rescue.run import outermost
 from rdzv.state import generators, shards, torch_private
+from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
 
@@ -60,16 +62,16 @@ def _train(
                 stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         _keep_from_hub()
-        ours = RescueCallback(trainer, callback, stack, leaves=is_implicit)
+        ours = TransformersAdapter(trainer, callback, stack, leaves=is_implicit)
         try:
             checkpoint = ours.choose(checkpoint)
-            if ours.training.is_shared:
-                stack.enter_context(recording_in(ours.training.folder.file(".batch")))
+            if ours.run.is_shared:
+                stack.enter_context(recording_in(ours.run.folder.file(".batch")))
             elif is_implicit:
                 stack.enter_context(recording_in(None))
             return train_with_callback(stock, trainer, checkpoint, *more, **named)
         except BaseException as error:
-            ours.training.fail(error)
+            ours.run.fail(error)
             raise
 
 
@@ -98,12 +100,12 @@ def _settings(args: Any) -> dict[str, Any]:
     return {name: it for name, it in list(vars(args).items()) if type(it) in (bool, int, float, str)}
 
 
-class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types here
-    """The last callback of one call of `train()`, and the `Framework` of its `Training`."""
+class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no types here
+    """The last callback of one call of `train()`, and the `Adapter` of its run."""
 
     def __init__(self, trainer: Any, callback: RendezvousCallback, stack: ExitStack, *, leaves: bool) -> None:
         """`stack` takes all changes of the trainer back. `leaves`: an agreed stop writes no regular checkpoint."""
-        self.training = Training()
+        self.run = TrainerRun(self, self._put_shared)
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches = Fetches()
@@ -119,6 +121,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
             (trainer, "_init_training_state", self._find_position),
             (trainer, "_save_checkpoint", self._save),
             (trainer, "_finalize_training", self._finish),
+            (transformers.trainer, "skip_first_batches", skip_first_batches),
         )
         for target, name, method in stand_ins:
             NAMES.wrap(stack, target, name, method)
@@ -129,8 +132,8 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         if asked is True:
             path = get_last_checkpoint(args.output_dir) if os.path.isdir(args.output_dir) else None
         path = None if path is None else os.fspath(path)
-        chosen = self.training.choose(trainer.model, describe(trainer), path, asks_newest=asked is True, advice=ADVICE)
-        saved = self.training.saved
+        chosen = self.run.resume(path, asks_newest=asked is True, advice=ADVICE)
+        saved = self.run.resumed
         self._resumes = saved is not None or chosen != path
         if not self._resumes:
             return asked
@@ -146,46 +149,42 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
             return None if path == folder else stock(engine, path, **named)  # the best checkpoint, at the end
 
         NAMES.wrap(self._stack, transformers.trainer, "deepspeed_load_checkpoint", load)
-        Path(folder, "trainer_state.json").write_text(saved["more"]["state"])
+        Path(folder, "trainer_state.json").write_text(saved.shared["state"])
         return folder
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
-        trainer, training = self._trainer, self.training
+        trainer, run = self._trainer, self.run
         if self._resumes:  # by itself the trainer forgets the patience of early stopping
             for name, callbacks in self._exportable().items():
                 states = state.stateful_callbacks.get(name, [])
                 states = states[-len(callbacks) :] if isinstance(states, list) else [states]
                 for callback, saved in zip(callbacks, states, strict=False):
                     vars(callback).update(saved.get("attributes", {}))
-        others = [it for it in trainer.callback_handler.callbacks if it is not self]
-        holders = [(TRAINER, trainer), ("model", trainer.model), *((type(it).__name__, it) for it in others)]
-        optimizer, obstacle = trainer.optimizer, _obstacle(trainer)
-        if trainer.is_deepspeed_enabled and not obstacle:
-            wait = partial(training.wait_for_copy, is_update=True)
-            optimizer = deepspeed.follow(trainer.model_wrapped, self._stack, wait)
-        training.begin(self, trainer.model, optimizer, holders, obstacle)
-        own = training.saved_rank_state()["framework"] if training.saved is not None else {}
+        run.begin()
+        if run.is_armed and trainer.is_deepspeed_enabled:
+            deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
+        own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
             start_workers(trainer.get_eval_dataloader(name) for name in names)
-        if training.is_armed:
+        if run.is_armed:
             self._follow_loader(getattr(train_dataloader, "base_dataloader", train_dataloader), own)
 
     def _follow_loader(self, loader: Any, own: dict[str, Any]) -> None:
-        trainer, training = self._trainer, self.training
+        trainer, run = self._trainer, self.run
         is_read_here = isinstance(loader, torch.utils.data.DataLoader) and not loader.num_workers
         if is_read_here and isinstance(loader.dataset, torch.utils.data.IterableDataset):
-            draws = self._draws = Draws(training.folder)
+            draws = self._draws = Draws(run.folder)
 
             def before(data_set: object, _: object) -> None:
                 if data_set is loader.dataset:
-                    draws.before_batch(is_replayed=training.is_replaying)
+                    draws.before_batch(is_replayed=run.is_replaying)
 
             def collate(stock: Callable[[Any], Any], samples: Any) -> Any:
                 batch = stock(samples)
-                draws.after_batch(is_replayed=training.is_replaying)
+                draws.after_batch(is_replayed=run.is_replaying)
                 return batch
 
             self._stack.callback(torch_private.before_each_fetch(before))
@@ -198,7 +197,7 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
         def fetch(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
             found = stock(*more, **named)
             for batch in found[0]:
-                training.batches.note(batch, [loader])
+                run.batches.note(batch, [loader])
             return found
 
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
@@ -206,17 +205,17 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
         self._keep_epoch_random(args, train_dataloader)
         if self._draws is not None:
-            self._draws.begin_epoch(self._epoch, is_replayed=self.training.is_replaying)
+            self._draws.begin_epoch(self._epoch, is_replayed=self.run.is_replaying)
 
     def _keep_epoch_random(self, args: Any, train_dataloader: Any) -> None:
         """A sampler may draw its order from the default generator, as that of `group_by_length` does."""
-        loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.training.saved
+        loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.run.resumed
         is_persistent = getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
-            self._epoch_random = self.training.gather((generators.read(), draws_seed))()
+            self._epoch_random = self.run.gather((generators.read(), draws_seed))
             return
-        self._epoch_random = saved["more"]["epoch_random"]
+        self._epoch_random = saved.shared["epoch_random"]
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
         states, draws_seed = own or next(filter(None, self._epoch_random))
         generators.put(states)
@@ -226,65 +225,75 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
                 torch.empty((), dtype=torch.int64).random_()
 
     def on_step_begin(self, _: Any, state: Any, *__: Any, **___: Any) -> None:
-        self._callback.numbers_steps = not self.training.has_ended_before
+        self._callback.numbers_steps = not self.run.has_ended_before
         mark = copy.copy(state)
         mark.stateful_callbacks = state.stateful_callbacks | {
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
-        self.training.begin_step((mark, len(state.log_history), self._odd_position(), self._epoch_random))
+        self.run.begin_step(
+            partial(self._shared, mark, len(state.log_history), self._odd_position(), self._epoch_random)
+        )
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
-        self.training.begin_update()
+        self.run.begin_update()
 
     def on_step_end(self, _: Any, state: Any, control: Any, **__: Any) -> None:
         self._epoch_steps += 1
-        self.training.refresh_snapshot()
-        self.training.finalize_snapshot()
+        self.run.after_hooks()
+        self.run.end_step()
         if control.should_evaluate:
-            self.training.wait_for_copy()
-        if has_stopped() and self.training.save_now() and self._leaves:
+            self.run.release_weights()
+        if has_stopped() and self.run.save_now() and self._leaves:
             leave()
-        rehearsal.after_step(state.global_step, self.training.keep)
+        self.run.between_steps(state.global_step, asks_to_stop=False)
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True
-        self.training.pause()
+        self.run.pause()
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
-        self.training.wait_for_copy()
+        self.run.release_weights()
 
-    def rank_state(self) -> dict[str, Any]:
+    def identity(self) -> Description:
+        return describe(self._trainer)
+
+    def objects(self) -> Objects:
+        trainer = self._trainer
+        if why := _obstacle(trainer):
+            raise Refused(why)
+        found = Objects(
+            models={"model": trainer.model},
+            optimizers=[trainer.optimizer],
+            others=[("trainer", trainer), *((type(it).__name__, it) for it in trainer.callback_handler.callbacks)],
+            stateful=[it for it in (trainer.lr_scheduler, trainer.accelerator.scaler) if it is not None],
+            kept_frozen=saved_embeddings(trainer.model) if hasattr(trainer.model, "peft_config") else (),
+        )
+        return deepspeed.with_engine(found, trainer.model_wrapped) if trainer.is_deepspeed_enabled else found
+
+    def position(self) -> dict[str, Any]:
         sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
         return {"sums": sums, "has_evaluated": self._has_evaluated, "before_prefetch": self._fetches.before_last}
 
-    def put_rank_state(self, own: dict[str, Any]) -> None:
-        self._has_evaluated = own["has_evaluated"]
-        for name, value in own["sums"].items():
+    def seek(self, position: dict[str, Any]) -> None:
+        self._has_evaluated = position["has_evaluated"]
+        for name, value in position["sums"].items():
             setattr(
                 self._trainer, name, value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
             )
 
-    def extra_state(self, loop_position: Any) -> dict[str, Any]:
-        state, logged, position, epoch_random = loop_position
+    def _shared(
+        self, state: Any, logged: int, position: tuple[int, int] | None, epoch_random: list[Any]
+    ) -> dict[str, Any]:
         fields = dataclasses.asdict(dataclasses.replace(state, log_history=[]))  # it would copy each entry
         text = json.dumps(fields | {"log_history": state.log_history[:logged]}, default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
         more = {"position": position, "epoch_random": epoch_random, "arguments": changed}
         return {"state": text, "was_skipped": self._was_skipped, **more}
 
-    def put_extra_state(self, extra: dict[str, Any]) -> list[str]:
-        now = _settings(self._trainer.args)
-        return [f"args.{name}" for name, it in extra["arguments"].items() if now.get(name) != it]
-
-    def kept_frozen(self) -> list[torch.Tensor]:
-        return saved_embeddings(self._trainer.model)
-
-    def stateful(self) -> Sequence[Any]:
-        trainer = self._trainer
-        counters = deepspeed.Counters(trainer.model_wrapped) if trainer.is_deepspeed_enabled else None
-        return [it for it in (trainer.lr_scheduler, trainer.accelerator.scaler, counters) if it is not None]
+    def _put_shared(self, shared: dict[str, Any]) -> None:
+        vars(self._trainer.args).update(shared["arguments"])
 
     def _exportable(self) -> dict[str, list[Any]]:
         found: dict[str, list[Any]] = {}
@@ -303,40 +312,40 @@ class RescueCallback(TrainerCallback):  # type: ignore[misc]  # it has no types 
 
     def _find_position(self, stock: Callable[..., Any], steps: int, in_epoch: int, *more: Any) -> tuple[int, int]:
         """Return the epoch at which the loop begins, and the batches of it that it skips."""
-        (epoch, batches), saved = stock(steps, in_epoch, *more), self.training.saved
+        (epoch, batches), saved = stock(steps, in_epoch, *more), self.run.resumed
         accumulated = self._trainer.args.gradient_accumulation_steps
-        if saved is not None and (position := saved["more"]["position"]) is not None:
+        if saved is not None and (position := saved.shared["position"]) is not None:
             epoch, batches = position[0], position[1] * accumulated
         self._epoch, self._epoch_steps, self._steps_in_epoch = epoch, batches // accumulated, in_epoch
         return epoch, batches
 
     def _after_update(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         """The update has ended before any callback hears of it."""
-        optimizer, saved = self._trainer.optimizer, self.training.saved
-        if saved is not None and self.training.is_replaying:  # after an overflow of fp16 the schedule makes no step
-            optimizer._is_overflow = saved["more"]["was_skipped"]
+        optimizer, saved = self._trainer.optimizer, self.run.resumed
+        if saved is not None and self.run.is_replaying:  # after an overflow of fp16 the schedule makes no step
+            optimizer._is_overflow = saved.shared["was_skipped"]
         self._was_skipped = bool(getattr(optimizer, "step_was_skipped", False))
-        self.training.end_update(state.global_step + 1)
+        self.run.end_update(state.global_step + 1)
         return hooks(args, state, *more, **named)
 
     def _save(self, stock: Callable[..., Any], *more: Any, **named: Any) -> None:
-        if self.training.end is not None:
+        if self.run.end is not None:
             return  # it has been written, and the folder may belong to a later training by now
         args, step = self._trainer.args, self._trainer.state.global_step
         can_resume = not args.save_only_model and not args.ignore_data_skip and self._odd_position() is None
-        with self.training.saving(os.path.join(args.output_dir, f"checkpoint-{step}"), step, can_resume=can_resume):
+        with self.run.saving(os.path.join(args.output_dir, f"checkpoint-{step}"), step, can_resume=can_resume):
             stock(*more, **named)
 
     def _finish(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         """The trainer loads its best model here, and removes other checkpoints."""
-        self.training.finish()
-        if self.training.end is not None:
+        self.run.finish()
+        if self.run.end is not None:
             self._trainer.state.best_model_checkpoint = None
         return stock(*more, **named)
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
-        if self.training.end is not None:
-            state.best_model_checkpoint = self.training.put_end()["best"]
+        if self.run.end is not None:
+            state.best_model_checkpoint = self.run.put_end()["best"]
         best = state.best_model_checkpoint
-        self.training.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
+        self.run.keep_end({"best": best}, loaded=best if args.load_best_model_at_end else None)
         return hooks(args, state, *more, **named)

@@ -22,7 +22,7 @@ samples.py      notices that they have changed meanwhile
 writes.py       writes a slot to the folder in the background
 keeper.py       lets all ranks agree on these, once in each step
 finding.py      finds, fetches and checks the snapshot that a round resumes from
-holder.py       stands for rdzv.rescue.holder.Holder
+holder.py       stands for rdzv.rescue.stores.at_failure.Holder
 state.py        stands for rdzv.rescue.training_state.TrainingState
 points/         a loop with `rdzv.rescue_point()`
 """

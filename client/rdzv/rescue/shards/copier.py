@@ -13,7 +13,6 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -21,7 +20,7 @@ from torch import Tensor
 from rdzv.rescue.gpu import HIGH_PRIORITY
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.label import Label
-from rdzv.rescue.shards.parts import Key, Parts, locals_of
+from rdzv.rescue.shards.parts import Key, ShardTensors, locals_of
 from rdzv.rescue.shards.samples import Views, by_kind
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state import torch_private
@@ -49,7 +48,6 @@ class Mark:
     """The tensors at the end of a step."""
 
     layout: Layout
-    others: dict[Key, Any]  # see `Parts.read`
     found: list[Tensor]
     stamps: object
     samples: list[Tensor]
@@ -83,23 +81,23 @@ class _Mapped:
 class Copier:
     """The training thread calls `mark`, and another one `copy`."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: ShardTensors) -> None:
         self._parts = parts
         self._layout: Layout | None = None
         self._mapped: dict[int, _Mapped] = {}
-        device = next((it.device for it in locals_of(parts.weights.values()) if it.is_cuda), None)
+        device = next((it.device for it in locals_of(parts.found.values()) if it.is_cuda), None)
         self._stream = None if device is None else torch.cuda.Stream(device, priority=HIGH_PRIORITY)
 
     def mark(self) -> Mark:
         """Raises Refused."""
-        found, others = self._parts.read()
+        found = self._parts.found
         if self._layout is None or not self._layout.is_of(found):
-            self._parts.check(found)
+            self._parts.check()
             self._layout = Layout(found)
         listed, samples = list(found.values()), self._layout.samples.copy()
         event = None if self._stream is None else torch.cuda.current_stream(self._stream.device).record_event()
         stamps = _stamps(listed)
-        return Mark(layout=self._layout, others=others, found=listed, stamps=stamps, samples=samples, on_gpu=event)
+        return Mark(layout=self._layout, found=listed, stamps=stamps, samples=samples, on_gpu=event)
 
     def copy(self, mark: Mark, small: bytes, slot: Slot, label: Label) -> Label | None:
         """Fill a slot, and return its label. None: the tensors have changed. Raises Refused and OSError."""

@@ -56,10 +56,9 @@ class Resumed:
 
     def images(self) -> Iterator[Image]:
         """Yield the shards that have this rank's elements."""
-        if self.own.label.world_size == exchange.size():
-            yield self.own
-        else:
-            yield from (_open(self.files, it) for it in self.plan.shards)
+        yield self.own
+        if self.own.label.world_size != exchange.size():
+            yield from (_open(self.files, it) for it in self.plan.shards if it.ranks != self.own.label.ranks)
 
 
 class Search:

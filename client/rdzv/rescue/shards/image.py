@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from rdzv.rescue.shards.label import HEAD, Label
-from rdzv.rescue.shards.parts import Key, locals_of
+from rdzv.rescue.shards.parts import OTHER, Key, locals_of
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 
@@ -75,7 +75,7 @@ class Image:
 
     def require_finite(self) -> None:
         """Raises Refused."""
-        if not all(tensors.is_finite(self.tensor(key)) for key in self.table):
+        if not all(tensors.is_finite(self.tensor(key)) for key in self.table if key[1] != OTHER):
             raise Refused(f"the state of step {self.label.name.step} is not finite")
 
 
@@ -86,11 +86,14 @@ def fill(targets: Mapping[Key, Tensor], images: Iterable[Image]) -> None:
     filled: dict[Key, set[shards.Region]] = {key: set() for key in targets}
     for image in images:
         for (key, place), local in zip(places.items(), locals_of(targets.values()), strict=True):
-            entry = image.table.get(key)
-            if entry is None or (entry.dtype, tuple(entry.whole)) != (place.dtype, place.whole):
-                raise Refused(f"its {'.'.join(filter(None, key))} has another shape or type")
+            if (entry := image.table.get(key)) is None or sum(map(shards.volume, filled[key])) == local.numel():
+                continue
+            if (entry.dtype, tuple(entry.whole)) != (place.dtype, place.whole):
+                raise Refused(f"its {key[0]} has another shape or type")
             if (region := shards.overlap(entry.region, place.region)) is not None and region not in filled[key]:
-                shards.cut(local, place.region, region).copy_(shards.cut(image.tensor(key), entry.region, region))
+                shards.cut(tensors.writable(local), place.region, region).copy_(
+                    shards.cut(image.tensor(key), entry.region, region)
+                )
                 filled[key].add(region)
     for key, place in places.items():
         if sum(map(shards.volume, filled[key])) != math.prod(place.shape):

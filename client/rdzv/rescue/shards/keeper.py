@@ -23,16 +23,15 @@ from typing import Any, NamedTuple
 import torch
 
 from rdzv.rescue import launcher, room
-from rdzv.rescue.holder import COPIES
 from rdzv.rescue.shards import choice, memory, pace
 from rdzv.rescue.shards.copier import Copier, Mark
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label, Name
-from rdzv.rescue.shards.parts import Parts, locals_of
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.slots import Slot
 from rdzv.rescue.shards.writes import Writes
 from rdzv.state import exchange
-from rdzv.state.errors import Refused, reason
+from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
 
 
@@ -62,22 +61,16 @@ class _Kept(NamedTuple):
     label: Label
 
 
-class Keeper:
-    """All ranks make the same calls, from the training thread. Any thread may call `wait`."""
+class SlotKeeper:
+    """Copies and writes the steps of one training. All ranks make the same calls, from one thread. Any thread may call
+    `wait` and `settle`."""
 
-    def __init__(self, files: Files, slots: Sequence[Slot], parts: Parts, ranks: Exchange, start: Start) -> None:
+    def __init__(self, files: Files, slots: Sequence[Slot], parts: ShardTensors, ranks: Exchange, start: Start) -> None:
         """Raises Refused on all ranks."""
         self._files, self._slots, self._parts, self._ranks, self._start = files, slots, parts, ranks, start
-        if obstacle := self._first(parts.obstacle()):
-            raise Refused(obstacle)
-        rows = ranks.values((parts.outline(), parts.identity(), parts.is_portable, len(slots), secrets.token_hex(4)))
-        outlines, identities, portables, counts, tokens = zip(*rows, strict=True)
-        if len(set(outlines)) > 1:
-            raise Refused("its ranks have different layers, as with pipeline parallelism")
+        counts, (self._token, *_) = zip(*ranks.values((len(slots), secrets.token_hex(4))), strict=True)
         if min(counts) < pace.SLOTS:
-            raise Refused("its model is sharded, and a launcher of an older release holds no shards")
-        self.replicas = tuple(at for at, it in enumerate(identities) if it == identities[exchange.rank()])
-        self._shard_count, self._is_portable, self._token = len(set(identities)), all(portables), tokens[0]
+            raise NoRoom("a launcher has no memory for copies of its state")
         self._generation = ranks.values(files.begin_generation(start.seen) if exchange.rank() == 0 else 0)[0]
         self._copier, self._writes = Copier(parts), Writes(files, exchange.rank())
         self._thread = ThreadPoolExecutor(1, "rdzv-shard-copy")
@@ -88,7 +81,7 @@ class Keeper:
         self._filed: Name | None = None
         self._filed_step = start.filed_step
         self._count = self._snapshot_bytes = self._copies = self._skipped = 0
-        self._interval, self._may_overlap = 1, True
+        self._interval, self.may_overlap = 1, True
         self._waits: deque[float] = deque(maxlen=pace.TIMED_COPIES)
         self._steps: deque[float] = deque(maxlen=pace.TIMED_COPIES)
         self._waited_s, self._agreed_at = 0.0, time.monotonic()
@@ -128,8 +121,8 @@ class Keeper:
 
     def settle(self) -> None:
         """Wait before an evaluation or a save, which is no cost of a step."""
-        if self._copy is not None:
-            wait([self._copy[1]])
+        if (copy := self._copy) is not None:
+            wait([copy[1]])
 
     def before_update(self) -> None:
         """Raises Refused on all ranks."""
@@ -177,6 +170,11 @@ class Keeper:
         self._finish_write()
         return self._safe is not None and self._filed == self._safe.label.name
 
+    def let_go(self) -> None:
+        """Keep no tensor alive, because no copy follows. The last one must have ended."""
+        self._mark = Refused("the training has ended")
+        self._copier.release()
+
     def close(self) -> None:
         """The slots keep their snapshot, unless the folder has it too."""
         self._thread.shutdown()
@@ -202,9 +200,9 @@ class Keeper:
         label = Label(
             name=name,
             training=self._files.training,
-            ranks=self.replicas,
+            ranks=self._parts.replicas,
             world_size=exchange.size(),
-            is_portable=self._is_portable,
+            is_portable=self._parts.is_portable,
         )
         try:
             self._copy = slot, self._thread.submit(self._fill, self._mark, read(), self._slots[slot], label)
@@ -212,34 +210,29 @@ class Keeper:
             self._copy = slot, Future()
             self._copy[1].set_exception(error)
         self._waited_s += time.monotonic() - began_at
-        if not self._may_overlap:
+        if not self.may_overlap:
             self.wait()
 
     def _fill(self, mark: Mark | Exception, small: dict[str, Any], slot: Slot, label: Label) -> Label | None:
         if not isinstance(mark, Mark):
             raise mark
-        torch.save(small | {"others": mark.others}, file := io.BytesIO())
+        torch.save(small, file := io.BytesIO())
         return self._copier.copy(mark, file.getvalue(), slot, label)
 
     def _find_room(self) -> None:
         """Decide on the number of slots, when the first step has taken its memory. Raises Refused on all ranks."""
         if self._count:
             return
-        # The first step may have overflowed, and made no moments.
-        trained = sum(it.nbytes for it in locals_of(self._parts.trained.values()))
-        weights = sum(it.nbytes for it in locals_of(self._parts.weights.values()))
-        size = weights + (COPIES - 1) * trained
-        if isinstance(self._mark, Mark) and len(self._mark.layout.table) > len(self._parts.weights):
-            size = self._mark.layout.table_at
+        size = self._parts.expected_bytes()
         workers, free = int(os.environ.get("LOCAL_WORLD_SIZE", "1")), memory.free_bytes()
         own = workers * sum(it.allocated_bytes for it in self._slots)
         count = pace.SLOTS if free is None else pace.slots_that_fit(size, workers, free + own)
         rows = self._ranks.values((count, 2 * workers * size, (free or 0) + own, size))
         self._count, needed, free, _ = min(rows)
-        self._snapshot_bytes = self._shard_count * max(row[-1] for row in rows)
+        self._snapshot_bytes = self._parts.shard_count * max(row[-1] for row in rows)
         self._give_way()
         if not self._count:
-            raise Refused(
+            raise NoRoom(
                 f"two copies of a node's shards take {needed / 1e9:.2f} GB, which is more than half of the "
                 f"{free / 1e9:.2f} GB of memory that it has left"
             )
@@ -289,8 +282,8 @@ class Keeper:
                 slot.erase()
 
     def _note_change(self) -> None:
-        if self._may_overlap:
-            self._may_overlap = False
+        if self.may_overlap:
+            self.may_overlap = False
             self._waits.clear()
             launcher.log_on_rank_0(
                 "a hook has changed the weights during their copy, so that snapshot is not used. From now on, "

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from types import SimpleNamespace
 
 import torch
-from torch import Tensor
 
 from rdzv.rescue.shards.copier import Copier
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.label import Label, Name
-from rdzv.rescue.shards.parts import Key, Parts
+from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state.errors import Refused
-from rdzv.state.modules import ModuleTensors
 
 SHARD_BYTES = 32 << 20
 _LABEL = Label(
@@ -35,25 +32,10 @@ class Times:
     both: float
 
 
-class _OneShard(Parts):
-    """A tiny weight with a large state."""
-
-    def __init__(self, weight: Tensor, state: Tensor) -> None:
-        model = torch.nn.ParameterDict({"weight": weight})
-        self._state = state
-        super().__init__(ModuleTensors(model), SimpleNamespace(param_groups=[]))
-
-    def read(self) -> tuple[dict[Key, Tensor], dict[Key, object]]:
-        return {("weight", ""): self.weights["weight"], ("weight", "state"): self._state}, {}
-
-    def check(self, found: Mapping[Key, Tensor]) -> None:
-        """Nothing is restored."""
-
-
 def measure(device: torch.device, all_reduce: Callable[[], None]) -> Times:
     """All ranks call this. Raises Refused if the copy is wrong, and OSError."""
     state = torch.arange(SHARD_BYTES // 4, dtype=torch.int32)
-    copier = Copier(_OneShard(torch.ones(4).to(device), state.to(device, copy=True)))
+    copier = Copier(ShardTensors(found={("weight", "state"): state.to(device, copy=True)}))
     slot = Slot(os.memfd_create("rdzv-slot"))
 
     def timed(*, copies: bool, reduces: bool) -> float:

@@ -1,0 +1,78 @@
+"""Notice what the code of a script does while its loop runs.
+
+The hooks are on classes. On the script's objects they would be copied and pickled with them.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+
+
+class TorchHooks:
+    """Its functions are called only in the thread that has made it, outside of compiled code, until `stack` closes."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack, self._thread = stack, (os.getpid(), threading.get_ident())
+        self._replaced: set[tuple[object, str]] = set()
+        stack.callback(setattr, self, "_thread", None)
+
+    def replace(self, owner: Any, name: str, function: Callable[..., Any]) -> None:
+        """Let a function stand for a method, which it gets as its first argument. A second call does nothing."""
+        if (owner, name) in self._replaced:
+            return
+        self._replaced.add((owner, name))
+        stock, is_own = getattr(owner, name), name in vars(owner)
+
+        @functools.wraps(stock)
+        def method(*args: Any, **named: Any) -> Any:
+            if torch.compiler.is_compiling() or not self._is_here():
+                return stock(*args, **named)
+            return function(stock, *args, **named)
+
+        def put_back() -> None:
+            if vars(owner).get(name) is method:  # otherwise another library has wrapped ours
+                setattr(owner, name, stock) if is_own else delattr(owner, name)
+
+        setattr(owner, name, method)
+        self._stack.callback(put_back)
+
+    def before(self, owner: Any, name: str, function: Callable[..., object]) -> None:
+        """Call a function with the arguments of each call of a method."""
+
+        def both(stock: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
+            function(*args, **named)
+            return stock(*args, **named)
+
+        self.replace(owner, name, both)
+
+    def around_updates(self, before: Callable[[Any], None], after: Callable[[Any], None]) -> None:
+        """Call these with the optimizer of each update, also of one that a gradient scaler skips."""
+
+        def scaled(stock: Callable[..., Any], scaler: Any, optimizer: Any, *args: Any, **named: Any) -> Any:
+            before(optimizer)
+            result = stock(scaler, optimizer, *args, **named)
+            after(optimizer)
+            return result
+
+        self.replace(torch.amp.GradScaler, "step", scaled)
+        self._stack.callback(register_optimizer_step_pre_hook(self._uncompiled(before)).remove)
+        self._stack.callback(register_optimizer_step_post_hook(self._uncompiled(after)).remove)
+
+    def _is_here(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def _uncompiled(self, function: Callable[[Any], None]) -> Callable[..., None]:
+        def hook(optimizer: Any, *_: object) -> None:
+            if self._is_here():
+                function(optimizer)
+
+        found: Callable[..., None] = torch.compiler.disable(hook)
+        return found

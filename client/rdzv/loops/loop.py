@@ -1,0 +1,374 @@
+"""One training of a hand-written loop: its epochs and passes, and the way back to a point.
+
+The next round runs the beginning of the point's epoch again, with the small state that it had then. So the script makes
+the same samplers and meters. The loop skips to its batch, and then gets all that had changed up to the point.
+
+A pass without an update is an evaluation, and the next round repeats it as it is.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from types import FrameType
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from rdzv import reporting
+from rdzv.loops.declared import DeclaredTraining
+from rdzv.loops.hooks import TorchHooks
+from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
+from rdzv.loops.points import LoopRun
+from rdzv.loops.released import ReleasedWayBack
+from rdzv.loops.steps import StepWatch
+from rdzv.loops.variables import Variables
+from rdzv.loops.way_back import WayBack
+from rdzv.rescue import launcher, rehearsal
+from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.data import batch_marks, samplers
+from rdzv.rescue.data.draws import Draws
+from rdzv.rescue.data.passes import END, Pass, fetching
+from rdzv.rescue.run import outermost
+from rdzv.state import exchange, tensors, torch_private
+from rdzv.state.changes import is_audit
+from rdzv.state.exchange import Exchange
+from rdzv.state.objects import codec
+from rdzv.state.objects.graph import Part
+
+ADVICE = "--rescue-from would use it"
+OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
+SAVES_MAX = 64  # that the record has
+SAVES_EARLY = (
+    "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
+    "Save at the end of the epoch"
+)
+_SMALL = (Part.OBJECTS, Part.SETTINGS)
+
+
+class ResumableLoop:
+    """Tracks the epoch and the batch of a loop, and skips to them after a restart. The `Adapter` of its run."""
+
+    def __init__(self, declared: DeclaredTraining, description: Description, caller: FrameType) -> None:
+        self.declared, self.caller, self._description = declared, caller, description
+        self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
+        self.steps = StepWatch(declared, self.run)
+        self.way_back: WayBack | None = None  # until the loop is at its point again
+        self.present: Pass | None = None
+        self._outer: Variables | None = None  # None: it has no epochs
+        self._orders, self._processes = samplers.Orders(), samplers.Processes()
+        self._earlier: dict[str, Any] = {"epoch": None, "ends": []}  # small states: at its beginning; after its passes
+        self._began: dict[str, Any] = {}  # those, with the beginning of the present pass
+        self._uncarried: dict[str, tuple[str, object]] = {}  # at the beginning of the epoch, which may make these again
+        self._position: dict[str, Any] = {}  # of the last point
+        self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
+        self._expected: dict[str, Any] | None = None  # the position that this round has begun at
+        self._points = self._steps_before = 0  # of this round; before the present pass
+
+    def identity(self) -> Description:
+        return self._description
+
+    def objects(self) -> Objects:
+        return self.declared.objects()
+
+    def position(self) -> dict[str, Any]:
+        assert self.present is not None
+        self._began = self._began or self._earlier | {"pass": self.present.began | {"orders": self._orders.found}}
+        return self._position | {
+            "began": self._began,
+            "place": vars(replace(self.place, length=self.present.length)),
+            "can_skip": self.present.can_skip,
+            "fetched": sorted(self._fetched),
+            "processes": [*self._processes.started, *self._processes.earlier],
+            "buckets": self.steps.read_buckets(),
+        }
+
+    def seek(self, position: dict[str, Any]) -> None:
+        self._expected, self._fetched = position, set(position["fetched"])
+        self.steps.put_back(position["buckets"])
+
+    # ------------------------------------------------------------------------------------------------ the training
+
+    def begin(self, iterable: object, *, has_epochs: bool) -> None:
+        """All ranks call this, and then `leave`."""
+        run, steps = self.run, self.steps
+        run.resume(None, asks_newest=False, advice=ADVICE)
+        self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
+        self._choose(self.numbers, has_epochs=has_epochs)
+        run.begin()
+        if not run.is_armed:
+            return
+        self._stack.enter_context(outermost())
+        self._outer = Variables([self.caller]) if has_epochs else None
+        with run.reading():
+            run.state.add([("gradients", steps.gradients, Part.OBJECTS)], OUTER)
+            if self._outer is not None:
+                run.state.add([("", self._outer.values, Part.OUTER)], OUTER)
+                self._outer.write()
+        self._hooks = TorchHooks(self._stack)
+        self._hooks.replace(DataLoader, "__iter__", self._iterate)
+        self._hooks.replace(torch, "save", self._save)
+        steps.on_forward, steps.on_update = self._before_forward, self._at_update
+        steps.begin(self._hooks, self._stack)
+        if (way := self.way_back) is not None:
+            self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
+            self._orders = samplers.Orders(way.began["pass"]["orders"])
+
+    def is_abandoned(self, stack: Sequence[FrameType]) -> bool:
+        """Return whether the loop's function has returned, while one of its variables still has the iterator."""
+        return self._first not in stack and not self._first.f_code.co_flags & inspect.CO_GENERATOR
+
+    def leave(self, *, has_run_out: bool = False) -> None:
+        """The script has left the loop, maybe with an exception."""
+        self.end_pass(self.present)
+        if has_run_out:
+            self._drop_way_back()
+        self._stack.close()
+        self.run.leave(has_run_out=has_run_out)
+        reporting.report_step(None, done=True)
+
+    def _choose(self, numbers: range | None, *, has_epochs: bool) -> None:
+        """Choose between the rescue and the state that the script has loaded."""
+        run, saved, declared = self.run, self.run.resumed, self.declared
+        step = run.record.fields.get("saves", {}).get(declared.fingerprint())
+        loaded = Loaded(step=step, updates=declared.counted_updates(), start=None if numbers is None else numbers.start)
+        way = None if saved is None else (ReleasedWayBack if saved.is_released else WayBack)(run, saved, declared)
+        wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
+        rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
+        loaded, wins, _ = rows[0]
+        self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
+        if wins:
+            run.forget_rescue("the script has loaded a later state")
+        elif way is not None:
+            self.way_back, way.place.reads_model = way, any(it[2] for it in rows)
+            self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
+
+    def _drop_way_back(self) -> None:
+        """The script has passed over the epoch of the point."""
+        if (way := self.way_back) is not None:
+            self.way_back = None
+            way.undo(self._outer)
+            self.run.forget_rescue("the script has passed over its epoch")
+
+    # ------------------------------------------------------------------------------------------ epochs and passes
+
+    def begin_epoch(self, number: int, item: int | None) -> None:
+        assert self._outer is not None
+        self.end_pass(self.present)  # after a `break`, the script may still have its iterator
+        if self.way_back is not None and number != self.way_back.place.epoch:
+            self._drop_way_back()
+        self.place = replace(self.place, epoch=number, epoch_item=item, earlier=[], reads_model=False)
+        self.steps.has_used_model = False
+        self._outer.read()
+        if (way := self.way_back) is not None:
+            way.put_epoch(self._outer, self._read_small(Part.OUTER))
+        else:
+            self._orders = samplers.Orders()
+        self._earlier = {"epoch": self._read_small(Part.OUTER), "ends": []}
+        self._uncarried = self.run.state.graph.uncarried([*_SMALL, Part.OUTER])
+
+    def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
+        """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
+        self.steps.phase.end()
+        self.place.reads_model |= self.steps.has_used_model
+        self._follow_variables(caller)
+        way, at = self.way_back, len(self.place.earlier)
+        is_earlier = way is not None and at < len(way.place.earlier)
+        self._began, self._steps_before = {}, self.steps.count
+        if way is not None and is_earlier and way.place.earlier[at]:
+            self.present, self._steps_before = Pass((), None), -1
+            way.put_end(sum(self.place.earlier), self._inner)
+            return self.present
+        if way is not None and not is_earlier:
+            iterable = way.begin_pass(iterable)
+        draws, numbers = Draws(self.run.folder), range_in(iterable)
+        draws.begin_epoch(self.place.passes, is_replayed=way is not None)
+        self.place.index, self.place.start = 0, None if numbers is None else numbers.start
+        self.present = Pass(iterable, draws)
+        if way is not None and not is_earlier:
+            self.steps.count, self.steps.updates, self._steps_before = way.step, way.place.updates, -1
+            way.skip(self.present, self._inner)
+            self.place.index = self.present.index
+            if not isinstance(way, ReleasedWayBack):
+                self.seek(way.position)
+                self._arrive()
+        if not self._points:
+            with self.run.reading():
+                self.run.state.watch_until_update()
+        return self.present
+
+    def fetch(self, present: Pass) -> tuple[int, Any] | None:
+        """Return the next batch with its index. None: the pass has ended. Raises SystemExit in a drain."""
+        run, steps = self.run, self.steps
+        if present is not self.present and run.is_armed:
+            run.give_up("one rdzv.batches() is used in several epochs. Call it in each one, or leave out rdzv.epochs()")
+        if not run.is_armed or present is not self.present:
+            self._stack.close()
+            return None if (batch := present.fetch()) is END else (present.index - 1, batch)
+        self._end_body(present)
+        is_point = steps.has_updated and run.taken is None
+        if is_point:
+            self._take(present)
+        run.pause()
+        before = run.state.graph.changes() if present.index < 3 or (is_point and is_audit(self._points)) else None
+        if (batch := present.fetch()) is END:
+            return None
+        if before is not None:
+            after = run.state.graph.changes()
+            self._fetched |= {(key[0], str(key[1])) for key, it in after.items() if before.get(key, END) is not it}
+        steps.begin_body()
+        self._note_input("batch", batch, is_first=is_point)
+        if is_point and self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
+            self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
+        return present.index - 1, batch
+
+    def end_pass(self, present: Pass | None) -> None:
+        """The pass has ended, or the script has left it."""
+        if present is None or present is not self.present:
+            return
+        self._end_body(present)
+        if self.run.taken is not None:  # the next pass takes it again
+            self.run.taken, self.steps.has_updated = None, True
+        self.present, has_trained = None, self._steps_before != self.steps.count
+        self.run.release_weights()
+        self.place.earlier = [*self.place.earlier, has_trained]
+        if has_trained and self._outer is not None:
+            self._inner.read(may_end=True)
+            self._earlier = self._earlier | {"ends": [*self._earlier["ends"], self._read_small(is_audit=False)]}
+            self.place.passes += self.way_back is None
+            self._orders = samplers.Orders(() if self.way_back is None else self.way_back.began["pass"]["orders"])
+        self.run.state.remove(self._inner.values, self._inner_names)
+        del self._inner
+        self.steps.phase.begin("evaluation")  # or the hang detection would take it for a long step
+
+    def _follow_variables(self, caller: FrameType) -> None:
+        """What the epoch has made so far, the next round makes too. But it has other weights then."""
+        run, state, graph = self.run, self.run.state, self.run.state.graph
+        self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
+        run.iterators.epoch = self.place.passes
+        with run.reading():
+            made = {id(it) for part in Part for it in graph.new_large(part).values()}
+            self._inner_names = state.add([("", self._inner.values, Part.OBJECTS)], INNER)
+            self._inner.write()
+            state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
+            if self._outer is not None:
+                shapes, found = {it.shape for it in self.declared.weights}, graph.tensors.all
+                names = [it for it in self._inner_names if it in found]
+                graph.tensors.carry(it for it in names if found[it].shape in shapes or id(found[it]) in made)
+            if self.place.reads_model and (node := graph.node_of(self._inner.values)) is not None:
+                node.force()
+            graph.tensors.look(is_audit=False)
+            self.steps.find_models()
+            for loader in state.of_kind(DataLoader).values():
+                if type(loader).__iter__ is not DataLoader.__iter__:
+                    self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
+        self._uncarried = {}
+
+    def _read_small(self, *more: Part, is_audit: bool = True) -> dict[str, Any]:
+        """Return what the beginning of an epoch's body can depend on, apart from the weights."""
+        small = {}
+        with self.run.reading():
+            small, large = self.run.state.small([*_SMALL, *more], is_audit=is_audit), self.run.state.graph.tensors.large
+            orders = {name: it for name, it in large.items() if it.is_cpu and it.dtype in (torch.int32, torch.int64)}
+            small |= {"buffers": tensors.pack(orders), "resized": {}}
+        return small
+
+    # ------------------------------------------------------------------------------------------------------ points
+
+    def _take(self, present: Pass) -> None:
+        run, steps, place = self.run, self.steps, self.place
+        self._points += 1
+        place.span, place.index, place.updates = (
+            max(place.span, present.index - place.index),
+            present.index,
+            steps.updates,
+        )
+        with run.reading():
+            self._inner.read()
+            steps.read_gradients()
+            self._position = {"pass": codec.detached(present.position())}
+        run.take(steps.count, (place.epoch, place.passes, place.index), is_audit=is_audit(self._points))
+
+    def _confirm_point(self, *, waits: bool = False) -> None:
+        """The iteration of the point that was taken trains. `waits`: for the input of its forward pass."""
+        if self.run.taken is not None and self.steps.has_updated:
+            self.steps.has_updated = self.steps.has_seen_forward = False
+            self.run.between_steps(self.steps.count)
+        if not waits:
+            self.run.submit()
+
+    def _end_body(self, present: Pass) -> None:
+        self.steps.is_in_body = False
+        if isinstance(way := self.way_back, ReleasedWayBack) and way.end_body(present.index - 1):
+            self._arrive()
+
+    def _arrive(self) -> None:
+        self.way_back = None
+        self.run.end_restore()
+        rehearsal.after_step(self.steps.count, bool)
+
+    def _before_forward(self, inputs: Any) -> None:
+        self._note_input("input", inputs, is_first=self.run.taken is not None)
+        self._confirm_point()
+
+    def _at_update(self, has_ended: bool) -> None:
+        self._expected = None
+        self._confirm_point()
+        if isinstance(way := self.way_back, ReleasedWayBack) and self.present is not None:
+            way.at_update(self.present.index - 1, has_ended=has_ended)
+
+    def _note_input(self, kind: str, value: Any, *, is_first: bool) -> None:
+        """Record the batch or the model's input that follows a point, or compare it with that of the last round."""
+        if is_first:
+            self._position[kind] = batch_marks.sample_of(value)
+        elif (before := (self._expected or {}).pop(kind, None)) is not None and not batch_marks.is_sample_of(
+            before, value
+        ):
+            self._expected, loaders = None, self.run.state.of_kind(DataLoader).values()
+            has_processes = any(it.num_workers for it in (*loaders, *getattr(self.present, "loaders", ())))
+            why = batch_marks.other_input(self.steps.count + 1, exchange.rank(), has_processes=has_processes)
+            (launcher.log_on_rank_0 if has_processes else functools.partial(launcher.log.warning, "rdzv: %s"))(why)
+
+    # ------------------------------------------------------------------------------------- stand-ins for torch's
+
+    def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
+        if not fetching and _calls_iter(sys._getframe(2)):
+            return self.run.iterators.follow(loader, "")
+        begin, starts = functools.partial(stock, loader), torch_private.starts_for_good(loader)
+        had_started = starts and self._processes.note_start(loader)
+        # Before a pass, `islice(loader, 100)` begins an iteration.
+        is_of_pass = self.present in fetching if fetching else self.present is None
+        is_first = is_of_pass and self._orders.begin(loader, starts=starts and not had_started)
+        if had_started and not is_first and (is_of_pass or not fetching or fetching[-1].loaders):
+            begin = functools.partial(samplers.begin_twice, loader, begin)
+        return fetching[-1].iterate(loader, begin) if fetching else begin()
+
+    def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:
+        return (
+            self.run.iterators.follow(loader, "") if not fetching and _calls_iter(sys._getframe(2)) else stock(loader)
+        )
+
+    def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
+        """Record the weights of a checkpoint. On the way back, keep the one that the epoch's beginning has written."""
+        if self.way_back is not None and self.present is None:
+            if isinstance(f, str | os.PathLike) and os.path.exists(f):
+                return
+            launcher.log.warning("rdzv: %s", SAVES_EARLY)
+        elif self.run.record.is_kept and not hasattr(f, "getvalue"):
+            saves = self.run.record.fields.get("saves", {})
+            if self.steps.count not in saves.values():
+                last = dict(list(saves.items())[-SAVES_MAX:])
+                self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
+        stock(obj, f, *more, **named)
+
+
+def _calls_iter(frame: FrameType) -> bool:
+    """Return whether the script may keep the iterator that it is making."""
+    return "iter" in frame.f_code.co_names and frame.f_code.co_code[frame.f_lasti] != dis.opmap["GET_ITER"]

@@ -1,0 +1,125 @@
+"""The variables of the functions around a loop, as far as a later line can read their present values.
+
+The bytecode shows which ones these are. So a counter is carried, and the outputs of the last forward pass are not.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import functools
+import sys
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+from types import CodeType, FrameType, ModuleType
+from typing import Any
+
+from rdzv.state.objects.reach import is_foreign
+
+_ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
+
+
+def stack() -> Iterator[FrameType]:
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+class Variables:
+    """`values` has them by name, from the script's present function out to the last of `callers` that still runs."""
+
+    def __init__(self, callers: Sequence[FrameType]) -> None:
+        frames = [it for it in stack() if it in callers or not is_foreign(it.f_globals.get("__name__"))]
+        self.frames = frames[: 1 + max((at for at, it in enumerate(frames) if it in callers), default=0)]
+        self.values: dict[str, Any] = {}
+        self._places: dict[str, tuple[FrameType | dict[str, Any], str]] = {}
+        self.read()
+
+    def read(self, *, may_end: bool = False) -> None:
+        """`may_end`: the loop that is fetching its next item need not get one."""
+        modules: dict[int, tuple[dict[str, Any], Any]] = {}
+        for at, frame in enumerate(self.frames):
+            code, place = frame.f_code, frame.f_globals
+            live = live_at(code, frame.f_lasti, may_end or at > 0)
+            if code.co_name == "<module>":
+                modules[id(place)] = place, live
+                continue
+            modules.setdefault(id(place), (place, None))
+            found = frame.f_locals
+            self._take(frame, found, live, f"{code.co_name}." * (at > 0))
+            _release(found)
+        for place, names in modules.values():
+            is_innermost = self.frames[0].f_code.co_name == "<module>" and place is self.frames[0].f_globals
+            if names is None:
+                names = [name for name, it in list(place.items()) if not issubclass(type(it), ModuleType | type)]
+            self._take(place, place, names, "" if is_innermost else f"{place.get('__name__')}.")
+
+    def write(self) -> None:
+        """Give the script the present `values`."""
+        for key, value in self.values.items():
+            owner, name = self._places.get(key) or (self.frames[0].f_globals, key.rpartition(".")[2])
+            if isinstance(owner, dict):
+                owner[name] = value
+            elif (found := owner.f_locals).get(name, self) is not value:
+                found[name] = value
+                if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
+                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(owner), 0)
+
+    def _take(self, owner: FrameType | dict[str, Any], found: Any, names: Any, prefix: str) -> None:
+        for name in names:
+            if not name.startswith(("__", "@", ".")):
+                self._places[key := prefix + name] = owner, name
+                if name in found:
+                    self.values[key] = found[name]
+                else:
+                    self.values.pop(key, None)
+
+
+def _release(found: Any) -> None:
+    """Before Python 3.13 a frame keeps this copy of its variables, and with it the activations of the last step. The
+    script has the same copy if it keeps a result of `locals()`."""
+    if type(found) is dict and sys.getrefcount(found) <= 4 + (sys.version_info < (3, 11)) and sys.gettrace() is None:
+        found.clear()
+
+
+@functools.lru_cache(maxsize=256)
+def live_at(code: CodeType, offset: int, may_end: bool) -> tuple[str, ...]:
+    """Return the variables that code after this instruction can read before it assigns them."""
+    listing = dis.Bytecode(code)
+    found = list(listing)
+    after = {one.offset: [] if one.opname.startswith(_ENDS) else [other.offset] for one, other in pairwise(found)}
+    handlers = {it.offset: list[int]() for it in found}
+    for entry in getattr(listing, "exception_entries", ()):
+        for at in handlers.keys() & range(entry.start, entry.end):
+            handlers[at].append(entry.target)
+    live, has_grown = {it.offset: frozenset[str]() for it in found}, True
+    while has_grown:
+        has_grown = False
+        for it in reversed(found):
+            following = [*after.get(it.offset, ()), *([it.argval] if it.opcode in _JUMPS else [])]
+            names = _before(it, frozenset[str]().union(*(live[at] for at in following)))
+            names = names.union(*(live[at] for at in handlers[it.offset]))
+            has_grown, live[it.offset] = has_grown or names != live[it.offset], names
+    present = next(it for it in reversed(found) if it.offset <= max(offset, 0))
+    start = after[present.offset][0] if present.opname == "FOR_ITER" and not may_end else present.offset
+    shared = _globals_in(code) if code.co_name == "<module>" else {*code.co_cellvars, *code.co_freevars}
+    return tuple(sorted(live[start] | shared))
+
+
+def _before(instruction: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
+    """Since Python 3.13, an instruction can stand for two."""
+    if instruction.opname.startswith(_OF_VARIABLES) and instruction.opname != "LOAD_FAST_AND_CLEAR":
+        names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+        verbs = [it for it in instruction.opname.split("_") if it in ("LOAD", "STORE", "DELETE")]
+        for verb, name in reversed(list(zip(verbs, names, strict=False))):
+            live = live - {name} if verb == "STORE" else live | {name}
+    return live
+
+
+def _globals_in(code: CodeType) -> set[str]:
+    """Return the variables of a module that its functions read."""
+    own = {it.argval for it in dis.get_instructions(code) if it.opname == "LOAD_GLOBAL"}
+    return own.union(*(_globals_in(it) for it in code.co_consts if isinstance(it, CodeType)))

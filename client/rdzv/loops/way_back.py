@@ -1,0 +1,114 @@
+"""Bring a loop back to the point of an earlier round."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import count
+from typing import Any
+
+from rdzv.loops.declared import DeclaredTraining
+from rdzv.loops.place import LoopPlace, range_in
+from rdzv.loops.points import LoopRun
+from rdzv.loops.variables import Variables
+from rdzv.rescue import launcher
+from rdzv.rescue.data.passes import Pass
+from rdzv.rescue.restore import Restore, SavedStep, small_in
+from rdzv.state import exchange, generators
+from rdzv.state.errors import Refused
+from rdzv.state.objects import codec
+from rdzv.state.objects.graph import Part
+from rdzv.state.objects.nodes import Node
+
+
+class WayBack:
+    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `begin_pass` and `skip`. All ranks do so.
+    These raise RuntimeError if the saved state does not fit."""
+
+    def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
+        self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
+        self._before: dict[str, Any] | None = None
+        self.position, self.began = self._read()
+        self.place = LoopPlace(**self.position["place"])
+
+    def put_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
+        """`before`: the present small state."""
+        self._before = before
+        self._put(self.began["epoch"], variables)
+        if self.place.reads_model:
+            with self._run.restoring():
+                Restore(self._saved, self._run.state).put_weights()
+
+    def undo(self, variables: Variables | None) -> None:
+        if self._before is not None and variables is not None:
+            with self._run.restoring():
+                if self.place.reads_model:
+                    raise Refused("the script passes over its epoch")
+            self._put(self._before, variables)
+
+    def put_end(self, number: int, variables: Variables) -> None:
+        variables.read(may_end=True)
+        self._put(self.began["ends"][number], variables)
+
+    def begin_pass(self, iterable: Any) -> Any:
+        """Return the iterable as it was. The script may have loaded its own checkpoint, and begin a range later."""
+        if exchange.rank() < self._saved.size:
+            generators.put(self.began["pass"]["random"])
+        if self.place.start is None or (steps := range_in(iterable)) is None or steps.start == self.place.start:
+            return iterable
+        whole = range(self.place.start, steps.stop, steps.step)
+        if iterable is steps or isinstance(iterable, count):
+            return whole
+        vars(iterable).update(iterable=whole, total=len(whole))
+        return iterable
+
+    def skip(self, present: Pass, variables: Variables) -> None:
+        small = small_in(self._saved.row)
+
+        def put_meters() -> None:
+            """A generator that logs reads what the body has changed. It changes its own members by itself."""
+            self._run.state.graph.put({Part.OBJECTS.value: small["parts"][Part.OBJECTS.value]}, spared)
+            variables.write()
+
+        def spared(node: Node) -> Iterable[Any]:
+            if node.place is variables.values:
+                return [key for name, key in self.position["fetched"] if name == node.name]
+            stems = tuple(stem for name, _ in self.position["fetched"] if (stem := name.rstrip("@^")))
+            return (
+                [None, *node.place]
+                if node.name.startswith(stems) and node.is_mapping
+                else [None] * node.name.startswith(stems)
+            )
+
+        self._skip(present, codec.attached(self.position["pass"]), put_meters)
+        variables.read()
+        with self._run.restoring():
+            restore = Restore(self._saved, self._run.state)
+            restore.put_small(small)
+            restore.put_optimizer()
+            restore.put_large(is_last=True)
+        variables.write()
+
+    def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        return codec.unpacked(self._saved.position), codec.unpacked(self._saved.row["began"])
+
+    def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
+        place, sizes = self.place, (self._saved.size, exchange.size())
+        position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
+        can_skip = self.position["can_skip"]
+        present.resume(
+            self.began["pass"], position, lambda it: place.index_at(it, sizes), after_first, can_skip=can_skip
+        )
+        if sizes[0] != sizes[1]:
+            self.position |= {"batch": None, "input": None}
+            places = (place.index, place.length), (present.index, present.length)
+            old, new = (f"batch {at}" + (f" of {length}" if length and at < length else "") for at, length in places)
+            launcher.log_on_rank_0(
+                f"the world size was {sizes[0]} and is {sizes[1]}, so the loop resumes at {new} for {old}. This epoch "
+                "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
+                "adapts them"
+            )
+
+    def _put(self, small: dict[str, Any], variables: Variables) -> None:
+        with self._run.restoring():
+            Restore(self._saved, self._run.state).put_earlier(small)
+        variables.write()

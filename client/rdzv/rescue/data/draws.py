@@ -1,0 +1,79 @@
+"""Let a stream draw the same random numbers when the next round reads it again up to its position.
+
+A shuffle buffer that draws other numbers holds other samples, so some would be lost. The next round restores the
+default generators of the epoch's beginning. That is enough unless the training draws from the same generator between
+two batches. Only then is the generator's state before a batch appended to a file.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from rdzv.rescue.folder import Folder
+from rdzv.state import exchange, generators
+from rdzv.state.generators import States
+
+BYTES_MAX = 64 << 20  # of one epoch. Beyond it, the mark of the replayed batch shows the loss
+
+
+class Draws:
+    """The batches that this process reads from one stream."""
+
+    def __init__(self, folder: Folder, name: str = "") -> None:
+        self._folder, self._name = folder, name
+        self._path: Path | None = None
+        self._recorded: dict[int, States] = {}  # by batch, while they are read again
+        self._left: States = {}  # by the last batch that has drawn from each generator
+        self._before: States = {}
+        self._epoch = self._batches = self._bytes = 0
+        self._kept: list[str] | None = None  # the lines that the file begins with; None: it has them
+
+    def begin_epoch(self, epoch: int, *, is_replayed: bool) -> None:
+        """The last epoch keeps its file, because the rescue is still that of its last step."""
+        self._path = self._folder.file(f".draws-{exchange.rank()}-{epoch % 2}{self._name}")
+        self._epoch, self._batches, self._bytes, self._left = epoch, 0, 0, generators.read()
+        self._recorded, self._kept = self._read(self._path) if is_replayed else {}, []
+        if not is_replayed:
+            with suppress(OSError):
+                self._path.unlink(missing_ok=True)
+
+    def before_batch(self, *, is_replayed: bool) -> None:
+        if is_replayed:
+            generators.put(self._recorded.get(self._batches, {}))
+        self._before = generators.read()
+
+    def go_on(self) -> None:
+        """Set the generators as the last batches have left them, to read more batches again."""
+        generators.put(self._left)
+
+    def record_next(self) -> None:
+        """Record the generators of the present batch in any case: the next round may skip earlier draws."""
+        self._left = {}
+
+    def after_batch(self, *, is_replayed: bool) -> None:
+        drawn = {name: it for name, it in generators.read().items() if self._before.get(name, it) != it}
+        moved = {
+            name: base64.b64encode(self._before[name]).decode()
+            for name in drawn
+            if self._left.get(name) != self._before[name]
+        }
+        line = json.dumps([self._epoch, self._batches, moved]) + "\n" if moved else ""
+        self._left, self._batches = self._left | drawn, self._batches + 1
+        if is_replayed and self._kept is not None:
+            self._kept.append(line)
+        elif self._path is not None and self._bytes < BYTES_MAX and (line or self._recorded):
+            text, mode = ("".join(self._kept) + line, "w") if self._kept is not None else (line, "a")
+            self._kept, self._recorded, self._bytes = None, {}, self._bytes + len(text)
+            with suppress(OSError), self._path.open(mode) as file:
+                file.write(text)
+
+    def _read(self, path: Path) -> dict[int, States]:
+        found = {}
+        with suppress(OSError, ValueError), path.open() as file:  # a kill may have cut its last line short
+            for epoch, batch, states in map(json.loads, file):
+                if epoch == self._epoch:
+                    found[batch] = {name: base64.b64decode(it) for name, it in states.items()}
+        return found

@@ -1,0 +1,135 @@
+"""Follow a hand-written loop from one `rdzv.rescue_point()` to the next. There is no replayed step, because the
+script's own code resumes."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack
+from functools import cache
+from pathlib import Path
+from typing import Any, Protocol
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from rdzv import reporting, stopping
+from rdzv.page.layout import RESCUE
+from rdzv.rescue import launcher, rehearsal, run
+from rdzv.rescue.points import offer
+from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.stores.store import StepStore
+from rdzv.state import exchange, torch_private
+from rdzv.state.errors import Refused
+
+MEET_S = 30.0  # for all ranks to reach their first rescue point
+
+
+class ScriptCheckpoint(Protocol):
+    """The script's own kind of checkpoint. All ranks get the same calls, and Refused is raised on all of them."""
+
+    has_updated: bool  # since the last `offer`; otherwise the script only accumulates gradients
+
+    def take(self, state: Any, values: dict[str, Any]) -> Position | None:
+        """Take the arguments of a rescue point, and return their counters. None: they are of another training."""
+
+    def on_device(self) -> AbstractContextManager[object]: ...
+
+    def begin(self, target: Path, position: Position, stack: ExitStack, *, follows: bool) -> StepStore:
+        """`follows`: this process has trained another model before."""
+
+    def before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """A hook before the step of any optimizer."""
+
+    def offer(self, target: Path, position: Position, *, stops: bool) -> None:
+        """Give the store the state of this moment, if there was an update. `stops`: `save` follows."""
+
+    def save(self, target: Path, position: Position) -> None:
+        """Save that state for a drain."""
+
+
+class PointDriver:
+    """The rescue points of one training."""
+
+    def __init__(self, kind: ScriptCheckpoint, target: Path, position: Position, *, follows: bool) -> None:
+        self.kind, self._stack, self._stop_calls = kind, ExitStack(), 0
+        self._store: StepStore | None = None
+        try:
+            if launcher.has_joined() or not all_ranks_come():
+                offer.withdraw()
+                raise Refused(launcher.UNEVEN if launcher.has_joined() else "not all ranks call rdzv.rescue_point()")  # noqa: TRY301
+            while run.before_next:
+                run.before_next.pop()()
+            self._store = kind.begin(target, position, self._stack, follows=follows)
+        except Refused as why:
+            self.close()
+            launcher.name_obstacle(str(why))
+            return
+
+        def before_step(*args: Any) -> Any:
+            return kind.before_step(*args)
+
+        vars(before_step)["_torchdynamo_disable"] = True
+        self._stack.callback(register_optimizer_step_pre_hook(before_step).remove)
+        self._stack.callback(self._store.close)
+
+    def reach(self, target: Path, position: Position) -> None:
+        """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
+        store = self._store
+        is_step = store is not None and store.is_armed and self.kind.has_updated
+        stops = is_step and self._is_asked_to_stop()
+        try:
+            if store is not None:
+                self.kind.offer(target, position, stops=stops or bool(rehearsal.listeners))
+        except Refused as why:
+            assert store is not None
+            store.give_up(str(why))
+        reporting.report_step(position.step)
+        if store is not None and is_step:
+            if stops:
+                with reporting.phase(RESCUE):
+                    self.kind.save(target, position)
+                stopping.leave()
+            store.guard.pause()
+            rehearsal.after_step(position.step, store.keep)
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def _is_asked_to_stop(self) -> bool:
+        if stopping.calls() != self._stop_calls:  # the script asks, and saves by itself
+            return False
+        self._stop_calls += 1
+        return stopping.should_stop()
+
+
+_drivers: list[PointDriver] = []
+
+
+def reach(path: str, state: Any, values: dict[str, Any], kind_of: Callable[[], ScriptCheckpoint]) -> None:
+    """See rdzv.rescue_point."""
+    folder, name = os.path.split(path.rstrip("/"))
+    target = Path(os.path.realpath(folder), name)  # a link is replaced, and not the older checkpoint that it names
+    if (position := _drivers[0].kind.take(state, values) if _drivers else None) is None:
+        kind, follows = kind_of(), bool(_drivers)
+        while _drivers:
+            _drivers.pop().close()
+        position = kind.take(state, values) or Position(step=None)
+        with kind.on_device():
+            _drivers.append(PointDriver(kind, target, position, follows=follows))
+    with _drivers[0].kind.on_device():
+        _drivers[0].reach(target, position)
+
+
+@cache
+def all_ranks_come() -> bool:
+    """Return whether all ranks have a rescue point. A collective of only some would break the training, so this asks
+    the store of the process group. The first answer counts for all."""
+    if exchange.size() == 1:
+        return int(os.environ.get("WORLD_SIZE", "1")) == 1
+    store, until = torch_private.default_store(), time.monotonic() + MEET_S
+    if store.add("rdzv/rescue/ranks", 1) == exchange.size():
+        store.compare_set("rdzv/rescue/all", "", "yes")
+    while not store.check(["rdzv/rescue/all"]) and time.monotonic() < until:
+        time.sleep(0.002)
+    return bool(store.compare_set("rdzv/rescue/all", "", "no") == b"yes")

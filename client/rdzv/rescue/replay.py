@@ -1,0 +1,376 @@
+"""When the state of a trainer is read, and the replayed step with which the next round resumes from it.
+
+A rescue has the weights after update N, and the position of the loop before step N. The next round makes step N again,
+as a *replayed step*: the saved state then overwrites all that the step has computed. So the framework's own loop does
+what follows an update, such as an evaluation, a checkpoint or the end of an epoch. DDP also orders its buckets in that
+step, on which the rounding of its sums depends.
+
+    begin_step → begin_update → end_update → after_hooks, after each group of hooks → end_step
+
+Hooks may change large state, like an average of the weights. It is saved as it was after the last group, and put back
+after each one up to there. After `end_step`, which precedes an evaluation or a save, it must not change: the repeated
+evaluation would see other values.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv import reporting
+from rdzv.page.layout import RESCUE
+from rdzv.publishing import flush
+from rdzv.rescue import launcher, reading, resuming, room
+from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.data import batch_marks
+from rdzv.rescue.data.batch_marks import BatchMarks
+from rdzv.rescue.released import ReleasedRestore
+from rdzv.rescue.restore import Restore, packed_row
+from rdzv.rescue.run import Run
+from rdzv.rescue.shards.parts import Key
+from rdzv.rescue.stores.store import FinishedStep
+from rdzv.rescue.training_state import UPDATED
+from rdzv.rescue.writer import Contents
+from rdzv.state import exchange, tensors, values
+from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused, reason
+from rdzv.state.exchange import RankStates
+from rdzv.state.link import is_secondary
+from rdzv.state.modules import ModuleTensors
+from rdzv.state.objects.graph import Part
+
+TRIAL_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
+
+
+class _Stage(Enum):
+    REPLAYING = auto()  # from the beginning until the update of the replayed step
+    RESTORING = auto()  # the hooks after that update run, and the rescue overwrites what they change
+    REFRESHING = auto()  # the hooks after an update run, and the saved step follows what they change
+    STEPPING = auto()  # the saved step is final until the next update
+    ENDED = auto()
+    ENDED_AND_SAVED = auto()
+
+
+@dataclass(kw_only=True)
+class _LastUpdate:
+    step: int
+    rows: RankStates
+    own: dict[str, Any]
+    shared: Callable[[], dict[str, Any]]
+    is_saved: bool  # it is a replayed one
+    is_final: bool  # of an earlier round
+    updated: dict[str, Any] | None = None  # None: it could not be read
+
+
+class TrainerRun(Run):
+    """The `Run` of one call of a trainer's `train()` or `fit()`. All ranks make the same calls, from one thread."""
+
+    def __init__(self, adapter: Adapter, put_shared: Callable[[Any], object] = id) -> None:
+        """`put_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
+        super().__init__(adapter)
+        self.batches = BatchMarks()  # the framework notes each batch of the training there
+        self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
+        self._stage, self._put_shared = _Stage.STEPPING, put_shared
+        self._restore: Restore | ReleasedRestore | None = None
+        self._shared: Callable[[], dict[str, Any]] = dict
+        self._rows: RankStates | None = None  # of the present update, with `_own`
+        self._own: dict[str, Any] = {}
+        self._update: _LastUpdate | None = None
+        self._large: dict[Key, Tensor] = {}
+        self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
+        self._was_copied = False
+        self._saves: list[str] = []  # regular checkpoints since the last update
+        self._earlier_batch: list[Any] = []  # of each rank, if an earlier round has made the next step too
+
+    @property
+    def is_replaying(self) -> bool:
+        return self._stage is _Stage.REPLAYING
+
+    @property
+    def has_ended_before(self) -> bool:
+        """Whether an earlier round has finished this training. Its step would look as if the job went back."""
+        return self.resumed is not None and self.resumed.is_final
+
+    def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
+        checkpoint = super().resume(asked, asks_newest=asks_newest, advice=advice)
+        if (saved := self.resumed) is not None:
+            self._stage, marks = _Stage.REPLAYING, self._ranks.values(saved.row.get("batch"))
+            self._earlier_batch = marks if self.record.is_kept and saved.size == exchange.size() else []
+        elif checkpoint is not None:
+            self._earlier_batch = self.record.batch_after(os.path.abspath(checkpoint))
+        if saved is not None or checkpoint is not None:
+            self.batches.watch_draws()
+        if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
+            self.end = reading.read(self.folder.file(".end"), mmap=True)
+        return checkpoint
+
+    def begin(self) -> None:
+        super().begin()
+        if (saved := self.resumed) is not None:
+            state = self.state
+            self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
+            with self.restoring():
+                self._restore.put_weights()  # for the loss that the replayed step logs
+
+    def gather(self, mine: Any) -> list[Any]:
+        """Return a value of all ranks. Each step is copied with it, so it then has None except for the replicas."""
+        if not self.is_armed:
+            return []
+        table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
+        return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
+
+    def begin_step(self, shared: Callable[[], dict[str, Any]] = dict) -> None:
+        """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread."""
+        self.end_step()
+        self._shared, self._steps = shared, self._steps + 1
+        self.pause()
+        if self.is_armed and is_audit(self._steps):
+            with self.reading():
+                self.state.watch_until_update()
+
+    def begin_update(self) -> None:
+        if self.is_armed:
+            self.state.before_update()
+        if self._restore is not None and self.resumed is not None and self.is_replaying:
+            with self.restoring():
+                self._adapter.seek(self.resumed.position)
+                self._restore.put_rank_state()
+        self._rows, self._own = None, {"batch": self.batches.take()}
+        if self.store is not None:
+            self._rows = self.store.begin_update(self._read_row, lambda: self._needs_comparison(self.state.large()))
+
+    def end_update(self, step: int) -> None:
+        """`step`: the number of finished steps."""
+        rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
+        if rows is not None and (self._earlier_batch or self._saves):
+            self._compare_batches(step, [it["batch"] for it in rows])
+        if self._restore is not None and is_replayed:
+            with self.restoring():
+                self._restore.put_optimizer()
+        else:
+            self.end = None  # a later job trains for longer
+        if rows is not None:
+            known: dict[str, Any] = {"is_saved": is_replayed, "is_final": self.has_ended_before}
+            self._update = _LastUpdate(step=step, rows=rows, own=self._own, shared=self._shared, **known)
+        self._stage, self._refreshes = _Stage.RESTORING if is_replayed else _Stage.REFRESHING, 0
+        self.after_hooks()
+
+    def after_hooks(self) -> None:
+        """Take the large state again, because hooks may have changed it since the update."""
+        if self._stage in (_Stage.RESTORING, _Stage.REFRESHING):
+            self._refreshes += 1
+            if self.resumed is not None:
+                self._restore_large(is_last=self._refreshes >= self.resumed.refreshes)
+            self._offer(is_first=self._refreshes == 1)
+
+    def end_step(self) -> None:
+        if self._stage is _Stage.RESTORING:
+            self._restore_large(is_last=True)
+        if self._stage is _Stage.REFRESHING:
+            self._stage = _Stage.STEPPING
+            self._settle()
+
+    def release_weights(self, *, is_update: bool = False) -> None:
+        """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
+        `begin_update`."""
+        if self.store is not None and self.store.is_armed:
+            if is_update:
+                self.state.before_update()
+            self.store.release_weights(is_update=is_update)
+
+    def swap(self, swap: Callable[[], None]) -> None:
+        """See `StepStore.swap`."""
+        if self.store is not None and self.store.is_armed:
+            self.store.swap(swap)
+        else:
+            swap()
+
+    @contextmanager
+    def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
+        """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
+        path, began_at = os.path.abspath(path), time.monotonic()
+        self.release_weights()
+        if self.record.is_kept:
+            room.give_way()
+            self.record.begin_checkpoint(path, step)
+        yield
+        if can_resume and self.store is not None:
+            self.store.note_checkpoint(time.monotonic() - began_at)
+        is_finite = all(self._ranks.values(_are_finite(self.state.trained()))) if self.is_copied else None
+        if can_resume and self.record.is_kept:
+            trained = (it for it in self._model.parameters() if it.requires_grad)
+            self.record.add_checkpoint(path, is_finite=_are_finite(trained) if is_finite is None else is_finite)
+            self._saves = [*self._saves, path] if self.is_armed else []
+
+    def finish(self) -> None:
+        """Save the last step, before the framework loads the best model. A restart runs the script from its first
+        line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
+        self._require_replay()
+        self._stage, self._was_copied = _Stage.ENDED, self.is_copied
+        self._record_end()
+        if self.record.is_kept and self.end is None:
+            with suppress(OSError):
+                self.folder.file(".end").unlink()
+        if self._update is not None and self._update.is_saved:  # its rescue does not say that the training has ended
+            self._update.is_saved = False
+            self._offer(is_first=False)
+        if self.store is not None:
+            with reporting.phase(RESCUE):
+                self._stage = _Stage.ENDED_AND_SAVED if self.store.save_now(is_final=True) else _Stage.ENDED
+            launcher.send("advanced")
+            self._make_room()
+        self.close()
+
+    def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:
+        """Save what the trainer has done after `finish`. `loaded`: the checkpoint from which it has taken its weights.
+        A later training may replace that."""
+        if loaded is not None and self._was_copied:  # a repetition loads it again, if it is still the same
+            self.record.update(loaded=[os.path.abspath(loaded), resuming.written_ns_of(loaded)])
+            return
+        if loaded is not None:
+            self._record_end()
+        if self._stage is _Stage.ENDED_AND_SAVED and self.end is None and self.record.is_kept:
+            try:
+                end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
+                if (
+                    self.folder.is_of_this_round()
+                    and self.folder.file(".shards" if self._was_copied else ".pt").exists()
+                ):
+                    torch.save(end, new := self.folder.file(".end.new"))
+                    flush(new)
+                    new.replace(self.folder.file(".end"))
+            except (OSError, RuntimeError) as error:
+                launcher.log_on_rank_0(f"cannot save the end of this training: {reason(error)}")
+            self._make_room()
+
+    def put_end(self) -> dict[str, Any]:
+        """Give the model its weights of `keep_end`, and return the results."""
+        assert self.end is not None
+        ModuleTensors(self._model).put(self.end["weights"].items())
+        return dict(self.end["values"])
+
+    def fail(self, error: BaseException) -> None:
+        """The trainer has raised this exception. If a peer is the reason, the launcher will ask for the state."""
+        self._stage = _Stage.STEPPING
+        if self.store is not None and is_secondary(error):
+            self.store.arrive()
+        else:
+            self.close()  # the script may free the model, and try again
+
+    def close(self) -> None:
+        self._require_replay()
+        super().close()
+        self._update, self._restore, self._large = None, None, {}
+
+    def _require_replay(self) -> None:
+        """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""
+        if self.resumed is not None and self.is_replaying:
+            raise RuntimeError(f"rdzv: the training ends before the step of its rescue: remove {self.resumed.path}")
+
+    def _restore_large(self, *, is_last: bool) -> None:
+        assert self._restore is not None
+        assert self.resumed is not None
+        with self.restoring():
+            self._restore.put_large(is_last=is_last)
+        if is_last:
+            self._put_shared(self.resumed.shared)
+            self.resumed = self._restore = None
+            self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
+            self._ranks.values(None)  # all ranks have read the file
+            self._make_room()
+
+    def _carried_weights(self) -> dict[str, Tensor]:
+        model, graph = ModuleTensors(self._model), self.state.graph
+        idle = graph.tensors.constant_weights()
+        found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
+        return found | model.buffers(small=True) | model.buffers(small=False)
+
+    def _compare_batches(self, step: int, marks: list[batch_marks.BatchMark]) -> None:
+        if line := batch_marks.difference(step, self._earlier_batch, marks):
+            launcher.log_on_rank_0(line)
+        if self._saves:
+            self.record.add_batch(self._saves, marks)
+        self._earlier_batch, self._saves = [], []
+
+    def _read_row(self, with_buffers: bool) -> dict[str, Any]:
+        """Raises Refused."""
+        if self.problem:
+            raise Refused(self.problem)
+        small = self.state.small([Part.OBJECTS], is_audit=is_audit(self._steps))
+        self.state.require_carried(self.state.graph.uncarried([Part.OBJECTS]))
+        self._own |= packed_row(small) | {"framework": self._adapter.position()}
+        if self._steps == TRIAL_STEP:
+            reading.check_readable(self._own["framework"])
+            try:
+                reading.check_readable(self._shared())
+            except Refused:
+                raise
+            except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation
+                pass
+        return self._row(self._own, with_buffers)
+
+    def _offer(self, *, is_first: bool) -> None:
+        """Give the store the last update, with the large state of this moment."""
+        if (update := self._update) is None or self.store is None or not self.store.is_armed:
+            return
+        state, step = self.state, None
+        self.store.guard.begin_update()
+        with self.reading():
+            if is_first:
+                update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
+                state.require_carried(state.graph.uncarried(UPDATED))
+            elif state.graph.new_large(Part.OBJECTS):  # a hook may have replaced them
+                state.parts([Part.OBJECTS], is_audit=False)
+            self._large, probe = state.settled(keeps_addresses=self.is_copied)
+            if not (update.is_saved or update.is_final or self.problem):
+                read = self._reader(update, self._large, self._refreshes)
+                step = FinishedStep(step=update.step, target=self.folder.file(".pt"), probe=probe, read=read)
+        try:
+            if is_first and update.rows.is_flagged:
+                self._compare(self._large)
+            if self.sharing is not None and self.is_copied:
+                self._copied.found = self.sharing.copied_here(self._large)
+            self.store.end_update(step)
+        except Refused as why:
+            self.store.give_up(str(why))
+
+    def _settle(self) -> None:
+        if self.store is None or not self.store.is_armed or self.sharing is None:
+            return
+        step = self.store.last
+        try:
+            if is_audit(self._steps):
+                self._compare(self._large)
+                self._copied.found = self.sharing.copied_here(self._large)
+            self.store.end_update(step, is_settled=True)
+        except Refused as why:
+            self.store.give_up(str(why))
+
+    def _reader(self, update: _LastUpdate, large: dict[Key, Tensor], refreshes: int) -> Callable[[], Contents]:
+        def read() -> Contents:
+            fields = {"step": update.step, "is_final": self._stage is _Stage.ENDED, "settled": refreshes}
+            more = {"updated": values.encode(update.updated), "more": update.shared()}
+            return self._contents(fields | more, lambda rank: update.own | update.rows[rank], large)
+
+        return read
+
+
+def _are_finite(weights: Iterable[Tensor]) -> bool:
+    with torch.no_grad():
+        return all(bool(it.sum().isfinite() or it.isfinite().all()) for it in filter(tensors.is_readable, weights))
+
+
+def start_workers(loaders: Iterable[Any]) -> None:
+    """Start persistent loader processes before the replayed step restores the random state. Their start draws a
+    number."""
+    for loader in loaders:
+        if getattr(loader, "persistent_workers", False):
+            iter(getattr(loader, "base_dataloader", loader))

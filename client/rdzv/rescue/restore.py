@@ -1,0 +1,220 @@
+"""The format of a saved step, and how it is put into the objects of a new round. No other module knows its keys.
+
+step, job, is_final, place   see rdzv.rescue.resuming
+ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch"
+updated  packed captures of the optimizers, if "state" does not have them
+more     what the adapter knows for all ranks
+settled  how often hooks had run since the update
+tensors  in a file, the large ones. A snapshot has them in its shards, and "copiers" says in which
+"""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from rdzv.rescue import launcher, reading, sharing
+from rdzv.rescue.shards import image
+from rdzv.rescue.shards.finding import Resumed
+from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, reshard
+from rdzv.rescue.training_state import TrainingState
+from rdzv.state import exchange, generators, tensors, values
+from rdzv.state.declared import per_rank_of
+from rdzv.state.errors import Refused
+from rdzv.state.objects import codec
+from rdzv.state.objects.graph import Part, Restoring, spelled
+from rendezvousd.common.text import listed
+
+
+def packed_row(small: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a result of `TrainingState.small` as a part of its rank's row. It waits for the GPU."""
+    return {"state": values.encode({**small, "buffers": []}), "buffers": values.encode(small["buffers"])}
+
+
+def small_in(row: Mapping[str, Any]) -> dict[str, Any]:
+    return {**codec.unpacked(row["state"]), "buffers": codec.unpacked(row["buffers"])}
+
+
+@dataclass(frozen=True)
+class SavedStep:
+    """The rescue or snapshot that a round resumes from."""
+
+    fields: dict[str, Any]
+    snapshot: Resumed | None
+    path: Path
+
+    @property
+    def step(self) -> int:
+        return int(self.fields["step"])
+
+    @property
+    def size(self) -> int:
+        """The number of ranks that have saved it."""
+        return len(self.fields["ranks"])
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the training has ended with this step."""
+        return bool(self.fields["is_final"])
+
+    @property
+    def is_released(self) -> bool:
+        """Whether it has a format of rdzv.rescue.released."""
+        return "modules" in self.fields
+
+    @property
+    def row(self) -> dict[str, Any]:
+        """All that it has of this rank. A rank that the job did not have gets that of another one."""
+        return dict(self.fields["ranks"][exchange.rank() % self.size])
+
+    @property
+    def position(self) -> Any:
+        """The result of `Adapter.position` on this rank."""
+        return self.row["framework"]
+
+    @property
+    def shared(self) -> Any:
+        """What the adapter has given to `begin_step`."""
+        return self.fields["more"]
+
+    @property
+    def refreshes(self) -> int:
+        return int(self.fields["settled"])
+
+    def names(self) -> set[str]:
+        """Return the names of its large tensors."""
+        if self.snapshot is None or self.is_released:
+            return {key[0] for key in self.fields["tensors"]}
+        return {key[0] for key in (*self.snapshot.own.table, *codec.unpacked(self.fields["copiers"]))}
+
+
+class Restore:
+    """Puts a saved step into the objects of a training. All ranks make the same calls, which raise Refused."""
+
+    def __init__(self, saved: SavedStep, state: TrainingState) -> None:
+        self._saved, self._state, self._left = saved, state, Restoring()
+
+    def put_weights(self) -> None:
+        """Put back the large tensors that the script has made before its training."""
+        self._fill(self._state.graph.tensors.all, (WEIGHT, OTHER))
+
+    def put_rank_state(self) -> None:
+        self.put_small(small_in(self._saved.row))
+
+    def put_small(self, small: Mapping[str, Any]) -> None:
+        """Put back a result of `TrainingState.small`. Objects with large tensors wait for `put_large`."""
+        watch = self._state.graph.tensors
+        self._put(small["parts"])
+        watch.carry(found := tensors.unpack([*small["tensors"], *small["buffers"]]))
+        for name in found.keys() & watch.all.keys():
+            if watch.all[name].shape == found[name].shape:
+                tensors.writable(watch.all[name]).copy_(found[name])
+            else:
+                watch.all[name].data = found[name].to(watch.all[name].device)
+        self._state.put_learning(small["learning"])
+        if exchange.rank() < self._saved.size:  # a new rank must not draw the numbers of another
+            generators.put(small["random"])
+
+    def put_earlier(self, small: Mapping[str, Any]) -> None:
+        """The same for a moment before the saved step, of which no large tensor is saved."""
+        self.put_small(small)
+        self._left.finish()
+        self._left = Restoring()
+
+    def put_optimizer(self) -> None:
+        if "updated" in self._saved.fields:
+            self._put(codec.unpacked(self._saved.fields["updated"]))
+        self._fill(self._left.large, (MOMENT,))
+
+    def put_large(self, *, is_last: bool) -> None:
+        """`is_last`: all hooks have run that had run before the rescue, so nothing may be missing."""
+        graph, left = self._state.graph, self._left
+        if not left.loads:  # hooks may have replaced tensors
+            graph.capture(Part.OBJECTS, is_audit=False)
+            left.large |= graph.new_large(Part.OBJECTS)
+        names = self._fill(left.large | graph.tensors.all, (WEIGHT, OTHER))
+        left.finish()
+        left.loads = []
+        if is_last:
+            graph.collect()
+            if lacking := sorted(graph.tensors.large.keys() - names):
+                raise Refused(f"it does not have {listed(lacking)}")
+            if unplaced := sorted(names - graph.tensors.all.keys() - left.large.keys()):
+                raise Refused(f"the script has not made {listed(unplaced)}")
+            for name, why in list(left.lost.items())[:3]:
+                launcher.log.warning("rdzv: %s is not restored: %s", spelled(name), why)
+            self._resize()
+
+    def _put(self, captures: Mapping[str, Any]) -> None:
+        left = self._state.graph.put(captures)
+        if name := next((it for it in left.lost if it.startswith("optimizer")), None):
+            raise Refused(f"it has another {name}: {left.lost[name]}")
+        if not left.large:
+            left.finish()
+            left.loads = []
+        self._left = Restoring(
+            self._left.large | left.large, self._left.lost | left.lost, self._left.loads + left.loads
+        )
+
+    def _fill(self, targets: Mapping[str, Tensor], kinds: Collection[str]) -> set[str]:
+        """Return the names of the saved tensors of these kinds."""
+        state, fields, snapshot = self._state, self._saved.fields, self._saved.snapshot
+        for model in state.objects.models.values():
+            reshard(model)
+        if snapshot is None:
+            keys = [key for key in fields["tensors"] if key[1] in kinds]
+            for key in keys:
+                _overwrite(targets.get(key[0]), reading.fetch(fields["tensors"][key]), key)
+        else:
+            copiers = {key: it for key, it in codec.unpacked(fields["copiers"]).items() if key[1] in kinds}
+            keys = [key for key in {**snapshot.own.table, **copiers} if key[1] in kinds]
+            self._fill_from(snapshot, {key: targets[key[0]] for key in keys if key[0] in targets}, copiers)
+        state.graph.tensors.carry(names := [name for name, _ in keys], as_large=True)
+        if WEIGHT in kinds and state.objects.masters is not None:
+            state.objects.masters.refresh()
+        return set(names)
+
+    def _fill_from(self, snapshot: Resumed, targets: dict[Key, Tensor], copiers: Mapping[Key, tuple[int, int]]) -> None:
+        has_weights = any(kind == WEIGHT for _, kind in targets)
+        if has_weights and self._saved.fields["placing"] != sharing.placing_of(targets):
+            raise Refused("it has another mesh, or other placements")
+        copiers = copiers if self._saved.size == exchange.size() else {}  # otherwise each rank reads all shards
+        image.fill({key: it for key, it in targets.items() if key not in copiers}, snapshot.images())
+        for key, (copier, count) in sorted(copiers.items()):
+            sent = torch.empty(count, dtype=torch.uint8, device=exchange.group_device())
+            if copier == exchange.rank() and count:
+                sent.copy_(snapshot.own.tensor(key).view(-1).view(torch.uint8))
+            dist.broadcast(sent, src=copier)
+            if (target := targets.get(key)) is not None and count:
+                _overwrite(target, sent.view(target.dtype).view(target.shape) if target.nbytes == count else sent, key)
+
+    def _resize(self) -> None:
+        """Give each `PerRank` value the result of its `resize`."""
+        saved, declared = self._saved, self._state.objects.declared
+        wanted = {name: it for name, it in per_rank_of(declared).items() if it} if declared is not None else {}
+        if not wanted or saved.size == exchange.size():
+            return
+        rows = dict(enumerate(saved.fields["ranks"]))
+        for it in () if saved.snapshot is None else saved.snapshot.images():
+            rows |= reading.read(io.BytesIO(it.small))["ranks"]
+        found = [small_in(rows[at])["resized"] for at in range(saved.size)]
+        for name, resize in wanted.items():
+            content = resize([codec.attached(it[name]) for it in found], exchange.rank(), exchange.size())
+            vars(declared)[name] = values.fill_content(vars(declared)[name], content)
+
+
+def _overwrite(target: Tensor | None, content: Tensor, key: Key) -> None:
+    if target is None:
+        return
+    if torch.nn.parameter.is_lazy(target):
+        target.materialize(content.shape)
+    if target.shape != content.shape:
+        raise Refused(f"its {key[0]} has another shape")
+    tensors.writable(target).copy_(content)

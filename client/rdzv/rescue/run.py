@@ -1,0 +1,316 @@
+"""One training under `--rescue`: what it resumes from, which store keeps its steps, and what a saved step has.
+
+A subclass decides at which moment of a step the state is read: rdzv.rescue.replay for trainers, and rdzv.loops.points
+for hand-written loops.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from rdzv import reporting, stopping
+from rdzv.page.layout import RESCUE
+from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing
+from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.data.iterators import Iterators
+from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
+from rdzv.rescue.gpu import Gpu
+from rdzv.rescue.recognition import SHARDED, Identity
+from rdzv.rescue.record import Record
+from rdzv.rescue.restore import SavedStep
+from rdzv.rescue.shards import slots
+from rdzv.rescue.shards.files import Files
+from rdzv.rescue.shards.keeper import SlotKeeper, Start
+from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, ShardTensors
+from rdzv.rescue.stores.at_failure import AtFailure
+from rdzv.rescue.stores.each_step import EachStep
+from rdzv.rescue.stores.store import StepStore
+from rdzv.rescue.training_state import TrainingState
+from rdzv.rescue.writer import Contents
+from rdzv.state import exchange, shards, values
+from rdzv.state.errors import NoRoom, Refused, reason
+from rdzv.state.exchange import Exchange
+from rdzv.state.objects.graph import spelled
+from rendezvousd.common.text import listed
+
+SENT_BYTES = 3 << 20  # of a rank's small state in each step. A larger one stays in the slots of its rank
+
+_calls: Counter[object] = Counter()  # of this process, by the shapes of the model, and by the name of release 0.4
+_running: list[None] = []
+before_next: list[Callable[[], None]] = []  # all ranks call these when the next training begins
+
+
+@contextmanager
+def outermost() -> Iterator[bool]:
+    """Yield False inside another training: a callback trains another model, and is repeated with its step."""
+    _running.append(None)
+    try:
+        yield len(_running) == 1
+    finally:
+        _running.pop()
+
+
+class Run:
+    """Follows one training. All ranks call `resume`, `begin`, the methods of a subclass in each step, and `close`."""
+
+    def __init__(self, adapter: Adapter) -> None:
+        self.folder = Folder(Path(HIDDEN, "none"))  # until `resume`
+        self.record = Record(None)
+        self.is_shared = False  # all nodes see the folder
+        self.resumed: SavedStep | None = None  # until it is restored
+        self.place = ""  # see `resuming.Request`
+        self.problem = ""  # an obstacle of this rank, which the next exchange reports to all
+        self.store: StepStore | None = None
+        self.sharing: sharing.Sharing | None = None  # of the last comparison
+        self._adapter, self._ranks, self._gpu = adapter, Exchange(), Gpu()
+        self._chosen = resuming.Chosen(folder=None)
+        self._copied, self._start = ShardTensors(), Start()
+        self._compared: tuple[set[Key], bool] = set(), False  # the tensors of that comparison, and `_is_apart`
+        self._layout: dict[str, Any] = {}
+        self._is_apart = False
+        self._stop_calls = stopping.calls()
+
+    @property
+    def is_armed(self) -> bool:
+        return self.store is not None and self.store.is_armed
+
+    @property
+    def is_copied(self) -> bool:
+        """Whether each step is copied into slots."""
+        return isinstance(self.store, EachStep)
+
+    def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
+        """Return the regular checkpoint to resume from, or set `resumed`. `asked`: the checkpoint that the script has
+        chosen. `advice`: how a script asks for the newest."""
+        while before_next:
+            before_next.pop()()
+        description = self._adapter.identity()
+        model = self._model = description.model
+        output, shapes = Path(os.path.abspath(description.output)), fingerprints.shapes_of(model)
+        kind, old_name = fingerprints.digest(shapes), fingerprints.digest((shapes, description.samples))
+        _calls.update((kind, (output, old_name)))
+        request = resuming.Request(
+            path=asked,
+            asks_newest=asks_newest,
+            advice=advice,
+            output=output,
+            home=Path(os.path.abspath(description.home or output)),
+            old_name=f"{old_name}-{_calls[output, old_name]}",
+            place=self.place,
+        )
+
+        def identify() -> Identity:
+            return Identity(
+                output=os.path.realpath(output),
+                shapes=kind,
+                order=_calls[kind],
+                world_size=exchange.size(),
+                settings=dict(description.settings),
+                details={**description.details, **fingerprints.of_seed(), **fingerprints.of_data(description.data)},
+                weights="" if description.has_loaded_end else fingerprints.of_weights(model.parameters()),
+                layers=fingerprints.of_layers(model),
+                script=fingerprints.of_script(),
+            )
+
+        chosen = self._chosen = resuming.agree(self._ranks, request, identify)
+        self.is_shared, self.folder = chosen.folder is not None, chosen.folder or self.folder
+        self.record = Record(chosen.folder)
+        if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
+            self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
+        elif chosen.has_rescue:
+            self.resumed = SavedStep(reading.load(path := self.folder.file(".pt")), None, path)
+        return chosen.checkpoint
+
+    def begin(self) -> None:
+        """Call this after all hooks for the beginning. Raises RuntimeError if a resumed training cannot be followed."""
+        self.iterators, self._gpu = Iterators(self.folder, resumes=self.resumed is not None), Gpu()
+        self._size = exchange.size()  # a script may destroy its group before the rescue
+        with self.reading():
+            objects = self._adapter.objects()
+            if not self.is_shared:
+                raise Refused(NOT_SHARED)
+            self.state = TrainingState(objects, self.iterators.follow)
+            self._copied.found = self.state.large()
+        if (search := self._chosen.search) is not None:
+            self._start = search.start(resumes=self.resumed is not None and self.resumed.snapshot is not None)
+        try:
+            if obstacle := next(filter(None, self._ranks.values(self.problem)), ""):
+                raise Refused(obstacle)  # noqa: TRY301
+            self._arm()
+        except Refused as why:
+            if self.resumed is not None:
+                with self.restoring():
+                    raise
+            launcher.name_obstacle(str(why))
+            return
+        if self.record.is_kept:
+            self._compare_beginnings()
+            if self.resumed is None:
+                self._make_room()
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Turn an exception into a `problem`. A script may have any kind of object, and must train on."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001
+            self.problem = str(error) if isinstance(error, Refused) else f"its state cannot be read ({reason(error)})"
+            launcher.log.debug("rdzv: %s", self.problem, exc_info=True)
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Raise RuntimeError if the saved step does not fit. The training must not go on with a part of it."""
+        try:
+            yield
+        except Refused as why:
+            path = self.folder.stem if self.resumed is None else self.resumed.path
+            raise RuntimeError(f"rdzv: cannot resume from {path}: {why}. Remove it to go on without it") from None
+
+    def pause(self) -> None:
+        """Stop here if the round has broken."""
+        if self.store is not None:
+            self.store.guard.pause()
+
+    def save_now(self) -> bool:
+        """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
+        with reporting.phase(RESCUE):
+            return self.store is not None and self._in_store(self.store.save_now)
+
+    def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
+        """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
+        a callback asks `should_stop()` by itself."""
+        if asks_to_stop and self.is_armed and stopping.calls() == self._stop_calls:
+            self._stop_calls += 1
+            if stopping.should_stop():
+                self.save_now()
+                stopping.leave()
+        rehearsal.after_step(step, self._keep)
+
+    def close(self) -> None:
+        if self.store is not None:
+            self.store.close()
+        self.store = self.resumed = None
+        self._copied.found = {}
+
+    def _keep(self) -> bool:
+        """Later checkpoints are not recorded, so the next round takes this step."""
+        is_kept = self.store is not None and self.store.is_armed and self._in_store(self.store.keep)
+        self.record = Record(None)
+        return is_kept
+
+    def _in_store(self, call: Callable[[], bool]) -> bool:
+        return call()
+
+    def _arm(self) -> None:
+        """Choose the first store. Raises Refused on all ranks."""
+        is_sharded = self.state.objects.needs_copies or any(map(shards.is_distributed, self._copied.found.values()))
+        has_snapshot = self.resumed is not None and self.resumed.snapshot is not None
+        (self._copy_each_step if is_sharded or has_snapshot else self._write_at_failure)()
+
+    def _write_at_failure(self) -> None:
+        self._replace_store(lambda: AtFailure(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
+
+    def _copy_each_step(self) -> None:
+        keeper = SlotKeeper(
+            Files(str(self.folder.stem)), slots.of_this_worker(), self._copied, self._ranks, self._start
+        )
+        has_ended = self.resumed is not None and self.resumed.is_final
+        self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
+        self._replace_store(lambda: EachStep(self.folder, self._ranks, keeper))
+
+    def _replace_store(self, make: Callable[[], StepStore]) -> None:
+        old, self.store = self.store, make()
+        if old is not None:
+            old.close()
+
+    def _row(self, row: dict[str, Any], with_buffers: bool) -> dict[str, Any]:
+        """Return what the other ranks get of this rank's row."""
+        packed = [name for name, it in row.items() if type(it) is bytes]
+        self._is_apart |= sum(len(row[it]) for it in packed) > SENT_BYTES and exchange.size() > 1
+        left_out = packed if self._is_apart else [] if with_buffers else ["buffers"]
+        return {name: it for name, it in row.items() if name not in left_out}
+
+    def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
+        return self.sharing is None or large.keys() != self._compared[0] or self._is_apart != self._compared[1]
+
+    def _compare(self, large: Mapping[Key, Tensor]) -> None:
+        """Find out which tensors differ between the ranks. Raises Refused on all ranks."""
+        before, per_rank = self.sharing, self.state.per_rank_names()
+        found = self.sharing = sharing.compare(large, self._ranks, per_rank=per_rank, is_apart=self._is_apart)
+        self._compared, copied = (set(large), self._is_apart), self._copied
+        copied.replicas, copied.shard_count = found.replicas, found.shard_count
+        copied.is_portable = found.is_portable and self.state.objects.is_portable
+        copied.may_grow = all(kind != MOMENT for _, kind in large)
+        self._layout = {
+            "copiers": values.encode({key: (at, large[key].nbytes) for key, at in found.copiers.items()}),
+            "placing": sharing.placing_of(large),
+        }
+        if found.is_uniform:
+            return
+        names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
+        if not self.is_copied:
+            try:
+                self._copy_each_step()
+            except NoRoom as why:
+                raise Refused(f"its ranks differ in {names}, and {why}") from None
+        is_sharded = self.state.objects.masters is not None or any(kind == WEIGHT for _, kind in found.own)
+        if (before is None or before.is_uniform) and not is_sharded and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
+            launcher.log_on_rank_0(
+                f"the ranks differ in {names}, so each one copies its own. A host that dies costs the steps since the "
+                "last write to the folder"
+            )
+
+    def _contents(self, fields: dict[str, Any], row_of: Callable[[int], Any], large: dict[Key, Tensor]) -> Contents:
+        """Return a saved step; see rdzv.rescue.restore."""
+        saved = {reading.FORMAT: reading.VERSION, "job": self._chosen.owner, "place": self.place, **fields}
+        if self.is_copied:
+            ranks = {at: row_of(at) for at in self._copied.replicas}
+            return Contents({"": saved | self._layout | {"ranks": ranks}}, ())
+        saved |= {
+            "ranks": list(map(row_of, range(self._size))),
+            "tensors": {key: it.detach() for key, it in large.items()},
+        }
+        # No failure has asked for the last rescue, so it must leave room for the script's results.
+        spare = self._checkpoint_bytes() + room.SPARE_BYTES if fields["is_final"] else 0
+        finite = [it for key, it in large.items() if key[1] != OTHER]
+        return Contents({"": saved}, finite=finite, check=reading.check_file, spare=spare)
+
+    def _checkpoint_bytes(self) -> int:
+        """Return the size of a checkpoint and of the whole model, which a script may save after it."""
+        own = self.state.state_bytes() + sum(int(shards.local_of(it).nbytes) for it in self._model.parameters())
+        return own * (1 if self.sharing is None or self.sharing.is_uniform else self.sharing.shard_count)
+
+    def _make_room(self) -> None:
+        if self.record.is_kept:
+            room.keep_free(self.folder, self._checkpoint_bytes())
+
+    def _record_end(self) -> None:
+        if self.record.is_kept:
+            is_sharded = shards.is_sharded(dict(self._model.named_parameters()))
+            self.record.end(SHARDED if is_sharded else fingerprints.of_weights(self._model.parameters()))
+
+    def _compare_beginnings(self) -> None:
+        """Name what the script has made differently from the last round, and no saved state replaces."""
+        old, objects = self.record.fields.get("at_begin", {}), self.state.objects
+        frozen = {name: str(it) for name, it in self.state.graph.tensors.constant_weights().items()}
+        before = old.get("constant", {}) if old.get("size") == exchange.size() or not self.is_copied else {}
+        settings = fingerprints.settings_of(getattr(objects.optimizers[0], "defaults", {}))
+        saved = set() if self.resumed is None else self.resumed.names()
+        if names := [name for name, it in frozen.items() if before.get(name, it) != it and name not in saved]:
+            launcher.log_on_rank_0(
+                f"the frozen weights {listed(names)} differ from those of the last round. No rescue or checkpoint has "
+                "them: set a seed before the script makes them"
+            )
+        names = [name for name, it in settings.items() if old.get("optimizer", {}).get(name, it) != it]
+        if names and self._chosen.is_exact:
+            launcher.log_on_rank_0(
+                f"the script has given its optimizer another {listed(names)}, and the saved value counts"
+            )
+        self.record.update(at_begin={"constant": frozen, "size": exchange.size(), "optimizer": settings})

@@ -1,0 +1,95 @@
+"""Find out which large tensors are the same on which ranks, and share the work of copying them.
+
+Checksums decide, and neither classes nor placements. The ranks of a node each copy a part of the tensors that all ranks
+have, so each node has all of them. Ranks that copy the same elements are *replicas*, and stand in for each other.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from rdzv.rescue import fingerprints
+from rdzv.rescue.shards.parts import OTHER, WEIGHT, Key, locals_of
+from rdzv.state import exchange, shards
+from rdzv.state.changes import checksums
+from rdzv.state.exchange import Exchange
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sharing:
+    """The result of one comparison, as one rank sees it."""
+
+    own: tuple[Key, ...]  # not all ranks have these elements
+    copiers: Mapping[Key, int]  # of the others: the first of the replicas that copy each. All ranks copy the rest
+    replicas: tuple[int, ...]
+    shard_count: int
+    is_uniform: bool  # any rank could write the state of all
+    is_portable: bool
+
+    def copied_here(self, found: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
+        first, copiers = self.replicas[0], self.copiers
+        return {key: it for key, it in found.items() if copiers.get(key, first) == first}
+
+
+def compare(found: Mapping[Key, Tensor], ranks: Exchange, *, per_rank: Collection[str], is_apart: bool) -> Sharing:
+    """All ranks call this. `per_rank`: beginnings of the names of tensors that may differ later. `is_apart`: no other
+    rank has the small state of this one. Raises Refused."""
+    rank, size = exchange.rank(), exchange.size()
+    sums = checksums(locals_of(found.values())) if size > 1 else [0] * len(found)
+    marks = {
+        key: int(fingerprints.digest((key, _place_of(it), total, key[0].startswith(tuple(per_rank)) and rank)), 16)
+        for (key, it), total in zip(found.items(), sums, strict=True)
+    }
+    common = set.intersection(*map(set, ranks.values(list(marks.values()))))
+    own = tuple(key for key, it in marks.items() if it not in common or shards.is_distributed(found[key]))
+    identity = fingerprints.digest((sorted(marks[it] for it in own), is_apart and rank))
+    is_portable = all(key[1] == OTHER or _is_chunk(found[key], size) for key in own)
+    seat = [int(os.environ.get(name, "1")) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]
+    rows = ranks.values((identity, *seat, is_portable, bool(own) or is_apart))
+    sizes = {key: found[key].nbytes for key in found.keys() - own if found[key].ndim}
+    width = min(row[2] for row in rows) if sizes else 1
+    kinds = [(row[0], row[1] % width) for row in rows]
+    firsts = sorted({kind: at for at, kind in reversed(list(enumerate(kinds)))}.values())
+    return Sharing(
+        own=own,
+        copiers=divide(sizes, firsts),
+        replicas=tuple(at for at, kind in enumerate(kinds) if kind == kinds[rank]),
+        shard_count=len(firsts),
+        is_uniform=not any(row[4] for row in rows),
+        is_portable=all(row[3] for row in rows),
+    )
+
+
+def divide(sizes: Mapping[Key, int], copiers: Sequence[int]) -> dict[Key, int]:
+    """Give each tensor to one copier, so that all have about the same number of bytes."""
+    loads, found = dict.fromkeys(copiers, 0), {}
+    for key in sorted(sizes, key=lambda it: (-sizes[it], it)) if copiers[1:] else ():
+        found[key] = min(loads, key=loads.__getitem__)
+        loads[found[key]] += sizes[key]
+    return found
+
+
+def placing_of(found: Mapping[Key, Tensor]) -> str:
+    """Return a digest of this rank's place in the meshes. Empty: the regions of its shards describe that. Under tensor
+    parallelism they do not, because a shard may have gaps."""
+    size = exchange.size()
+    odd = {
+        repr((it.placements, tuple(it.device_mesh.shape), list(it.device_mesh.get_coordinate() or ())))
+        for key, it in found.items()
+        if key[1] == WEIGHT and shards.is_distributed(it) and not _is_chunk(it, size)
+    }
+    return fingerprints.digest(sorted(odd)) if odd else ""
+
+
+def _place_of(tensor: Tensor) -> object:
+    if not shards.is_distributed(tensor):
+        return tuple(tensor.shape)
+    return tensor.device_mesh.get_coordinate()[-1] if _is_chunk(tensor, exchange.size()) else exchange.rank()
+
+
+def _is_chunk(tensor: Tensor, size: int) -> bool:
+    return shards.is_chunk(tensor) and tensor.placements[-1].dim == 0 and tensor.device_mesh.size() == size

@@ -1,0 +1,122 @@
+"""The interface between a training and the place that keeps its last finished step."""
+
+from __future__ import annotations
+
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from rdzv.rescue import launcher
+from rdzv.rescue.folder import Folder
+from rdzv.rescue.writer import Contents
+from rdzv.state import exchange
+from rdzv.state.errors import Refused
+from rdzv.state.exchange import Exchange, RankStates
+from rdzv.state.guard import StepGuard
+from rdzv.state.snapshot import Snapshot
+
+
+@dataclass(frozen=True, kw_only=True)
+class FinishedStep(Snapshot[Contents]):
+    """A step that can be saved, and the file that it would be written to."""
+
+    target: Path
+    made_at: float = field(default_factory=time.monotonic)
+    why_not: Callable[[], str] = str  # returns why it must not replace its target; empty: it may
+
+
+class StepStore(ABC):
+    """Keeps the last finished step of one training, and answers the launcher when the round breaks.
+
+    In each step, all ranks call `begin_update` and then `end_update`. The launcher's thread calls `answer`.
+    """
+
+    def __init__(self, folder: Folder, ranks: Exchange) -> None:
+        self.guard, self.is_armed = StepGuard(), True
+        self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
+        self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
+        self._has_advanced = False
+        self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
+        launcher.arm(self, str(folder.stem))
+
+    def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
+        """Return what `read` returns on all ranks. Its argument is False if it must leave out the buffers of its rank.
+        Raises Refused on all ranks."""
+        had_buffers, ranks = self._ranks.has_optional, self._ranks.gather(read, is_flagged)
+        if had_buffers and not self._ranks.has_optional:
+            launcher.log_on_rank_0(
+                f"the small state of {len(ranks)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "
+                "gives all of them the buffers of one rank, such as the statistics of BatchNorm"
+            )
+        return ranks
+
+    def begin_update(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates | None:
+        """`gather`, and lock the state until `end_update`. None: the training is not followed."""
+        try:
+            if self.is_armed:
+                ranks = self.gather(read, is_flagged)
+                self.guard.begin_update()
+                return ranks
+        except Refused as why:
+            self.give_up(str(why))
+        return None
+
+    def end_update(self, step: FinishedStep | None, *, is_settled: bool = False) -> None:
+        """Unlock the state. None: the step is saved already. Call it again after hooks that may change the state, the
+        last time with `is_settled`. Raises Refused on all ranks."""
+        self._ranks.collectives.confirm()  # the script may have made a collective since the update
+        if not self.guard.is_updating:
+            self.guard.begin_update()
+        if step is not None and not self._has_advanced:
+            self._has_advanced = True
+            launcher.send("advanced")
+        self.last = step
+        self.guard.finish_step()
+
+    def release_weights(self, *, is_update: bool = False) -> None:
+        """Return when the weights may change outside of `begin_update`, as for an evaluation."""
+        self.guard.pause()
+
+    def swap(self, swap: Callable[[], None]) -> None:
+        """Call a function that exchanges the weights for others. A second call takes that back."""
+        self.release_weights()
+        swap()
+
+    @abstractmethod
+    def save_now(self, *, is_final: bool = False) -> bool:
+        """Return whether the job now loses nothing of worth if it stops. All ranks call this between two steps.
+
+        `is_final`: the training has ended. A later failure would repeat all of it, so this save is never skipped.
+        """
+
+    @abstractmethod
+    def answer(self, order: str) -> None:
+        """Follow an order of the launcher, and report the result. After `hold`, the state never changes again."""
+
+    def keep(self) -> bool:
+        """Save the last step however long that takes, and stop following the training. Return whether it is saved."""
+        self.note_checkpoint(0.0)
+        is_saved = self.last is not None and self.save_now()
+        self.close()
+        return is_saved
+
+    def note_checkpoint(self, took_s: float | None = None) -> None:
+        """Record that the script has saved a checkpoint, to which the job could go back."""
+        self._checkpoint = time.monotonic(), self._checkpoint[1] if took_s is None else took_s
+
+    def arrive(self) -> None:
+        self.guard.arrive()
+
+    def give_up(self, why: str) -> None:
+        """Print why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
+        launcher.name_obstacle(why)
+        self.close()
+
+    def close(self) -> None:
+        with self._writing:
+            launcher.disarm(self)
+            self.is_armed, self.last = False, None

@@ -1,0 +1,423 @@
+"""New values of a training as data, and back. Rescues have this data, so its tags must keep their meaning.
+
+A number, a string, a flag and None stand for themselves. All else is a tuple that begins with a tag. An object with an
+identity is defined once, in a table, so two names for it stay two names for one object. Decoding imports no module,
+and calls no function that the data names.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import datetime
+import decimal
+import fractions
+import io
+import pathlib
+import pickle
+import random
+import sys
+import types
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module, Parameter
+from torch.utils.data import DataLoader
+
+from rdzv.state import shards, tensors, torch_private, values
+from rdzv.state.objects import reach
+from rdzv.state.tensors import CONSTANT
+
+KEPT = ("kept",)  # it belongs to the process, like a log file
+INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
+ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
+_REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fraction, pathlib.PosixPath, torch.Size)
+_TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
+_VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
+_BASES = (OrderedDict, defaultdict, dict, list, deque, set)
+_OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
+
+
+class Uncarried(Exception):
+    """A value cannot be made in another process. The text says what it is."""
+
+
+@dataclass
+class Encoded:
+    """The objects that some values have brought along."""
+
+    table: dict[str, Any] = field(default_factory=dict)
+    large: dict[str, Tensor] = field(default_factory=dict)  # their elements are not in the table
+    keys: dict[int, str] = field(default_factory=dict)  # by id
+    alive: list[object] = field(default_factory=list)  # so that no id is used again
+    places: list[Any] = field(default_factory=list)  # it stays valid while these containers have the same members
+    is_volatile: bool = False  # unless this is set
+
+
+class Encoder:
+    """`named` has the objects that the other process has too, and `names` their names by id."""
+
+    def __init__(self, named: Mapping[str, Any], names: Mapping[int, str], is_large: Callable[[Tensor], bool]) -> None:
+        self._named, self._names, self._is_large = named, names, is_large
+        self.others: dict[int, str] = {}  # the keys of objects that other results define
+        self.result = Encoded()
+
+    def take(self) -> Encoded:
+        found, self.result = self.result, Encoded()
+        self.others |= found.keys
+        return found
+
+    def encode(self, value: Any, key: str) -> Any:
+        """`key` names the place of the value. Raises Uncarried."""
+        kind, result = type(value), self.result
+        if kind in CONSTANT:
+            return value
+        if (name := self._names.get(id(value))) is not None:
+            return "named", name
+        if (known := result.keys.get(id(value)) or self.others.get(id(value))) is not None:
+            result.is_volatile |= id(value) not in result.keys
+            return "new", known
+        if (found := self._immutable(value, key)) is not None:
+            return found
+        while key in result.table:
+            key += "'"
+        result.keys[id(value)], result.table[key] = key, KEPT
+        result.alive.append(value)
+        result.table[key] = found = self._mutable(value, key)
+        return KEPT if found is KEPT else ("new", key)
+
+    def encode_key(self, name: Any, key: str) -> Any:
+        is_id = type(name) is int and name > ADDRESS and name in self._names
+        return ("id", self._names[name]) if is_id else self.encode(name, f"{key} key")
+
+    def items(self, found: Iterable[Any], key: str) -> list[Any]:
+        if CONSTANT.issuperset(map(type, found := list(found))):
+            return found
+        return [self.encode(it, f"{key}[{at}]") for at, it in enumerate(found)]
+
+    def _pairs(self, found: Iterable[tuple[Any, Any]], key: str) -> list[tuple[Any, Any]]:
+        names = self._names
+        return [(self.encode_key(at, key), self.encode(it, path_of(key, at, names))) for at, it in list(found)]
+
+    def _immutable(self, value: Any, key: str) -> Any:
+        kind = type(value)
+        if _VALUES.get(kind.__name__) is kind:
+            parts = (copyreg.dispatch_table.get(kind) or (lambda it: it.__reduce_ex__(4)))(value)[1]
+            self.result.is_volatile |= kind is bytearray
+            return "value", kind.__name__, self.items(parts, key)
+        if isinstance(value, Enum):
+            return "member", _name_of(kind), value.name
+        if isinstance(value, tuple | frozenset):
+            return "tuple", _name_of(kind), self.items(value, key)
+        if kind in (torch.dtype, torch.device):
+            return "torch", value.type if kind is torch.device else str(value)
+        if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
+            return self._function(value)
+        if kind.__module__ == "numpy" and kind.__name__ != "ndarray" and getattr(value, "ndim", 1) == 0:
+            return "scalar", value.dtype.str, value.tobytes()
+        return None
+
+    def _function(self, value: Any) -> Any:
+        """Frameworks wrap the methods of others while they run."""
+        if isinstance(value, type) or _find(name := _name_of(value)) is value:
+            return "class" if isinstance(value, type) else "global", _name_of(value)
+        if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or reach.is_foreign(name[0]):
+            return KEPT
+        raise Uncarried("a new function")
+
+    def _mutable(self, value: Any, key: str) -> Any:
+        kind, result = type(value), self.result
+        if isinstance(value, Tensor):
+            return self._tensor(value, key)
+        if (found := self._with_position(value, key)) is not None:
+            result.is_volatile = True
+            return found
+        is_container, members = isinstance(value, _BASES), reach.members_of(value)
+        is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*_BASES, Mapping))
+        if isinstance(value, DataLoader) or (is_foreign and isinstance(value, Module | torch.optim.Optimizer)):
+            raise Uncarried(f"a new {kind.__name__}")
+        if members is None or is_foreign or (members.counts is None and not is_container):
+            return KEPT
+        attributes = getattr(value, "__dict__", {}) if is_container else members.place
+        result.places += [value, attributes] if is_container else [attributes]
+        content: Any = None
+        if is_container:
+            content = self._pairs(value.items(), key) if isinstance(value, dict) else self.items(value, key)
+        if kind in (dict, list):
+            return kind.__name__, content
+        more = value.maxlen if isinstance(value, deque) else value.default_factory if kind is defaultdict else None
+        more = self.encode(more, f"{key} factory")
+        return "object", _name_of(kind), self._pairs(attributes.items(), key), content, more
+
+    def _with_position(self, value: Any, key: str) -> Any:
+        """Return the definition of a value that changes without an assignment. None: this is no such value."""
+        kind = type(value)
+        if kind.__name__ == "memmap" and value.filename and not value.flags.writeable and type(value.base) is not kind:
+            return "memmap", str(value.filename), value.dtype.str, value.offset, list(value.shape)
+        if kind.__name__ in ("ndarray", "memmap"):
+            if (tensor := reach.as_tensor(value)) is not None:
+                return "array", self.encode(tensor, f"{key} elements")
+            return "listed", value.dtype.str, self.encode(value.tolist(), f"{key} elements")
+        if (functions := values.generator_functions(value)) is not None:
+            detail = value.device.type if kind is torch.Generator else type(getattr(value, "bit_generator", value))
+            return "generator", self.encode(detail, key), self.encode(functions[0](), f"{key} state")
+        if kind in _OVER_SEQUENCES:
+            _, (sequence,), *at = value.__reduce__()
+            return "over", self.encode(sequence, f"{key} items"), (at and at[0]) or 0
+        if isinstance(value, reach.Positioned) and value.source is not None:
+            return "iterator", self.encode(value.source, key), self.encode(value.state_dict(), f"{key} state")
+        if isinstance(value, reach.Positioned) or reach.is_iterator(value) or reach.is_input_file(value):
+            raise Uncarried("a new iterator")
+        return None
+
+    def _tensor(self, value: Any, key: str) -> Any:
+        if (base := value._base) is not None and base.requires_grad and base.is_leaf and value.grad_fn is not None:
+            return KEPT  # the forward pass makes it from a weight
+        if shards.is_distributed(value):
+            self.result.large[key] = value
+            return "shard", *self._like(value), str(value.dtype), isinstance(value, Parameter)
+        if hasattr(value, "__tensor_flatten__"):
+            inner, context = value.__tensor_flatten__()
+            parts = self.encode(({it: getattr(value, it) for it in inner}, context), f"{key} parts")
+            return "wrapper", _name_of(type(value)), parts, list(value.shape), list(value.stride())
+        if value.layout is torch.sparse_coo:
+            self.result.is_volatile = True
+            return "sparse", value._indices().clone(), value._values().clone(), list(value.shape), value.device.type
+        if not tensors.is_readable(plain := tensors.plain_alias(value)):
+            return KEPT
+        is_large = self._is_large(value)
+        is_view = base is not None and base.dtype == value.dtype and not base.requires_grad and base.is_contiguous()
+        if is_view and (id(base) in self._names or self._is_large is always):
+            at = value.storage_offset() - base.storage_offset()
+            return "view", self.encode(base, f"{key} base"), list(value.shape), list(value.stride()), at
+        if is_large:
+            self.result.large[key] = plain.detach() if plain.grad_fn is not None else plain
+        self.result.is_volatile |= not is_large
+        form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), value.device.type
+        content = None if is_large else plain.detach().clone()
+        return "tensor", *form, isinstance(value, Parameter), value.requires_grad and value.is_leaf, content
+
+    def _like(self, value: Any) -> tuple[str, Any]:
+        """Return a named DTensor with the same mesh, and the form of this one if it has another."""
+        mesh, form = value.device_mesh, (value.shape, value.placements)
+        found = None
+        for name, it in self._named.items():
+            if shards.is_distributed(it) and it.device_mesh == mesh:
+                if (it.shape, it.placements) == form:
+                    return name, None
+                found = found or name
+        if found is None or any(it.is_partial() for it in value.placements):
+            raise Uncarried("a new DTensor")
+        return found, (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+
+
+def always(_: Tensor) -> bool:
+    return True
+
+
+def is_large(tensor: Tensor) -> bool:
+    """Return whether a new tensor is saved with the weights, and not with the small state of its rank."""
+    is_small = tensors.is_small(tensor) or (not tensor.is_floating_point() and tensor.nbytes <= INLINE_BYTES)
+    return isinstance(tensor, Parameter) or not is_small
+
+
+def path_of(parent: str, key: object, names: Mapping[int, str]) -> str:
+    """Return the name of a member, which is the same in each process."""
+    if type(key) is str:
+        return f"{parent}.{key}" if parent else key
+    if type(key) is int and key > ADDRESS:
+        return f"{parent}[{names.get(key, '')}]"
+    return f"{parent}[{key if type(key) in CONSTANT else names.get(id(key), '')}]"
+
+
+class Decoder:
+    """Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
+    `follow` returns a `Positioned` for an iterable."""
+
+    def __init__(
+        self,
+        named: Mapping[str, Any],
+        table: Mapping[str, Any],
+        reused: Mapping[str, Tensor],
+        follow: Callable[[Any, str], reach.Positioned],
+    ) -> None:
+        self._named, self._table, self._reused, self._follow = named, table, reused, follow
+        self._made: dict[str, Any] = {}
+        self.large: dict[str, Tensor] = {}
+
+    def decode(self, data: Any) -> Any:
+        """Raises Uncarried."""
+        if type(data) is not tuple:
+            return data
+        match data:
+            case "new", key:
+                if key not in self._made:
+                    self._made[key] = self._define(key, self._table[key])
+                return self._made[key]
+            case ("named" | "id") as tag, name:
+                if name not in self._named:
+                    raise Uncarried(f"the script has not made {name}")
+                return id(self._named[name]) if tag == "id" else self._named[name]
+            case _:
+                return self._immutable(data)
+
+    def items(self, found: list[Any]) -> list[Any]:
+        return found if CONSTANT.issuperset(map(type, found)) else list(map(self.decode, found))
+
+    def _immutable(self, data: tuple[Any, ...]) -> Any:
+        match data:
+            case "value", name, parts:
+                return _VALUES[name](*self.items(parts))
+            case "member", kind, name:
+                return _class(kind)[name]
+            case "tuple", kind, items:
+                base: Any = tuple if issubclass(kind := _class(kind), tuple) else frozenset
+                return base.__new__(kind if hasattr(kind, "_make") else base, self.items(items))
+            case "torch", name:
+                return _dtype(name) if name.startswith("torch.") else torch.empty(0, device=name).device
+            case ("global" | "class") as tag, name:
+                return _class(name) if tag == "class" else _find(name)
+            case "scalar", kind, content:
+                return _numpy().frombuffer(content, kind)[0]
+            case _:
+                return None
+
+    def _define(self, key: str, data: tuple[Any, ...]) -> Any:
+        match data:
+            case ("dict" | "list") as name, content:
+                return self._object(key, dict if name == "dict" else list, [], content, None)
+            case "object", kind, attributes, content, more:
+                return self._object(key, _class(kind), attributes, content, self.decode(more))
+            case "memmap", path, kind, offset, shape:
+                return _numpy().memmap(path, kind, "r", offset, tuple(shape))
+            case "array", elements:
+                return self.decode(elements).numpy()
+            case "listed", kind, elements:
+                return _numpy().array(self.decode(elements), kind)
+            case "generator", detail, state:
+                return values.fill_content(_generator(self.decode(detail)), self.decode(state))
+            case "over", sequence, at:
+                (made := iter(self.decode(sequence))).__setstate__(at)
+                return made
+            case "iterator", source, state:
+                (made := self._follow(self.decode(source), "")).load_state_dict(self.decode(state))
+                return made
+            case _:
+                return self._tensor(key, data)
+
+    def _object(self, key: str, kind: Any, attributes: list[Any], content: Any, more: Any) -> Any:
+        base: Any = next((it for it in _BASES if issubclass(kind, it)), object)
+        if reach.is_foreign(kind.__module__) and not issubclass(kind, (*_BASES, Mapping)):
+            raise Uncarried(f"a rescue cannot have a {kind.__name__}")
+        made: Any = kind() if kind is types.SimpleNamespace else base.__new__(kind)
+        self._made[key] = made
+        if base in (deque, defaultdict):
+            base.__init__(made, *[()] * (base is deque), more)
+        if isinstance(made, dict):
+            for name, it in content:
+                base.__setitem__(made, self.decode(name), self.decode(it))
+        elif content is not None:
+            (base.update if base is set else base.extend)(made, self.items(content))
+        for name, it in attributes:
+            if it != KEPT or not hasattr(kind, name):  # a scheduler replaces the method `step` of its optimizer
+                if isinstance(getattr(kind, name, None), types.MemberDescriptorType):
+                    object.__setattr__(made, name, self.decode(it))
+                else:
+                    vars(made)[name] = self.decode(it)
+        if isinstance(made, torch.optim.Optimizer):
+            torch.optim.Optimizer.__setstate__(made, {})  # lets its class call hooks
+        return made
+
+    def _tensor(self, key: str, data: tuple[Any, ...]) -> Any:
+        match data:
+            case "tensor", kind, shape, strides, device, is_parameter, learns, content:
+                made = self._reused.get(key) if content is None else None
+                if made is None or (made.dtype, list(made.shape)) != (_dtype(kind), shape):
+                    made = torch.empty_strided(shape, strides, dtype=_dtype(kind), device=device).zero_()
+                self.large |= {key: made} if content is None else {}
+                made = made if content is None else made.copy_(content)
+                return Parameter(made, learns) if is_parameter else made.requires_grad_(learns)
+            case "shard", like, form, kind, is_parameter:
+                if (made := self._reused.get(key)) is None or made.dtype != _dtype(kind):
+                    made = torch_private.distributed_like(self.decode(("named", like)), _dtype(kind), form)
+                self.large[key] = made
+                return Parameter(made) if is_parameter else made
+            case "view", base, shape, strides, at:
+                return (whole := self.decode(base)).as_strided(shape, strides, whole.storage_offset() + at)
+            case "wrapper", kind, parts, shape, strides:
+                return _class(kind).__tensor_unflatten__(*self.decode(parts), torch.Size(shape), tuple(strides))
+            case "sparse", indexes, elements, shape, device:
+                return torch.sparse_coo_tensor(indexes, elements, shape, device=device, check_invariants=True)
+            case _:
+                return None
+
+
+class _DataUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        found = _find((module, name))
+        if found is not values._on_cpu and not isinstance(found, torch.dtype):
+            raise pickle.UnpicklingError(f"it has {module}.{name}, which is no data")
+        return found
+
+
+def unpacked(data: bytes) -> Any:
+    """Return the data of which `values.encode` has made these bytes."""
+    return _DataUnpickler(io.BytesIO(data)).load()
+
+
+def detached(value: Any) -> Any:
+    """Return a whole value as data that needs no other object. Raises Uncarried."""
+    encoder = Encoder({}, {}, lambda _: False)
+    return encoder.encode(value, "value"), encoder.result.table
+
+
+def attached(data: Any) -> Any:
+    """Return the value of `detached`."""
+    return Decoder({}, data[1], {}, lambda it, _: iter(it)).decode(data[0])
+
+
+def _name_of(value: Any) -> tuple[str, str]:
+    return value.__module__, value.__qualname__
+
+
+def _find(name: tuple[str, str]) -> Any:
+    found: Any = sys.modules.get(name[0])
+    for part in name[1].split("."):
+        found = getattr(found, part, None)
+    return found
+
+
+def _class(name: tuple[str, str]) -> Any:
+    """A class that a function defines has no name in its module."""
+    if isinstance(found := _find(name), type):
+        return found
+    kinds: list[type] = [object]
+    for kind in kinds:
+        if _name_of(kind) == tuple(name):
+            return kind
+        derived: list[type] = type.__subclasses__(kind)
+        kinds += [it for it in reversed(derived) if it.__base__ is kind]
+    raise Uncarried(f"the script has not imported {'.'.join(name)}")
+
+
+def _dtype(name: str) -> Any:
+    return getattr(torch, name.removeprefix("torch."))
+
+
+def _numpy() -> Any:
+    import numpy
+
+    return numpy
+
+
+def _generator(detail: Any) -> Any:
+    if isinstance(detail, str):
+        return torch.Generator(detail)
+    if issubclass(detail, random.Random):
+        return random.Random()
+    numpy = _numpy().random
+    return numpy.Generator(detail()) if issubclass(detail, numpy.BitGenerator) else numpy.RandomState()

@@ -1,0 +1,292 @@
+"""Name all objects that a training reaches at its beginning, and capture what it has changed since.
+
+Each process of a script makes the same objects before its training, so the path to an object names it in all of them.
+A *capture* has the members that were assigned, the new objects behind them, and the state of generators and iterators.
+It names large tensors, but does not have their elements.
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+from torch import Tensor
+from torch.nn import Module, Parameter
+
+from rdzv.state import shards, tensors, values
+from rdzv.state.objects import codec, reach
+from rdzv.state.objects.codec import Decoder, Encoder, Uncarried, path_of
+from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
+from rdzv.state.objects.watch import TensorWatch
+from rdzv.state.tensors import CONSTANT
+
+DEPTH = 12  # of objects in objects, below a root or a module
+_REGISTRIES = ("._parameters", "._buffers", "._modules")
+
+
+class Part(str, Enum):
+    """The parts of a graph that can be captured at different moments. Rescues have these words."""
+
+    OBJECTS = "objects"
+    SETTINGS = "settings"  # of optimizers, with all else that an update changes
+    MOMENTS = "moments"  # the state that optimizers have for each weight
+    OUTER = "outer"  # the variables around an epoch
+
+
+class _Visit(NamedTuple):
+    name: str
+    value: Any
+    part: Part
+    depth: int = 0
+    is_sleepy: bool = False
+
+
+@dataclass
+class Restoring:
+    """What is left to do after `ObjectGraph.put`: fill the large tensors, and then call `finish`."""
+
+    large: dict[str, Tensor] = field(default_factory=dict)  # new ones
+    lost: dict[str, str] = field(default_factory=dict)  # by name: why
+    loads: list[tuple[Any, Any]] = field(default_factory=list)
+
+    def finish(self) -> None:
+        for value, content in self.loads:
+            value.seek(content) if reach.is_input_file(value) else values.fill_content(value, content)
+
+
+class ObjectGraph:
+    """`follow` returns what stands for an iterator with this name from now on."""
+
+    def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
+        """`hidden`: objects that are not followed."""
+        self.named: dict[str, Any] = {}
+        self.names: dict[int, str] = {}
+        self.tensors = TensorWatch()
+        self._follow, self._hidden = follow, {id(it): it for it in hidden}
+        self._sections = {it: Section() for it in Part}
+        self._roots: list[tuple[str, Any, Part]] = []
+        self._declared: set[int] = set()
+        self._stateful: dict[Part, dict[str, Any]] = {it: {} for it in Part}
+        self._of_stateful: dict[Part, dict[str, Tensor]] = {it: {} for it in Part}  # large tensors in their states
+        self._followers: dict[int, reach.Positioned] = {}  # by the id of the iterator, during a walk
+
+    def add(self, roots: Iterable[tuple[str, Any, Part]], declared: Iterable[object] = (), tag: str = "") -> list[str]:
+        """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
+        `declared`: objects whose `state_dict()` has their state."""
+        before = set(self.named)
+        self._roots += roots
+        self._declared |= set(map(id, declared))
+        self._walk(tag)
+        return [it for it in self.named if it not in before]
+
+    def remove(self, root: object, names: Collection[str]) -> None:
+        """Take back an `add`. Those of its objects that live on count as new ones."""
+        self._roots = [it for it in self._roots if it[1] is not root]
+        self._keep_only(self.named.keys() - set(names))
+
+    def node_of(self, value: object) -> Node | None:
+        name = self.names.get(id(value), "")
+        return next((it.nodes[name] for it in self._sections.values() if name in it.nodes), None)
+
+    def capture(self, part: Part, *, is_audit: bool) -> dict[str, Any]:
+        """Return the changes of one part as data. Raises Uncarried, and what a `state_dict()` raises."""
+        section = self._sections[part]
+        encoder = Encoder(self.named, self.names, codec.always if part is Part.MOMENTS else codec.is_large)
+        found = section.capture(encoder, self.names, is_audit=is_audit)
+        if section.has_garbage():
+            self.collect()
+        found["states"] = {
+            name: encoder.encode(_state_of(it), f"{name}()") for name, it in self._stateful[part].items()
+        }
+        found["table"] |= encoder.result.table
+        self._of_stateful[part] = encoder.result.large
+        return found
+
+    def new_large(self, part: Part) -> dict[str, Tensor]:
+        """Return the large tensors of the last capture that the training has made."""
+        return self._sections[part].large | self._of_stateful[part]
+
+    def uncarried(self, parts: Iterable[Part]) -> dict[str, tuple[str, object]]:
+        """Return what the last captures lack, by name: what it is, and the value."""
+        return {name: it for part in parts for name, it in self._sections[part].uncarried().items()}
+
+    def changes(self) -> dict[tuple[str, Any], object]:
+        """Return the members that are not the first ones, by the name of their node and their key."""
+        nodes = self._sections[Part.OBJECTS].nodes.values()
+        return {
+            (it.name, key): it.place.get(key) if it.is_mapping else len(it.place)
+            for it in nodes
+            for key in it.changed()
+        }
+
+    def put(self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None) -> Restoring:
+        """Make these captures the present state, by part. With `spared`, which returns the keys that stay as they are,
+        only members are set."""
+        entries, table, states, left = {}, {}, dict[str, Any](), Restoring()
+        for it in captures.values():
+            calm = codec.unpacked(zlib.decompress(it["calm"]))
+            entries.update(calm["entries"] | it["entries"])
+            table.update(calm["table"] | it["table"])
+            states.update(it["states"] if spared is None else {})
+        follow = self._follow if spared is None else _refuse
+        decoder = Decoder(self.named, table, self._moments() if Part.MOMENTS.value in captures else {}, follow)
+        nodes = {name: it for part in captures for name, it in self._sections[Part(part)].nodes.items()}
+        decoded = {}
+        for name in (*states, *entries):  # iterators first, because they may change anything on their way
+            try:
+                owner = decoder.decode(("named", name))
+                if name in states and isinstance(owner, reach.Positioned):
+                    owner.load_state_dict(decoder.decode(states[name]))
+                elif name in states:
+                    left.loads.append((owner, decoder.decode(states[name])))
+                elif name in nodes:
+                    decoded[name] = nodes[name].decode(entries[name], decoder)
+            except Uncarried as why:
+                left.lost[name] = str(why)
+        for name, node in nodes.items():
+            if name not in left.lost:
+                node.put(decoded.get(name), () if spared is None else spared(node))
+        for section in self._sections.values():
+            section.wake()
+        left.large = decoder.large
+        return left
+
+    def collect(self) -> None:
+        """Let go of the objects that the training has replaced."""
+        self._keep_only(self._walk(None))
+
+    def _moments(self) -> dict[str, Tensor]:
+        """An optimizer that has made its state keeps those tensors. They may be in special memory."""
+        self._sections[Part.MOMENTS].capture(Encoder(self.named, self.names, codec.always), self.names, is_audit=True)
+        return self._sections[Part.MOMENTS].large
+
+    def _keep_only(self, names: Collection[str]) -> None:
+        for name in self.named.keys() - set(names):
+            self._declared.discard(id(self.named[name]))
+            del self.names[id(self.named.pop(name))]
+        self.tensors.keep_only(self.named)
+        for part, section in self._sections.items():
+            self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
+            section.nodes = {name: it for name, it in section.nodes.items() if name in self.named}
+            for node in section.nodes.values():
+                node.forget()
+            section.wake()
+
+    def _walk(self, tag: str | None) -> set[str]:
+        """Return the names of all that the roots reach. With a tag, objects that have no name get one."""
+        seen, self._followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
+        # The variables around an epoch are those of its beginning, so a later walk finds nothing new there.
+        for root in (it for it in self._roots if tag is None or it[2] is not Part.OUTER or id(it[1]) not in self.names):
+            queue = deque([_Visit(*root)])
+            while queue:
+                for it in self._visit(queue.popleft(), tag):
+                    if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
+                        seen[id(it.value)] = it.value
+                        queue.append(it)
+        for section in self._sections.values() if tag is not None else ():
+            section.wake()
+            for node in section.nodes.values():
+                node.reread()
+        return {name for at in seen if (name := self.names.get(at)) is not None}
+
+    def _visit(self, it: _Visit, tag: str | None) -> list[_Visit]:
+        """Name a value, and return its members."""
+        value, name = it.value, self.names.get(id(it.value))
+        if is_new := name is None and tag is not None:
+            name = f"{it.name}{tag}"
+            while name in self.named:
+                name += "'"
+            self.named[name], self.names[id(value)] = value, name
+        name = it.name if name is None else name
+        if (tensor := reach.as_tensor(value)) is not None:
+            return self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
+        if id(value) in self._declared or _has_hidden_state(value):
+            self._stateful[it.part] |= {name: value} if is_new else {}
+            return []
+        if (members := reach.members_of(value)) is None:
+            return []
+        part = Part.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
+        if (node := self.node_of(value)) is None:
+            if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
+                members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
+            node = Node(name, members, is_sleepy=it.is_sleepy)
+        found = [] if part is Part.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
+        if is_new and not isinstance(node.place, tuple):
+            self._sections[part].nodes[name] = node
+            node.first = {} if part is Part.MOMENTS else node.first  # so a loaded state counts as a new one
+        return found
+
+    def _visit_tensor(self, it: _Visit, tensor: Tensor, *, is_new: bool) -> list[_Visit]:
+        if hasattr(tensor, "__tensor_flatten__") and not shards.is_distributed(tensor):
+            return [
+                it._replace(name=f"{it.name}.{at}", value=getattr(tensor, at)) for at in tensor.__tensor_flatten__()[0]
+            ]
+        if is_new and not shards.is_borrowed(it.value):
+            own = tensor if shards.is_distributed(tensor) else tensors.plain_alias(tensor)
+            is_weight = isinstance(it.value, Parameter) or tensor.requires_grad
+            if own.layout is torch.strided and own.grad_fn is None:
+                self.tensors.add(it.name, own, is_weight=is_weight, is_sleepy=it.is_sleepy and not is_weight)
+        return []
+
+    def _members(self, node: Node, of: _Visit, tag: str | None, *, is_new: bool) -> list[_Visit]:
+        kind, count = type(of.value), len(node.place)
+        stem = of.name if tag is None else node.name.removesuffix(tag)
+        is_registry = stem.endswith(_REGISTRIES)
+        if issubclass(kind, set) or (count > LONG and not is_registry and not _is_of_weights(node.place)):
+            return []
+        stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
+        is_uniform = issubclass(kind, reach.CONTAINERS) and not is_registry and of.depth > 0
+        depth, found = 1 if issubclass(kind, Module) else of.depth + 1, []
+        for at, (key, value) in enumerate(node.pairs()):
+            if type(value) in CONSTANT:
+                continue
+            name, part = path_of(stem, key, self.names), Part.OBJECTS if of.part is Part.OUTER else of.part
+            if tag is not None and reach.is_iterator(value) and not isinstance(node.place, tuple):
+                if id(value) not in self._followers:
+                    self._followers[id(value)] = self._follow(value, name + tag)
+                value = node.place[key] = self._followers[id(value)]
+                if is_new:
+                    node.first[key] = value
+            if issubclass(kind, torch.optim.Optimizer) and key == "state":
+                part = Part.MOMENTS
+            found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0)))
+        return found
+
+
+def spelled(name: str) -> str:
+    """Return a name without its tags, for people."""
+    return "`" + re.sub(r"[@^]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
+
+
+def _refuse(*_: object) -> NoReturn:
+    raise Uncarried("an iterator")
+
+
+def _without_none(found: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: it for name, it in found.items() if it is not None}
+
+
+def _is_of_weights(place: Any) -> bool:
+    """Return whether a long container may be an average of the weights, and not a data set."""
+    first = next(iter(place.values() if isinstance(place, Mapping) else place))
+    return isinstance(first, Tensor) and first.is_floating_point() and len(place) <= 16 * LONG
+
+
+def _has_hidden_state(value: object) -> bool:
+    with suppress(Exception):  # `isinstance` runs the code of a proxy
+        is_generator = values.generator_functions(value) is not None and type(value).__name__ != "SystemRandom"
+        return is_generator or isinstance(value, reach.Positioned) or reach.is_input_file(value)
+    return False
+
+
+def _state_of(value: Any) -> Any:
+    if hasattr(value, "seek") and hasattr(value, "closed"):
+        return 0 if value.closed else value.tell()
+    return values.read_content(value)

@@ -1,0 +1,237 @@
+"""Notice which members of containers and objects are no longer those of the beginning.
+
+A model has thousands of members, and few of them ever change. So one comparison of two lists shows that all *calm*
+nodes are as in the last step, and only the others are read.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import chain
+from operator import is_
+from typing import Any
+
+from rdzv.state import values
+from rdzv.state.objects import reach
+from rdzv.state.objects.codec import KEPT, Decoder, Encoded, Encoder, Uncarried, path_of
+from rdzv.state.tensors import CONSTANT
+
+LONG = 4096  # items. Until such a container has changed, a step compares only some of them, and an audit all
+SAMPLED = 64
+ABSENT = ("absent",)
+
+
+class Sight:
+    """The members that some containers have at one moment."""
+
+    def __init__(self, places: Iterable[Any]) -> None:
+        self._places = list(places)
+        self._views = [it.values() if isinstance(it, Mapping) else it for it in self._places]
+        self._views += [it for it in self._places if isinstance(it, dict) and type(next(iter(it), "")) is not str]
+        self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
+
+    def holds(self) -> bool:
+        has_sizes = self._sizes == list(map(len, self._places))
+        return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))
+
+
+class Node:
+    """A container, or the attributes of an object, that each process of the script makes by itself.
+
+    A member that has changed once stays *dirty*, because the next process may load a checkpoint with any of its values.
+    A sequence is dirty as a whole.
+    """
+
+    def __init__(self, name: str, members: reach.Members, *, is_sleepy: bool) -> None:
+        """`is_sleepy`: it is one of many alike, so only an audit looks at it."""
+        self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
+        self.is_mapping = isinstance(self.place, Mapping)
+        self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
+        self.dirty: dict[Any, None] = {}
+        self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
+        self.encoded = Encoded()
+        self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
+        self.has_garbage = False
+        self._sight: Sight | None = None
+
+    @property
+    def is_long(self) -> bool:
+        return len(self.first) > LONG and not self.dirty
+
+    def pairs(self) -> list[tuple[Any, Any]]:
+        found = list(self.place.items() if self.is_mapping else enumerate(self.place))
+        return found if self._counts is None else [it for it in found if self._counts(*it)]
+
+    def force(self) -> None:
+        """Carry all members, whatever they are in the next process."""
+        self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
+        self._sight = None
+
+    def forget(self) -> None:
+        """Let go of the members that were replaced, and of the last result."""
+        if self.is_mapping:
+            self.first |= {key: KEPT for key in self.dirty if type(self.first.get(key)) not in CONSTANT}
+        elif self.dirty and len(self.first) <= LONG:
+            self.first = []
+        self.has_garbage = False
+        self.reread()
+
+    def reread(self) -> None:
+        """Call this when objects have got or lost their names."""
+        self._sight = None if self.dirty else self._sight
+
+    def holds(self, *, is_audit: bool) -> bool:
+        """Return whether the result of the last `read` is still right."""
+        if not self.is_long:
+            return self._sight is not None and self._sight.holds()
+        if is_audit or len(self.place) != len(self.first):
+            return not self.changed()
+        step = len(self.first) // SAMPLED
+        return type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
+
+    def changed(self) -> list[Any]:
+        """Return the keys whose members are not the first ones."""
+        first = self.first
+        if not self.is_mapping:
+            return [] if len(first) == len(self.place) and all(map(is_, first, self.place)) else [None]
+        other = [pair for pair in list(self.place.items()) if first.get(pair[0], ABSENT) is not pair[1]]
+        keys = [key for key, it in other if self._counts is None or self._counts(key, it)]
+        return keys + [key for key in first if key not in self.place]
+
+    def read(self, encoder: Encoder, names: Mapping[int, str]) -> None:
+        if new := [it for it in self.changed() if it not in self.dirty]:
+            self.dirty |= dict.fromkeys(new)
+            old = map(self.first.get, new) if self.is_mapping else self.first
+            self.has_garbage |= not CONSTANT.issuperset(map(type, old))
+        self.uncarried = {}
+        if self.is_mapping:
+            self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
+            self.entries = [self._entry(encoder, key, path_of(self.name, key, names)) for key in self.dirty] or None
+        else:
+            self.entries = self._items(encoder) if self.dirty else None
+        self.encoded = encoder.take()
+        is_stable = not (self.encoded.is_volatile or self.is_long)
+        self._sight = Sight([self.place, *self.encoded.places]) if is_stable else None
+
+    def _entry(self, encoder: Encoder, key: Any, path: str) -> tuple[Any, Any]:
+        value = self.place.get(key, ABSENT)
+        try:
+            return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
+        except Uncarried as what:
+            self.uncarried[path] = str(what), value
+            return key if type(key) in CONSTANT else None, KEPT
+
+    def _items(self, encoder: Encoder) -> tuple[str, list[Any]] | None:
+        if len(self.first) > LONG and type(self.first[0]) not in CONSTANT:  # such as a data set that is shuffled
+            with suppress(KeyError):
+                numbers = {id(it): at for at, it in enumerate(self.first)}
+                return "order", [numbers[id(it)] for it in self.place]
+        try:
+            items = encoder.items(self.place, self.name)
+        except Uncarried as what:
+            self.uncarried[self.name] = str(what), self.place
+            items = [KEPT]
+        return ("kept", []) if any(it is KEPT for it in items[:LONG]) else ("items", items)
+
+    def decode(self, entries: Any, decoder: Decoder) -> Any:
+        """Return the argument of `put`. Raises Uncarried."""
+        if self.is_mapping != (type(entries) is list):
+            raise Uncarried("it has another type")
+        if not self.is_mapping:
+            how, items = entries
+            return (
+                KEPT if how == "kept" else [self.first[at] for at in items] if how == "order" else decoder.items(items)
+            )
+        found = {decoder.decode(key): _mark(it) or decoder.decode(it) for key, it in entries}
+        if any(it is KEPT and self.place.get(key) is None for key, it in found.items()):
+            # A flag may say that a log file is open, which this process has yet to open.
+            found |= {key: KEPT for key, it in found.items() if type(it) is bool and key != "training"}
+        return found
+
+    def put(self, saved: Any, spared: Iterable[Any] = ()) -> None:
+        """Set the members of `decode`, and undo all other changes. None: nothing had changed."""
+        self._sight, spared = None, set(spared)
+        if self.is_mapping:
+            undone = {key: self.first.get(key, ABSENT) for key in self.changed() if not _is_handle(self.place.get(key))}
+            self.dirty |= dict.fromkeys(saved or ())
+            for key, it in (undone | (saved or {})).items():
+                if it is ABSENT and key not in spared:
+                    self.place.pop(key, None)
+                elif it is not KEPT and key not in spared:
+                    self.place[key] = it
+        elif saved is not KEPT and not spared and (saved is not None or self.changed()):
+            self.dirty[None] = None
+            self.place.clear()
+            (self.place.update if isinstance(self.place, set) else self.place.extend)(
+                self.first if saved is None else saved
+            )
+
+
+def _mark(data: Any) -> Any:
+    return KEPT if data == KEPT else ABSENT if data == ABSENT else None
+
+
+def _is_handle(value: object) -> bool:
+    return reach.as_tensor(value) is None and (callable(value) or reach.is_foreign(type(value).__module__))
+
+
+class Section:
+    """Nodes that are captured at the same moment."""
+
+    def __init__(self) -> None:
+        self.nodes: dict[str, Node] = {}
+        self._restless: set[Node] = set()  # that have changed since the last audit
+        self._hot: list[Node] = []
+        self._calm: Sight | None = None  # None: all nodes must be looked at
+        self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
+        self._large: dict[str, Any] = {}
+        self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
+
+    def wake(self) -> None:
+        self._calm = None
+
+    def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
+        """Return the dirty members. Small tensors are copied."""
+        sorts = is_audit or self._calm is None or not self._calm.holds()
+        nodes = list(self.nodes.values()) if sorts else self._hot
+        stale = dict.fromkeys(it for it in nodes if not it.holds(is_audit=is_audit))
+        encoder.others = {} if sorts else dict(self._keys)
+        for node in (it for it in nodes if it not in stale):
+            encoder.others |= node.encoded.keys
+        for node in stale:
+            node.read(encoder, names)
+        self._restless |= stale.keys() if self._calm is not None else set()
+        if sorts:
+            self._sort(is_audit=is_audit)
+        hot, large = _joined(self._hot)
+        self.large = self._large | large if large else self._large
+        return {"calm": self._packed, **hot}
+
+    def uncarried(self) -> dict[str, tuple[str, object]]:
+        return {name: it for node in self._hot for name, it in node.uncarried.items()}
+
+    def has_garbage(self) -> bool:
+        return any(it.has_garbage for it in self._hot)
+
+    def _sort(self, *, is_audit: bool) -> None:
+        def is_hot(it: Node) -> bool:
+            return it in self._restless or it.encoded.is_volatile or it.is_long or it.has_garbage or bool(it.uncarried)
+
+        awake = [it for it in self.nodes.values() if it.dirty or not it.is_sleepy]
+        self._hot, calm = list(filter(is_hot, awake)), [it for it in awake if not is_hot(it)]
+        self._calm = Sight(place for it in calm for place in (it.place, *it.encoded.places))
+        data, self._large = _joined(calm)
+        self._packed = zlib.compress(values.encode(data), 1)
+        self._keys = {at: key for it in calm for at, key in it.encoded.keys.items()}
+        self._restless = set() if is_audit else self._restless
+
+
+def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:
+    entries, table, large = {}, {}, {}
+    for it in (it for it in nodes if it.entries is not None):
+        entries[it.name] = it.entries
+        table.update(it.encoded.table)
+        large.update(it.encoded.large)
+    return {"entries": entries, "table": table}, large

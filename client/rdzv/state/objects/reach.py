@@ -1,0 +1,215 @@
+"""Which members of an object belong to the training, and which to its process.
+
+All members belong to the training, except those that a framework, a logger or Python itself assigns. An adapter saves
+what matters of these. Modules, optimizers and their helpers are followed wherever they are.
+"""
+
+from __future__ import annotations
+
+import dis
+import functools
+import io
+import socket
+import sys
+import threading
+import types
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterator, MutableMapping
+from contextlib import suppress
+from enum import Enum
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim import Optimizer
+from torch.utils.data import DataLoader
+
+from rdzv.state import shards
+
+CONTAINERS = (dict, list, tuple, deque, set)
+_FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
+_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "omegaconf", "tokenizers", "vllm", "ray", "_pytest"}
+_LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
+_RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}
+_FOREIGN = (_FRAMEWORKS | _SERVICES | _LOGGERS | sys.stdlib_module_names) - _RECORDS
+# Parts of the frameworks whose attributes are plain state.
+_OPEN = (
+    *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
+    *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
+    *("transformers.models.", "transformers.optimization", "transformers.data.", "deepspeed.ops.", "rdzv.samples."),
+    "rdzv.state.declared",
+)
+_FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
+_OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn", "base_dataloader"})
+_REGISTRIES = frozenset({"training", "_parameters", "_buffers", "_modules"})
+_HOOKS = frozenset(vars(Module())) - _REGISTRIES
+# By class: the attributes of a framework that are state.
+_STATE_OF = {
+    "Module": _REGISTRIES,
+    "Optimizer": {"state", "param_groups", "defaults"},
+    "Accelerator": {"step", "_schedulers"},
+    "DistributedDataParallel": {"require_forward_param_sync", "require_backward_grad_sync", "_comm_hooks"},
+    "LightningModule": {"_hparams"},
+    "BatchEncoding": {"data"},
+    "BatchFeature": {"data"},
+}
+# What frameworks put into the objects of others.
+_ADDED = ("__", "ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
+_HANDLES = (threading.Thread, socket.socket, type(threading.Lock()), type(threading.RLock()))
+_STORE_ATTR = dis.opmap["STORE_ATTR"]
+
+
+class Positioned(ABC):
+    """Stands for an iterator, and knows its position."""
+
+    source: object = None  # `iter()` of this has made the iterator. None: it cannot be made again
+
+    @abstractmethod
+    def state_dict(self) -> dict[str, Any]: ...
+
+    @abstractmethod
+    def load_state_dict(self, saved: dict[str, Any]) -> None: ...
+
+
+class Members(NamedTuple):
+    """The container that has the members of an object. `counts` is None if the object is that container."""
+
+    place: Any
+    counts: Callable[[str, object], bool] | None  # whether an attribute belongs to the training
+
+
+class _Fields(MutableMapping[str, Any]):
+    """Attributes that are in no dictionary, such as slots."""
+
+    def __init__(self, owner: object, names: tuple[str, ...]) -> None:
+        self._owner, self._names = owner, names
+
+    def __getitem__(self, name: str) -> Any:
+        try:
+            return getattr(self._owner, name)
+        except (AttributeError, ValueError):  # an empty cell raises the second one
+            raise KeyError(name) from None
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        object.__setattr__(self._owner, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        object.__delattr__(self._owner, name)
+
+    def __iter__(self) -> Iterator[str]:
+        return (it for it in (*self._names, *getattr(self._owner, "__dict__", ())) if it in self)
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+
+def members_of(value: Any) -> Members | None:
+    """Return the members of a value that is no tensor. None: it is opaque."""
+    kind: Any = type(value)
+    if issubclass(kind, (type, types.ModuleType, Enum, Positioned, io.IOBase)) or is_iterator(value):
+        return None
+    if issubclass(kind, CONTAINERS):
+        return Members(value, None)
+    if kind is types.FunctionType:
+        is_open = value.__closure__ and not _is_installed(value.__globals__.get("__name__"))
+        inner = value.__closure__ if is_open else (vars(value).get("__wrapped__"),)
+        return Members(inner, None) if inner[0] is not None else None
+    if kind is types.MethodType:
+        return Members((value.__self__,), None)
+    if kind is functools.partial:
+        return Members((value.func, value.args, value.keywords), None)
+    slots, counts = _rule_of(kind)
+    if slots:
+        return Members(_Fields(value, slots), counts)
+    with suppress(AttributeError):
+        place = object.__getattribute__(value, "__dict__")
+        has_handle = any(issubclass(type(it), _HANDLES) for it in list(place.values()))
+        is_service = has_handle and not issubclass(kind, _FOLLOWED) and _is_installed(kind.__module__)
+        if type(place) is dict and not is_service:
+            return Members(place, counts)
+    return None
+
+
+def is_foreign(module: str | None) -> bool:
+    """Return whether the code of this module belongs to a framework, a logger or Python."""
+    return (
+        module is not None
+        and module.partition(".")[0] in _FOREIGN
+        and not module.startswith(_OPEN)
+        and (module.startswith("rdzv") or _is_installed(module))
+    )
+
+
+def is_iterator(value: object) -> bool:
+    """Return whether this has a position that its attributes do not show."""
+    kind = type(value)
+    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
+        return False
+    if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
+        is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith("rdzv.loops")
+        return not (is_ours or value.gi_running)
+    return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *_FOREIGN)
+
+
+def is_input_file(value: Any) -> bool:
+    return issubclass(type(value), io.IOBase) and not value.closed and value.seekable() and not value.writable()
+
+
+def as_tensor(value: Any) -> Tensor | None:
+    """Return a tensor that has the memory of a tensor or an array. None: this is something else, or cannot change."""
+    if issubclass(type(value), Tensor):
+        return value if shards.is_distributed(value) else shards.local_of(value)
+    if type(value).__name__ == "ndarray" and value.flags.writeable:
+        with suppress(TypeError, ValueError):  # torch lacks its type or its strides
+            return torch.from_numpy(value)
+    return None
+
+
+@functools.cache
+def _is_installed(module: str | None) -> bool:
+    path = getattr(sys.modules.get(module or ""), "__file__", None)
+    if path is None:
+        return module != "__main__" and (module or "").partition(".")[0] in _FOREIGN
+    is_framework = (module or "").partition(".")[0] in (*_FRAMEWORKS, "rdzv")
+    return is_framework or "-packages/" in path or path.startswith(dis.__file__.removesuffix("dis.py"))
+
+
+@functools.cache
+def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]]:
+    """Return the slots of a class, and `Members.counts`."""
+    if kind is types.CellType:
+        return ("cell_contents",), lambda *_: True
+    if issubclass(kind, DataLoader):
+        return (), lambda name, _: name in _OF_LOADER
+    if kind.__bases__[:1] and kind.__bases__[0].__name__ == "FSDPModule":  # `fully_shard` derives it from the layer's
+        kind = kind.__bases__[-1]
+    bases = [it for it in kind.__mro__ if is_foreign(it.__module__)]
+    is_closed = kind in bases
+    own = [it for it in kind.__mro__ if it not in bases and it.__module__ != "builtins"]
+    slots = tuple(name for it in own for name, slot in vars(it).items() if type(slot) is types.MemberDescriptorType)
+    wanted = {name for it in kind.__mro__ for name in _STATE_OF.get(it.__name__, ())}
+    stock = frozenset() if is_closed else _HOOKS.union(*map(_assigned_by, bases))
+    hidden = "_" if kind.__module__ == "rdzv.state.declared" else _ADDED
+
+    def counts(name: str, value: object) -> bool:
+        if type(name) is not str or name.startswith(hidden):
+            return False
+        return name in wanted or not (is_closed or name in stock) or issubclass(type(value), _FOLLOWED)
+
+    return tuple(it for it in slots if not it.startswith("__")), counts
+
+
+@functools.cache
+def _assigned_by(kind: type) -> frozenset[str]:
+    """Return the attributes that a class defines, or that its methods assign."""
+    names = {*vars(kind), *vars(kind).get("__annotations__", ())}
+    for member in vars(kind).values():
+        function = getattr(member, "fset", None) or getattr(member, "fget", member)
+        while (code := getattr(function, "__code__", None)) is not None:
+            words = code.co_code  # the module `dis` would take a tenth of a second for a Trainer
+            for at in (at for at in range(2, len(words), 2) if words[at] == _STORE_ATTR):
+                names.add(code.co_names[words[at + 1] + 256 * words[at - 1] * (words[at - 2] == dis.EXTENDED_ARG)])
+            function = getattr(function, "__wrapped__", None)
+    return frozenset(names)

@@ -1,0 +1,76 @@
+"""Notice which of the tensors that a script has made before its training are changed in place.
+
+A tensor is *idle* until it has changed, and *carried* from then on. Each step compares the stamps and some elements of
+idle tensors, and an audit compares all elements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from rdzv.state import shards, tensors, torch_private
+from rdzv.state.changes import Samples, checksums
+
+ALARMS = 2  # new stamps without new elements, until carrying the tensor is cheaper than comparing it
+
+
+@dataclass
+class _Idle:
+    is_sleepy: bool
+    checksum: int | None = None
+    stamp: object = None
+    alarms: int = 0
+
+
+class TensorWatch:
+    """`small` and `large` have the carried tensors, and `all` also the idle ones, by name."""
+
+    def __init__(self) -> None:
+        self.all: dict[str, Tensor] = {}
+        self.small: dict[str, Tensor] = {}
+        self.large: dict[str, Tensor] = {}
+        self._weights: set[str] = set()
+        self._idle: dict[str, _Idle] = {}
+        self._awake: list[Tensor] = []
+        self._stamps: object = None
+        self._samples = Samples([])
+
+    def add(self, name: str, tensor: Tensor, *, is_weight: bool, is_sleepy: bool) -> None:
+        """Call `look` after the last one."""
+        self.all[name], self._idle[name], self._stamps = tensor, _Idle(is_sleepy), None
+        self._weights |= {name} if is_weight or shards.is_distributed(tensor) else set()
+
+    def carry(self, names: Iterable[str], *, as_large: bool = False) -> None:
+        for name in (it for it in names if it in self._idle):
+            is_small = not as_large and name not in self._weights and tensors.is_small(self.all[name])
+            (self.small if is_small else self.large)[name], self._stamps = self.all[name], None
+            del self._idle[name]
+
+    def keep_only(self, names: Container[str]) -> None:
+        for found in (self.all, self.small, self.large, self._idle):
+            for name in [it for it in found if it not in names]:
+                del found[name]
+                self._stamps, self._awake = None, []
+
+    def constant_weights(self) -> dict[str, int | None]:
+        """Return the checksums of the weights that are not carried."""
+        return {name: it.checksum for name, it in self._idle.items() if name in self._weights}
+
+    def look(self, *, is_audit: bool) -> None:
+        """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once."""
+        has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake)
+        if has_stamps and self._samples.digest() == Samples(self._awake).digest():
+            return
+        found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
+        changed = []
+        for (name, tensor), checksum in zip(found.items(), checksums(list(found.values())), strict=True):
+            idle, stamp = self._idle[name], torch_private.stamp(tensor)
+            idle.alarms += idle.stamp not in (None, stamp)
+            changed += [name] if idle.checksum not in (None, checksum) or idle.alarms >= ALARMS else []
+            idle.checksum, idle.stamp = checksum, stamp
+        self.carry(changed)
+        self._awake = [it for name, it in found.items() if name in self._idle and not self._idle[name].is_sleepy]
+        self._stamps, self._samples = torch_private.stamps(self._awake), Samples(self._awake)
