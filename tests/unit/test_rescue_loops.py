@@ -2,9 +2,11 @@
 
 # ruff: noqa: F811
 import copy
+import gc
 import os
 import pickle
 import time
+import weakref
 from collections import defaultdict
 from functools import partial
 from itertools import count, cycle, islice
@@ -668,6 +670,14 @@ def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
     script.by_epochs(tail=lambda: script.state.step == 2 and script.model.eval().train())
     assert list(filter(None, steps)) == list(range(1, 3 * BATCHES + 1))
     assert phases == [(it, "evaluation") for it in (2, 6, 12, 18)]
+
+
+def test_a_script_can_free_its_model_after_the_loop(job):
+    (script := Script()).by_epochs()
+    weight = weakref.ref(script.model[0].weight.untyped_storage())
+    del script
+    gc.collect()
+    assert weight() is None
 
 
 def test_the_script_can_still_pickle_its_model(job):

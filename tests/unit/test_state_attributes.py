@@ -1,9 +1,8 @@
-"""What a script has changed in its attributes is carried over a rescue, or named."""
+"""What a script has changed in its attributes is carried over a recovery, or named."""
 
 import enum
 import io
 import random
-import threading
 from collections import Counter, defaultdict, deque
 from fractions import Fraction
 from types import SimpleNamespace
@@ -19,34 +18,9 @@ from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused
 
 
-class Average:
-    def __init__(self):
-        self.shadow, self.updates = {"weight": torch.zeros(3)}, 0
-
-    def state_dict(self):
-        return {"shadow": self.shadow, "updates": self.updates}
-
-    def load_state_dict(self, state):
-        vars(self).update(state)
-
-
-class Meter:
-    def __init__(self):
-        self.count = 0
-
-
-class DeclaredMeter(Meter):
-    def state_dict(self):
-        return {"n": self.count}
-
-    def load_state_dict(self, state):
-        self.count = state["n"]
-
-
 class Callback:
     def __init__(self):
-        self.average, self.meter, self.declared, self.best, self.rank = Average(), Meter(), DeclaredMeter(), None, 0
-        self.turn, self.history, self.seen, self.batches, self.lock = 0, [], [], None, threading.Lock()
+        self.best = self.batches = None
 
 
 def process():
@@ -55,8 +29,8 @@ def process():
     return model, callback
 
 
-def followed(owners, *, of_layers):
-    attributes = Attributes(of_layers=of_layers)
+def followed(owners):
+    attributes = Attributes()
     attributes.follow(owners)
     return attributes
 
@@ -67,30 +41,9 @@ def through_a_file(value):
     return reading.read(file)
 
 
-def differing(before, after):
-    return {key[1] for key, it in before.marks().items() if after.marks().get(key) != it}
-
-
-def test_the_attributes_of_a_holder_are_carried_or_named():
-    old, new = Callback(), Callback()
-    new.rank = 1
-    before, after = (followed({"callback": it}, of_layers=False) for it in (old, new))
-    old.average.shadow["weight"] += 1
-    old.average.updates, old.declared.count, old.meter.count, old.best = 7, 3, 2, 0.5
-    old.history.append(0.5)
-    old.seen.append(object())
-    old.batches, new.batches = ([{"prompt": torch.ones(1), "answer": torch.tensor(it)}] for it in (1, 2))
-    new.turn, new.made = 1, 1  # by the replayed step
-    assert after.put_small(through_a_file(before.small())) | after.put(through_a_file(before.large())) == set()
-    assert (new.average.updates, new.average.shadow["weight"].tolist(), new.declared.count) == (7, [1, 1, 1], 3)
-    assert (new.best, new.history, new.turn, hasattr(new, "made")) == (0.5, [0.5], 0, False)
-    assert new.rank == 1, "it belongs to the process"
-    assert differing(before, after) == {"batches", "seen", "meter"}
-
-
-def test_the_attributes_of_layers_are_carried_or_named():
+def test_the_attributes_of_layers_are_carried():
     (old, _), (new, _) = process(), process()
-    before, after = (followed(dict(it.named_modules()), of_layers=True) for it in (old, new))
+    before, after = (followed(dict(it.named_modules())) for it in (old, new))
     assert before.small() == {}
     old[0].p, old[1].output = 0.1, old(torch.ones(1))
     old[1].mean += 1
@@ -99,12 +52,11 @@ def test_the_attributes_of_layers_are_carried_or_named():
     new[1].mean += 5
     assert after.put_small(through_a_file(before.small())) == set()
     assert (new[0].p, new[1].mean.tolist(), new[1].seen) == (0.1, [1, 1], [1])
-    assert differing(before, after) == {"mask"}
 
 
 def test_a_step_reads_only_the_attributes_that_have_ever_changed(monkeypatch):
     model = torch.nn.Sequential(*(process()[0] for _ in range(50)))
-    attributes, read = followed(dict(model.named_modules()), of_layers=True), []
+    attributes, read = followed(dict(model.named_modules())), []
     model[7][0].p = 0.1
     attributes.small()
     monkeypatch.setattr(Attributes, "_read", lambda _, it: read.append(it) or it)
@@ -158,7 +110,7 @@ def test_other_values_are_not_read(value):
 
 def test_a_value_whose_object_the_new_process_lacks_is_named():
     old, new = Callback(), Callback()
-    before, after = (followed({"callback": it}, of_layers=False) for it in (old, new))
+    before, after = (followed({"callback": it}) for it in (old, new))
     old.best = deque([1], maxlen=3)
     assert after.put_small(before.small()) == {("callback", "best")}
 
@@ -168,6 +120,6 @@ def test_tensors_without_memory_of_their_own_are_not_read():
 
     model, _ = process()
     model[1].wrapped, model[1].absent = TwoTensor(torch.ones(2), torch.ones(2)), torch.ones(2, device="meta")
-    assert followed({"": model[1]}, of_layers=True).small() == {}
+    assert followed({"": model[1]}).small() == {}
     with pytest.raises(Refused, match="TwoTensor"):
         Probe([], [model[1].wrapped]).holds()

@@ -21,7 +21,7 @@ class SharedAttributes:
     """The tracker of a state has one."""
 
     def __init__(self) -> None:
-        self._all: Attributes[Name] = Attributes(of_layers=True)
+        self._all: Attributes[Name] = Attributes()
         self._apart: set[Key] = set()  # they differ between the ranks
 
     def follow(self, modules: Mapping[Name, torch.nn.Module]) -> None:

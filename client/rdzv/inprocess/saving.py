@@ -63,15 +63,6 @@ class StateSource:
     def obstacle(self) -> str:
         return "its state has values of state.load()" if self._tracker.remade.names else ""
 
-    def values(self) -> dict[str, Any]:
-        return self._tracker.values()
-
-    def content(self, name: str) -> Any:
-        return self._tracker.own.content(name)
-
-    def put(self, name: str, content: Any) -> None:
-        self._tracker.own.put(name, content)
-
     def shared_state(self) -> dict[str, Any]:
         if self._tracker.undo is not None:
             raise RuntimeError("rdzv.rescue_point() is called inside world.step(): call it between two steps")

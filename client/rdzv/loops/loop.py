@@ -132,6 +132,7 @@ class ResumableLoop:
             self._drop_way_back()
         self._stack.close()
         self.run.leave(has_run_out=has_run_out)
+        del self.steps.on_forward, self.steps.on_update  # a cycle would keep the model until a collection
         reporting.report_step(None, done=True)
 
     def _choose(self, numbers: range | None, *, has_epochs: bool) -> None:
@@ -254,14 +255,14 @@ class ResumableLoop:
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
         run.iterators.epoch = self.place.passes
         with run.reading():
-            made = {id(it) for part in Part for it in graph.new_large(part).values()}
+            made = {it.shape for part in Part for it in graph.new_large(part).values()}
             self._inner_names = state.add([("", self._inner.values, Part.OBJECTS)], INNER)
             self._inner.write()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
             if self._outer is not None:
-                shapes, found = {it.shape for it in self.declared.weights}, graph.tensors.all
+                shapes, found = made | {it.shape for it in self.declared.weights}, graph.tensors.all
                 names = [it for it in self._inner_names if it in found]
-                graph.tensors.carry(it for it in names if found[it].shape in shapes or id(found[it]) in made)
+                graph.tensors.carry(it for it in names if found[it].shape in shapes)
             if self.place.reads_model and (node := graph.node_of(self._inner.values)) is not None:
                 node.force()
             graph.tensors.look(is_audit=False)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import sys
 import threading
+import weakref
 import zlib
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -69,6 +70,7 @@ class LoopRun(run.Run):
         self._submitted: tuple[Point, Future[None]] | None = None
         self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
         self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
+        self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._stored = 0  # the last step
 
     def take(self, step: int, place: tuple[int, ...], *, is_audit: bool) -> None:
@@ -141,15 +143,19 @@ class LoopRun(run.Run):
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():
             wait([self._submitted[1]], PATIENCE_S)
+        self._weights = list(map(weakref.ref, self._model.parameters()))
         if has_run_out and self.is_armed:
             self._record_last_point()
             launcher.send("advanced")
-        if self.is_copied:  # the script may free its model
-            self._channel.submit(self._let_go)
+        if self.store is not None and (has_run_out or self.is_copied or not self.is_armed):
+            wait([self._channel.submit(self._let_go)], PATIENCE_S if has_run_out else 0)
 
     def _let_go(self) -> None:
+        """The script may free its model."""
+        assert self.store is not None
+        self.store.last, self._submitted, self._copied.found = None, None, {}
+        del self.state, self._adapter, self._model
         if isinstance(self.store, EachStep):
-            self.store.last, self._submitted, self._copied.found = None, None, {}
             self.store.keeper.let_go()
 
     def _finish(self) -> None:
@@ -167,7 +173,7 @@ class LoopRun(run.Run):
 
     def _record_last_point(self) -> None:
         if not self.record.fields.get("has_ended"):
-            self._record_end()
+            self._record_end(it for ref in self._weights if (it := ref()) is not None)
         self.record.update(last_point=max(0, self._stored - 1))
 
     def _arm(self) -> None:

@@ -100,6 +100,7 @@ class Restore:
 
     def __init__(self, saved: SavedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
+        self._known = set(state.graph.tensors.all)
 
     def put_weights(self) -> None:
         """Put back the large tensors that the script has made before its training."""
@@ -144,9 +145,9 @@ class Restore:
         left.loads = []
         if is_last:
             graph.collect()
-            if lacking := sorted(graph.tensors.large.keys() - names):
+            if lacking := sorted((self._state.required - names) & graph.tensors.large.keys()):
                 raise Refused(f"it does not have {listed(lacking)}")
-            if unplaced := sorted(names - graph.tensors.all.keys() - left.large.keys()):
+            if unplaced := sorted(names - self._known - left.large.keys()):
                 raise Refused(f"the script has not made {listed(unplaced)}")
             for name, why in list(left.lost.items())[:3]:
                 launcher.log.warning("rdzv: %s is not restored: %s", spelled(name), why)

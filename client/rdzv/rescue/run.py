@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -291,10 +291,10 @@ class Run:
         if self.record.is_kept:
             room.keep_free(self.folder, self._checkpoint_bytes())
 
-    def _record_end(self) -> None:
+    def _record_end(self, weights: Iterable[Tensor] | None = None) -> None:
         if self.record.is_kept:
-            is_sharded = shards.is_sharded(dict(self._model.named_parameters()))
-            self.record.end(SHARDED if is_sharded else fingerprints.of_weights(self._model.parameters()))
+            found = dict(enumerate(self._model.parameters() if weights is None else weights))
+            self.record.end(SHARDED if shards.is_sharded(found) else fingerprints.of_weights(found.values()))
 
     def _compare_beginnings(self) -> None:
         """Name what the script has made differently from the last round, and no saved state replaces."""

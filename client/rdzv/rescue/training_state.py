@@ -60,6 +60,7 @@ class TrainingState:
             if (value is objects.declared or type(value) in (list, dict)) and (node := self.graph.node_of(value)):
                 node.force()
         self.graph.tensors.look(is_audit=True)
+        self.required = set(self.graph.tensors.large)  # each saved step has these, unless the training replaces them
 
     def add(self, roots: Iterable[tuple[str, Any, Part]], tag: str = "") -> list[str]:
         """Follow more objects; see `ObjectGraph.add`."""

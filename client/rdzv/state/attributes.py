@@ -1,43 +1,32 @@
-"""The state that objects keep in attributes, outside of any `state_dict()`: a counter, a dropout rate, an average.
+"""The state that the layers of a model keep in attributes, for `rdzv.rounds()` and `state.save()`: a dropout rate.
 
-One rule covers the layers of a model, and *holders* like a trainer and its callbacks:
-
-1. An attribute that declares a state, with `state_dict()` and `load_state_dict()`, is carried by that.
-2. Any other direct attribute is carried if rdzv.state.plain can read it, or if it is a small tensor. Modules, large
-   tensors and containers of tensors are the *large* state, which only holders have.
-3. All else is only compared, so that a line can name it.
-
-An attribute is carried only once the script has changed it. What it has set before may belong to its process, like the
-name of its GPU. What a framework keeps in attributes belongs to the process, or is saved by other means.
+An attribute is carried by its `state_dict()`, or if rdzv.state.plain can read it, or if it is a small tensor. It is
+carried only once the script has changed it. What it has set before may belong to its process, like the name of its GPU.
 """
 
 from __future__ import annotations
 
 import functools
-import inspect
 import numbers
-import sys
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from itertools import islice
 from operator import is_
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar, cast
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 
 from rdzv.state import plain, tensors, torch_private, values
+from rdzv.state.objects.reach import is_foreign
 
 Owner = TypeVar("Owner", bound=Hashable)
-T = TypeVar("T")
 
 DEPTH = 3  # of the containers and objects in an attribute that are compared
 DECLARED = "state_dict"  # in the place of a type's name, in plain data
-_FRAMEWORKS = {"torch", "transformers", "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "rdzv"}
-_FOREIGN = (_FRAMEWORKS | sys.stdlib_module_names) - {"abc", "typing", "types", "argparse", "collections", "builtins"}
 _WRAPPERS = ("torch.nn.parallel.", "torch.distributed.", "torch._dynamo.")
 _OF_EVERY_MODULE = frozenset(vars(Module()))
 _CONTAINERS = (list, dict, set, deque, tuple)
@@ -51,8 +40,7 @@ class Attributes(Generic[Owner]):
     others, a few comparisons of whole lists show that they are still the same.
     """
 
-    def __init__(self, *, of_layers: bool) -> None:
-        self._of_layers = of_layers
+    def __init__(self) -> None:
         self._owners: dict[Owner, object] = {}
         self._first: dict[tuple[Owner, str], Any] = {}  # as plain data
         self._active: dict[tuple[Owner, str], dict[str, Any]] = {}  # with the attributes of their object
@@ -86,13 +74,6 @@ class Attributes(Generic[Owner]):
                 found[key] = now
         return found
 
-    def large(self) -> dict[tuple[Owner, str], Any]:
-        """Return the modules, and the large tensors and values with tensors as plain data. Tensors are not copied."""
-        found = (
-            (key, _read_large(value)) for key, value in self._active_items() if type(value) not in tensors.CONSTANT
-        )
-        return {key: it for key, it in found if it is not _ABSENT}
-
     def put_small(
         self, saved: Mapping[tuple[Owner, str], Any], device: torch.device | None = None
     ) -> set[tuple[Owner, str]]:
@@ -121,39 +102,22 @@ class Attributes(Generic[Owner]):
         """Yield all attributes with their values."""
         return ((key, place.get(key[1])) for key, place in self._places(self._owners))
 
-    def marks(self) -> dict[tuple[Owner, str], bytes]:
-        """Return a digest of each attribute that is not carried. It is too slow for each step."""
-        carried = {*self.small(), *(() if self._of_layers else self.large())}
-        owners = set(map(id, self._owners.values()))
-
-        def is_opaque(value: object) -> bool:
-            return id(value) in owners or is_foreign(type(value))
-
-        rest = ((key, it) for key, it in self.items() if key not in carried and self._may_hide(it))
-        return {key: values.digest(outline(it, is_opaque)) for key, it in rest}
-
-    def _may_hide(self, value: Any) -> bool:
-        """Return whether `small` can miss a change of this value. A tensor may have been changed through `.data`."""
-        if isinstance(value, Tensor):
-            return not _is_activation(value)
-        return not inspect.isroutine(value) and self._read(value) is _ABSENT
-
     def _places(self, owners: Mapping[Owner, object]) -> Iterator[tuple[tuple[Owner, str], dict[str, Any]]]:
         for name, owner in owners.items():
             place = vars(owner)
-            for attribute in _names_of_layer(owner) if self._of_layers else _names_of_holder(owner):
+            for attribute in _names_of_layer(owner):
                 yield (name, attribute), place
 
     def _read(self, value: Any) -> Any:
         if isinstance(value, Tensor):
-            is_carried = _is_small(value) and not (self._of_layers and _is_activation(value))
+            is_carried = _is_small(value) and not _is_activation(value)
             return value.detach() if is_carried else _ABSENT
-        return _as_plain(value, with_tensors=False)
+        return _as_plain(value)
 
     def _as_quiet(self, place: dict[str, Any], name: str, value: Any, first: Any) -> _Quiet | None:
         """None: no quick comparison would show its changes."""
-        if isinstance(value, Tensor):  # a change through `.data` has no stamp, and a holder has few tensors
-            is_stamped = self._of_layers and tensors.is_plain(value) and not _is_activation(value)
+        if isinstance(value, Tensor):
+            is_stamped = tensors.is_plain(value) and not _is_activation(value)
             return _Quiet(place, name, value, stamp=torch_private.stamp(value)) if is_stamped else None
         if is_constant(value):
             return _Quiet(place, name, value)
@@ -228,46 +192,20 @@ def _names_of_layer(layer: object) -> list[str]:
     return [it for it in names if not (it.startswith("_") and origin.startswith("torch."))]
 
 
-def _names_of_holder(holder: object) -> list[str]:
-    """Of a framework's own attributes, only modules count, such as an average."""
-    stock = _stock_names(type(holder))
-    return sorted(name for name, it in list(vars(holder).items()) if name not in stock or isinstance(it, Module))
-
-
 def _is_registered(owner: object, name: str) -> bool:
     return isinstance(owner, Module) and hasattr(owner, name) and not hasattr(type(owner), name)
 
 
-def _by_class(function: Callable[[type], T]) -> Callable[[type], T]:
-    return functools.cache(function)
-
-
-@_by_class
-def _stock_names(kind: type) -> frozenset[str]:
-    """Return the names that the framework's base classes of this class use."""
-    bases = [it for it in kind.__mro__ if it.__module__.partition(".")[0] in _FRAMEWORKS]
-    names = {name for base in bases for name in (*vars(base), *vars(base).get("__annotations__", ()))}
-    for member in (it for base in bases for it in vars(base).values()):
-        for function in (member, getattr(member, "fset", None), getattr(member, "__wrapped__", None)):
-            names.update(getattr(getattr(function, "__code__", None), "co_names", ()))
-    return frozenset(names)
-
-
-@_by_class
-def is_foreign(kind: type) -> bool:
-    """Return whether such an object belongs to a framework or to Python, like a trainer, a file or a lock."""
-    return any(it.__module__.partition(".")[0] in _FOREIGN for it in kind.__mro__)
-
-
-@_by_class
+@functools.cache
 def _is_declaring(kind: type) -> bool:
     """The position of a data set is restored by its framework, and not in the middle of a step."""
+    is_own = not any(is_foreign(it.__module__) or it.__module__.startswith("torch.") for it in kind.__mro__)
     is_data = hasattr(kind, "__getitem__") or hasattr(kind, "__iter__")
-    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and not is_foreign(kind) and not is_data
+    return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and is_own and not is_data
 
 
 def _declares(value: object) -> bool:
-    return _is_declaring(type(value))
+    return _is_declaring(cast(Hashable, type(value)))
 
 
 def is_constant(value: object) -> bool:
@@ -284,31 +222,15 @@ def _is_activation(value: object) -> bool:
     return isinstance(value, Tensor) and value.grad_fn is not None
 
 
-def _as_plain(value: Any, *, with_tensors: bool) -> Any:
+def _as_plain(value: Any) -> Any:
     if type(value) in tensors.CONSTANT:
         return value
     try:
         if _declares(value):
-            return DECLARED, plain.read(value.state_dict(), with_tensors=with_tensors)
-        return plain.read(value, with_tensors=with_tensors)
+            return DECLARED, plain.read(value.state_dict())
+        return plain.read(value)
     except Exception:  # noqa: BLE001  state_dict() is code of the script, which may not expect a call yet
         return _ABSENT
-
-
-def _read_large(value: Any) -> Any:
-    if isinstance(value, Module):
-        return value
-    if isinstance(value, Tensor):
-        return _ABSENT if _is_small(value) else value
-    if isinstance(value, list | tuple | dict):
-        if not value or not all(
-            isinstance(it, Tensor) for it in (value.values() if isinstance(value, dict) else value)
-        ):
-            return _ABSENT
-    elif not _declares(value):
-        return _ABSENT
-    found = _as_plain(value, with_tensors=True)
-    return _ABSENT if next(tensors.leaves(found), None) is None else found
 
 
 def fill(present: Any, saved: Any, device: torch.device | None) -> Any:
@@ -321,7 +243,7 @@ def fill(present: Any, saved: Any, device: torch.device | None) -> Any:
     return present
 
 
-def outline(value: Any, is_opaque: Callable[[object], bool] = lambda _: False, depth: int = DEPTH) -> Any:
+def outline(value: Any, depth: int = DEPTH) -> Any:
     """Return the part of a value that two processes can compare cheaply. Files of `state.save()` have its digest."""
     if is_constant(value) or isinstance(value, Enum):
         return repr(value)
@@ -330,13 +252,13 @@ def outline(value: Any, is_opaque: Callable[[object], bool] = lambda _: False, d
     if type(value).__name__ == "ndarray":
         return value.shape, repr(value.reshape(-1)[:: 1 + value.size // 1024].tolist())
     is_container = isinstance(value, (*_CONTAINERS, frozenset))
-    if not depth or callable(value) or isinstance(value, Tensor) or (not is_container and is_opaque(value)):
+    if not depth or callable(value) or isinstance(value, Tensor):
         return getattr(value, "__qualname__", type(value).__qualname__)
     items = value if is_container else getattr(value, "__dict__", {})
     if len(items) > plain.ITEMS_MAX:  # such as a data set or a vocabulary
         some = () if isinstance(items, set | frozenset) else islice(reversed(items), tensors.SAMPLE)
-        return len(items), [outline(it, is_opaque, depth - 1) for it in some]
+        return len(items), [outline(it, depth - 1) for it in some]
     if isinstance(items, dict):
-        return {key: outline(it, is_opaque, depth - 1) for key, it in list(items.items()) if is_constant(key)}
-    parts = [outline(it, is_opaque, depth - 1) for it in list(items)]
+        return {key: outline(it, depth - 1) for key, it in list(items.items()) if is_constant(key)}
+    parts = [outline(it, depth - 1) for it in list(items)]
     return sorted(parts, key=repr) if isinstance(items, set | frozenset) else parts

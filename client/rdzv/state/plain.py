@@ -20,7 +20,6 @@ from rdzv.state.tensors import CONSTANT, has_own_elements
 from rdzv.state.values import generator_functions
 
 ITEMS_MAX = 4096  # of one value, which each step copies
-TENSORS_MAX = 1 << 16  # the same for a value with tensors, like the average of a model
 NESTED = 32  # items that a container counts as. So a list that contains itself ends before Python's stack does
 # Others have more than a content, like a deque's limit.
 _MADE = {it.__name__: it for it in (list, dict, tuple, set, OrderedDict)}
@@ -32,24 +31,21 @@ class Unfit(Exception):
     """A value is too large, has other objects, or does not fit the object that it is put into."""
 
 
-def read(value: Any, *, with_tensors: bool = False) -> Any:
-    """Return a copy of a value as plain data. It shares the value's tensors. Raises Unfit."""
+def read(value: Any) -> Any:
+    """Return a copy of a value as plain data. Raises Unfit."""
     try:
-        return value if type(value) in CONSTANT else _Reader(with_tensors=with_tensors).read(value)
+        return value if type(value) in CONSTANT else _Reader().read(value)
     except RecursionError:
         raise Unfit from None
 
 
 class _Reader:
-    def __init__(self, *, with_tensors: bool) -> None:
-        self._with_tensors = with_tensors
-        self._left = TENSORS_MAX if with_tensors else ITEMS_MAX
+    def __init__(self) -> None:
+        self._left = ITEMS_MAX
 
     def read(self, value: Any) -> Any:
         kind = type(value)
         if kind in CONSTANT:
-            return value
-        if isinstance(value, Tensor) and self._with_tensors:
             return value
         if isinstance(value, dict):
             content: Any = dict(zip(self._keys(value), self._read_all(list(value.values())), strict=True))

@@ -39,15 +39,6 @@ class Source(Protocol):
     def obstacle(self) -> str:
         """Return why no single worker can save it. Empty: one can."""
 
-    def values(self) -> dict[str, Any]:
-        """Return all values by name."""
-
-    def content(self, name: str) -> Any:
-        """Return the content of a value. It may refer to the value's own tensors."""
-
-    def put(self, name: str, content: Any) -> None:
-        """Give a value this content, in place if it can be changed."""
-
     def shared_state(self) -> dict[str, Any]:
         """Return the objects that are the same on all ranks, by name. Raises RuntimeError inside a step."""
 

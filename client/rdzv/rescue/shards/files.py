@@ -19,6 +19,7 @@ from pathlib import Path
 
 from rdzv.publishing import flush
 from rdzv.rescue import job, privacy
+from rdzv.rescue.room import SPARE_BYTES
 from rdzv.rescue.shards import generations, label, pace
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
@@ -104,7 +105,7 @@ class Files:
 
     def require_room(self, shard: Label) -> None:
         """Raises Refused if the rest of this shard's snapshot would take the room of checkpoints, and OSError."""
-        needed = pace.room_needed(shard.snapshot_bytes)
+        needed = pace.room_needed(shard.snapshot_bytes) + SPARE_BYTES
         if self.free_bytes() >= needed:
             return
         needed -= min(self.written_bytes(shard.name), shard.snapshot_bytes)  # other nodes may have begun

@@ -33,6 +33,7 @@ from rdzv.state.objects import reach
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
+NEW = "*"  # in the key of a new object, which may stand where a named one was
 INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
 ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
 _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fraction, pathlib.PosixPath, torch.Size)
@@ -83,6 +84,7 @@ class Encoder:
             return "new", known
         if (found := self._immutable(value, key)) is not None:
             return found
+        key += NEW * (NEW not in key)
         while key in result.table:
             key += "'"
         result.keys[id(value)], result.table[key] = key, KEPT
@@ -175,8 +177,8 @@ class Encoder:
         return None
 
     def _tensor(self, value: Any, key: str) -> Any:
-        if (base := value._base) is not None and base.requires_grad and base.is_leaf and value.grad_fn is not None:
-            return KEPT  # the forward pass makes it from a weight
+        if reach.is_view_of_weight(value):
+            return KEPT
         if shards.is_distributed(value):
             self.result.large[key] = value
             return "shard", *self._like(value), str(value.dtype), isinstance(value, Parameter)
@@ -189,7 +191,7 @@ class Encoder:
             return "sparse", value._indices().clone(), value._values().clone(), list(value.shape), value.device.type
         if not tensors.is_readable(plain := tensors.plain_alias(value)):
             return KEPT
-        is_large = self._is_large(value)
+        base, is_large = value._base, self._is_large(value)
         is_view = base is not None and base.dtype == value.dtype and not base.requires_grad and base.is_contiguous()
         if is_view and (id(base) in self._names or self._is_large is always):
             at = value.storage_offset() - base.storage_offset()

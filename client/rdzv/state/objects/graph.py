@@ -194,6 +194,7 @@ class ObjectGraph:
             section.wake()
             for node in section.nodes.values():
                 node.reread()
+                node.may_drop_names = bool(node.dirty)
         return {name for at in seen if (name := self.names.get(at)) is not None}
 
     def _visit(self, it: _Visit, tag: str | None) -> list[_Visit]:
@@ -230,8 +231,9 @@ class ObjectGraph:
             ]
         if is_new and not shards.is_borrowed(it.value):
             own = tensor if shards.is_distributed(tensor) else tensors.plain_alias(tensor)
-            is_weight = isinstance(it.value, Parameter) or tensor.requires_grad
-            if own.layout is torch.strided and own.grad_fn is None:
+            is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
+            if own.layout is torch.strided and not reach.is_view_of_weight(own):
+                own = own if own.grad_fn is None else own.detach()
                 self.tensors.add(it.name, own, is_weight=is_weight, is_sleepy=it.is_sleepy and not is_weight)
         return []
 
@@ -262,7 +264,7 @@ class ObjectGraph:
 
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
-    return "`" + re.sub(r"[@^]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
+    return "`" + re.sub(r"[@^*]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
 
 
 def _refuse(*_: object) -> NoReturn:

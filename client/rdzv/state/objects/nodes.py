@@ -54,6 +54,7 @@ class Node:
         self.encoded = Encoded()
         self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
         self.has_garbage = False
+        self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: Sight | None = None
 
     @property
@@ -67,7 +68,7 @@ class Node:
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
         self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
-        self._sight = None
+        self._sight, self.may_drop_names = None, True
 
     def forget(self) -> None:
         """Let go of the members that were replaced, and of the last result."""
@@ -112,6 +113,8 @@ class Node:
         else:
             self.entries = self._items(encoder) if self.dirty else None
         self.encoded = encoder.take()
+        if self.may_drop_names and self.encoded.table:
+            self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._sight = Sight([self.place, *self.encoded.places]) if is_stable else None
 

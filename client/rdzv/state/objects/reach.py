@@ -157,6 +157,11 @@ def is_input_file(value: Any) -> bool:
     return issubclass(type(value), io.IOBase) and not value.closed and value.seekable() and not value.writable()
 
 
+def is_view_of_weight(tensor: Tensor) -> bool:
+    """Return whether a forward pass has made this from a weight, as that of FSDP1 does."""
+    return tensor._base is not None and tensor._base.is_leaf and tensor._base.requires_grad
+
+
 def as_tensor(value: Any) -> Tensor | None:
     """Return a tensor that has the memory of a tensor or an array. None: this is something else, or cannot change."""
     if issubclass(type(value), Tensor):

@@ -1,0 +1,239 @@
+"""Whatever a step changes is carried over a failure, wherever the loop keeps it. Nothing else is."""
+
+# ruff: noqa: F811
+import copy
+import dataclasses
+import datetime
+import enum
+import io
+import pickle
+import random
+import sys
+import threading
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+import rdzv
+from rdzv.loops.place import Loaded, LoopPlace, is_later
+from rdzv.loops.variables import Variables
+from rdzv.rescue.sharing import divide
+from rdzv.state.changes import checksums
+from rdzv.state.objects import codec
+from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
+from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+
+Stage = enum.Enum("Stage", "EARLY LATE")
+Pair = namedtuple("Pair", "step loss")
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    total: float = 0.0
+
+
+class Hidden:
+    """Only its methods show its state."""
+
+    def __init__(self):
+        self.local = threading.local()
+        self.local.rows = torch.zeros(20_000)
+
+    def state_dict(self):
+        return {"rows": self.local.rows}
+
+    def load_state_dict(self, saved):
+        self.local.rows = saved["rows"].clone()
+
+
+def counter():
+    total = 0
+
+    def add(number):
+        nonlocal total
+        return (total := total + number)
+
+    return add
+
+
+def put(place, key, value):
+    place[key] = value
+    return value
+
+
+def with_late_module(it, x):
+    it.copy = it.copy or copy.deepcopy(torch.nn.BatchNorm1d(1))
+    it.copy(torch.tensor([[x], [1.0]]))
+    return it.copy.running_mean.item()
+
+
+def with_aliases(it, x):
+    if it.one is None:
+        it.one = it.other = [0.0]
+    it.one[0] += x
+    return it.other[0]
+
+
+# How to make a value for a model, and a step that changes it and returns a number which depends on its history.
+KINDS = {
+    "average": (
+        lambda model: SimpleNamespace(of={id(it): it.detach().clone() for it in model.parameters()}),
+        lambda it, x: sum(put(it.of, key, old * 0.5 + x).sum().item() for key, old in it.of.items()),
+    ),
+    "queue": (lambda _: torch.zeros(70_000), lambda it, x: put(it.data, 1 + int(x * 999), x) + it.sum().item()),
+    "replaced": (lambda _: [torch.zeros(70_000)], lambda it, x: put(it, 0, it[0] + x)[5].item()),
+    "array": (lambda _: np.arange(30_000), lambda it, _: np.random.shuffle(it) or it[0]),
+    "long list": (lambda _: list(range(70_000)), lambda it, _: it.append(it.pop(0)) or it[0]),
+    "data set": (lambda _: [(at, str(at)) for at in range(5000)], lambda it, _: random.shuffle(it) or it[0][0]),
+    "window": (lambda _: defaultdict(lambda: deque(maxlen=3)), lambda it, x: it["a"].append(x) or sum(it["a"])),
+    "slots": (lambda _: Slotted(), lambda it, x: setattr(it, "total", it.total + x) or it.total),
+    "closure": (lambda _: counter(), lambda it, x: it(x)),
+    "generators": (
+        lambda _: (random.Random(1), np.random.default_rng(1), torch.Generator()),
+        lambda it, _: it[0].random() + it[1].random() + torch.rand(1, generator=it[2]).item(),
+    ),
+    "late module": (lambda _: SimpleNamespace(copy=None), with_late_module),
+    "aliases": (lambda _: SimpleNamespace(one=None, other=None), with_aliases),
+    "layer": (lambda model: model[1], lambda it, x: setattr(it, "p", it.p * 0.9) or it.p),
+    "weight": (lambda model: model[0], lambda it, x: it.bias.data.mul_(0.9).sum().item()),
+    "file": (lambda _: io.BufferedReader(io.BytesIO(bytes(range(99)))), lambda it, _: it.read(1)[0]),
+}
+
+
+@pytest.mark.parametrize("is_declared", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_value_is_carried_through_two_failures(job, caplog, kind, is_declared):
+    def run(script):
+        random.seed(0), np.random.seed(0)
+        make, change = KINDS[kind]
+        value = make(script.model)
+        vars(script.state).update({"value": value} if is_declared else {})
+        for _ in rdzv.epochs(script.state, range(2)):
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.trained.append(script.state.step)
+                seen.append((script.state.step, change(value, batch[0, 0].item())))
+                script.learn(batch)
+
+    seen = Notes()
+    job.fail(run, Script(("backward", 3)))
+    assert job.resume(run, ("backward", 9)).trained[0] == 9
+    assert len(set(seen)) == 12
+    assert len(caplog.messages) == 2
+
+
+def test_a_declared_state_dict_may_have_large_tensors(job):
+    def run(script):
+        script.state.hidden = hidden = Hidden()
+        for _, batch in rdzv.batches(script.state, script.loader):
+            hidden.local.rows += batch.mean()
+            script.learn(batch + hidden.local.rows[7])
+
+    job.resume(run, ("backward", 3))
+
+
+def test_a_late_change_of_a_constant_is_carried(job):
+    def run(script):
+        target, scale = copy.deepcopy(script.model[0]), [1.0]
+        for i, _ in rdzv.batches(script.state, range(14)):
+            script.learn(target(torch.rand(2, 4)).detach() * scale[0])
+            if i == 10:
+                target.weight.data.copy_(script.model[0].weight)
+                scale[0] = 0.5
+
+    job.resume(run, ("backward", 11))
+
+
+def test_gradients_that_wait_for_their_update_are_carried(job):
+    def run(script):
+        for _, batch in rdzv.batches(script.state, script.loader):
+            script.optimizer.step()
+            script.optimizer.zero_grad()
+            script.model(batch).sin().sum().backward()
+            script.state.step += 1
+            script.at("end")
+
+    job.resume(run, ("end", 4))
+
+
+def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
+    def run(script):
+        log = SimpleNamespace(is_open=False, file=None, lines=0)
+        try:
+            for _, batch in rdzv.batches(script.state, script.loader):
+                if not log.is_open:
+                    log.is_open, log.file = True, Path("log").open("a")  # noqa: SIM115
+                log.lines += log.file.write("\n")
+                script.learn(batch * log.lines)
+        finally:
+            log.file.close()
+
+    job.resume(run, ("backward", 3))
+    assert len(caplog.messages) == 1
+
+
+def test_only_variables_that_a_later_line_reads_are_followed():
+    def items():
+        yield None
+        yield set(Variables([frame]).values)
+
+    frame, total, after = sys._getframe(), 0, 1
+    for found in items():  # noqa: B007
+        outputs = [total]
+        total += len(outputs)
+    assert {it.rpartition(".")[2] for it in found} & {"total", "outputs", "after"} == {"total", "after"}
+    assert total == 2 * after
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        {(1, 2): {3}, "when": datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc), "path": Path("a")},
+        [Stage.LATE, Pair(1, np.float32(2)), Slotted(3), frozenset("a"), 1j, range(3), bytearray(b"a"), 1 << 70],
+        OrderedDict(counts=Counter("aab"), kind=torch.float16, shape=torch.Size([2]), call=torch.nn.functional.relu),
+    ],
+)
+def test_a_new_value_keeps_its_types(value):
+    assert repr(codec.attached(codec.unpacked(pickle.dumps(codec.detached(value))))) == repr(value)
+
+
+def test_a_rescue_cannot_name_code():
+    with pytest.raises(pickle.UnpicklingError, match="no data"):
+        codec.unpacked(pickle.dumps(Path("a")))
+    with pytest.raises(codec.Uncarried, match="cannot have a Thread"):
+        codec.attached((("new", "a"), {"a": ("object", ("threading", "Thread"), [], None, None)}))
+
+
+@pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.int64])
+def test_a_checksum_shows_one_element_and_an_order(dtype):
+    first = (torch.arange(100_003) % 101).to(dtype)
+    (other := first.clone())[4567] += 1
+    assert len(set(checksums([first, first.clone(), other, first.flip(0)]))) == 3
+
+
+def test_the_ranks_of_a_node_copy_about_the_same_number_of_bytes():
+    sizes = {(str(at), ""): size for at, size in enumerate([9, 5, 4, 3, 3, 2, 1])}
+    loads = Counter()
+    for key, rank in divide(sizes, [0, 1, 2]).items():
+        loads[rank] += sizes[key]
+    assert loads == {0: 9, 1: 9, 2: 9}
+
+
+@pytest.mark.parametrize(
+    ("step", "updates", "start", "wins"),
+    [
+        (None, 0, 0, False),
+        (8, 8, 1, False),
+        (11, 11, 2, False),
+        (11, 0, 0, True),
+        (16, 16, 2, True),
+        (None, 16, 0, True),
+        (None, 0, 2, True),
+    ],
+)
+def test_a_later_state_of_the_script_wins(step, updates, start, wins):
+    loaded, place = Loaded(step=step, updates=updates, start=start), LoopPlace(epoch_item=1, updates=10)
+    assert is_later(loaded, place, 10, has_epochs=True) == wins
