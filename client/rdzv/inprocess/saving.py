@@ -28,7 +28,8 @@ VERSION = 1
 
 def save(tracker: Tracker, path: str | os.PathLike[str]) -> None:
     """See State.save."""
-    rank, _, gather = _group(tracker, "save")
+    rank, size, gather = _group(tracker, "save")
+    tracker.assume_own_buffers(size)
     with phase("checkpoint"):
         present = SmallValues(tracker.shared(), None)
         if tracker.mark is not None:
@@ -69,6 +70,7 @@ class StateSource:
         return self._tracker.shared()
 
     def rank_state(self) -> dict[str, bytes]:
+        self._tracker.assume_own_buffers(dist.get_world_size() if dist.is_initialized() else 1)
         return self._tracker.own.read() | own.random_items(generators.read(), None)
 
     def record(self) -> Callable[[Mapping[str, Any], Sequence[Any]], dict[str, Any]]:

@@ -22,7 +22,7 @@ from rdzv.inprocess.lint import Lint, model_digests
 from rdzv.inprocess.meeting import StepPhase
 from rdzv.inprocess.remade import PerRoundValues
 from rdzv.inprocess.undo import SmallValues, Undo
-from rdzv.state import generators, modules
+from rdzv.state import generators, modules, tensors
 from rdzv.state.changes import LargeTensors, is_audit
 from rdzv.state.generators import States
 from rdzv.state.guard import Outcome, StepGuard
@@ -34,6 +34,7 @@ DIGESTS = "digests"  # an item of a copy: the shared values of its rank, to find
 ATTRIBUTES = "attributes"  # the same for plain attributes of modules
 NAMES_MAX = 5  # in a warning
 BUFFER_BYTES = 8 << 20  # of all ranks together. With more, a new worker gets the buffers of another rank
+ASSUMED_BYTES = 2 << 20  # the same outside of rounds, where a rescue point exchanges other state too
 
 
 def nothing() -> None:
@@ -71,6 +72,7 @@ class Tracker:
         self._at_begin: tuple[Copy, States] = {}, {}
         self._committed: Copy = {}
         self._changing: set[int] = set()  # ids of buffers that change in the forward pass, and that no copy has
+        self._assumed: list[torch.nn.Module] = []
         self.forget_resume_point()
 
     def forget_resume_point(self) -> None:
@@ -242,6 +244,16 @@ class Tracker:
     def _has_quiet_gaps(self) -> bool:
         """Return whether the next step is expected to begin with the default generators as the last one left them."""
         return self.mark is None and (not self._draws_between or self._at_end is None)
+
+    def assume_own_buffers(self, ranks: int) -> None:
+        """Outside of rounds no step shows which buffers depend on their rank, so each rank keeps all small ones."""
+        models = [it for it in self.shared().values() if isinstance(it, torch.nn.Module)]
+        if self.round is None and ranks > 1 and models != self._assumed:
+            self._assumed, self.own.buffers = models, {}
+            saved = [it for model in models for it in model.state_dict(keep_vars=True).values()]
+            small = [it for it in saved if type(it) is torch.Tensor and tensors.is_plain(it) and tensors.is_small(it)]
+            if ranks * sum(it.nbytes for it in small) <= ASSUMED_BYTES:
+                self._find_own_buffers(small)
 
     def _find_own_buffers(self, changed: list[torch.Tensor]) -> None:
         """A buffer that changes in the forward pass depends on the samples of its rank."""
