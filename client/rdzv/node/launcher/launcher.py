@@ -167,8 +167,11 @@ class Launcher(NodeDriver):
                 self._workers.torch_events.has_outcome = self._end is not None and self._end.is_outcome
                 await self._workers.close()
             self._daemon_log.close()
-        self._console.finish(end, notes)
+        self._print_end(end, notes)
         return end
+
+    def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
+        self._console.finish(end, notes)
 
     async def _prepare(self) -> None:
         """Start everything that takes time before importing grpc, because the import blocks the loop."""

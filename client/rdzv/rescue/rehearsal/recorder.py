@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch.nn import Module
@@ -25,8 +25,10 @@ from rdzv.rescue.rehearsal.records import COMPARED, PLAN, RELEASE, Moment, Take
 from rdzv.state import generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
+T = TypeVar("T")
+
 UNFOLLOWED = 30  # updates without the end of a step, until the rehearsal gives up
-WAIT_S = 600.0  # for the records of the other ranks
+WAIT_S = 60.0  # for the other ranks, besides the time of the recorded steps. One may have skipped this update
 
 
 class StepRecorder:
@@ -93,12 +95,12 @@ class StepRecorder:
 
     def _read(self, called: list[Module]) -> Moment:
         moment, self._names = self._present, {}
-        owners = {self._new_owner(it): it for it in called}
+        owners = {self._new_owner(it): _inner(it) for it in called}
         for owner, module in owners.items():
             moment.weights |= census(module.named_parameters(owner), self._names)
             moment.buffers |= census(module.named_buffers(owner), self._names)
         moment.random, moment.variables = census(generators.read().items()), census(variables(), self._names)
-        moment.owners = {owner: self._names.get(id(_inner(it)), "") for owner, it in owners.items()}
+        moment.owners = {owner: self._names.get(id(it), "") for owner, it in owners.items()}
         return moment
 
     def _read_optimizer(self, optimizer: Optimizer) -> None:
@@ -149,16 +151,17 @@ class StepRecorder:
         self._take.kernels = "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
         (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(self._take))
         new.rename(self._folder / os.environ["RANK"])
-        with reporting.phase("rehearsal", timeout=WAIT_S):
+        took_s = time.monotonic() - [*self._take.moments, self._present][0].at
+        with reporting.phase("rehearsal", timeout=WAIT_S + 2 * took_s):
             while not (self._folder / RELEASE).exists():
                 time.sleep(0.02)
             os._exit(0)
 
 
-def _inner(value: object) -> object:
+def _inner(value: T) -> T | Module:
     """Return the module inside the wrappers of DDP and torch.compile."""
-    inner = getattr(value, "_orig_mod", getattr(value, "module", None))
-    return _inner(inner) if isinstance(inner, Module) else value
+    children = dict(value.named_children()) if isinstance(value, Module) else {}
+    return _inner(*children.values()) if list(children) in (["module"], ["_orig_mod"]) else value
 
 
 def _kind(value: object) -> str:

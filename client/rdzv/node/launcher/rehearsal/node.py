@@ -7,6 +7,7 @@ import json
 import os
 import pickle
 import re
+import shutil
 import signal
 import time
 from collections.abc import Mapping
@@ -24,7 +25,7 @@ from rdzv.node.cli.options import Options
 from rdzv.node.launcher.launcher import Launcher
 from rdzv.node.launcher.rehearsal import comparison, verdict
 from rdzv.node.launcher.rehearsal.comparison import Difference
-from rdzv.node.processes.scratch import PREFIX, Scratch
+from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.rehearsal.records import PLAN, RELEASE, WRITES, Take
 from rdzv.worker import REHEARSAL
@@ -49,6 +50,7 @@ def for_rehearsal(options: Options) -> Options:
         lineage="",
         continues=False,
         max_restarts=1,
+        drain_grace_s=1.0,  # it has nothing to save
         no_retry_exit_codes=frozenset(),
         no_progress_restarts=0,
         on_step_loss="warn",
@@ -86,6 +88,14 @@ class RehearsalNode(Launcher):
         os.write(1, f"{text}\n".encode(errors="replace"))
         is_own = self._verdict is not None or end.is_outcome
         return msgspec.structs.replace(end, code=int(not found.is_same) if is_own else end.code or 1)
+
+    def _print_end(self, end: orders.Exit, notes: list[str]) -> None:
+        """The job also succeeds if the training differs."""
+        super()._print_end(end if end.code else msgspec.structs.replace(end, text="the workers have ended"), notes)
+
+    def _log(self, line: orders.LogLine) -> None:
+        if not self._has_restarted or line.text != self._agent.went_back_printed:  # it goes back on purpose
+            super()._log(line)
 
     def _without_comparison(self, end: orders.Exit) -> verdict.Verdict:
         if end.has_failed and end.cause is not None:
@@ -182,6 +192,9 @@ class RehearsalNode(Launcher):
         """Return the files that the script has left. A new folder stands for its files."""
         log = self._folder / WRITES
         noted = set(os.fsdecode(log.read_bytes()).split("\0")) - self._discarded if log.exists() else set()
+        for it in noted:  # a trainer's worker would have removed this at its end
+            if it.startswith(os.path.join(location(), "rdzv-rescue-")):
+                shutil.rmtree(it, ignore_errors=True)
         paths = {Path(it) for it in noted if os.path.lexists(it) and not _NO_RESULT.search(it)}
         with suppress(OSError):
             paths = {it for it in paths if not it.is_dir() or any(it.iterdir())}

@@ -44,7 +44,8 @@ def ended_early(after: int, *, has_restarted: bool) -> Verdict:
         return _failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
     return _failed(
         f"the script ended before --rescue had followed {after} steps, and {COMPARED} more were recorded",
-        f"cure: train for longer, or lower --rehearse-after; {_LOOP}",
+        f"cure: train for longer, or lower --rehearse-after, unless {_SEE_ABOVE}",
+        _LOOP,
     )
 
 
@@ -115,6 +116,8 @@ def _declaration(path: str, style: str, *, is_object: bool) -> str:
     name = root.rpartition(".")[2]
     if style == "trainer":
         return "keep it in the model, with `model.register_buffer(name, tensor)`, or in an attribute of a callback"
+    if root.startswith("state.") and style == "point" and is_object:
+        return f"a rescue point saves {root} of one rank only; {_LOOP} to keep that of each"
     if root.startswith("state."):
         return (
             f"{root} is declared, but this part is not restored: return it from `state_dict()`, and write "
