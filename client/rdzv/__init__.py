@@ -27,8 +27,9 @@ net/          for all of them: addresses, connections, blocking calls
 These run in a worker, as the modules of the names above do:
 
 rescue/       saves the last finished step when a round breaks
+loops/        `rdzv.epochs()` and `rdzv.batches()`
 inprocess/    recovery inside the process
-state/        what both know of a training's state
+state/        what these know of a training's state
 checkpoints/  which checkpoints are complete
 samples/      which samples each step trains
 page/         the memory that a worker shares with its launcher

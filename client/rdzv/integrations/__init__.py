@@ -3,12 +3,11 @@
 lightning/        the callback for `Trainer(callbacks=[...])` of Lightning
 transformers/     the callback for `Trainer(callbacks=[...])` of Hugging Face Transformers
 accelerate/       hand-written loops with an Accelerator
-loops/            hand-written loops with `rdzv.epochs()` and `rdzv.batches()`
 deepspeed/        the shards of its engine
 torchtitan/       its Trainer
 
 In the first three, private.py lists the names of the framework that it replaces, batch.py keeps the global batch, and
-rescue.py has all that `--rescue` must know of the framework.
+rescue.py has its rdzv.rescue.adapter.Adapter.
 
 private_names.py  checks and replaces such names
 peers.py          refuses nodes of a release whose callbacks send other messages

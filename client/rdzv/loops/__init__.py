@@ -4,9 +4,10 @@ A *point* is the beginning of an iteration that follows an update. The state is 
 there. No step is replayed, and none makes a collective of ours in the script's process group.
 
 calls.py      the two iterators, and which training they belong to
-loop.py       its adapter: the epochs and passes of one training, and the way back to a point
+loop.py       its adapter: the epochs and passes of one training, and its points
+way_back.py   brings it back to a point
 place.py      where a point is, and whether the script has loaded a later state; pure
-steps.py      notices its updates, and takes its points
+steps.py      notices its forward passes and updates
 points.py     its `Run`: agrees on each point with the other ranks, and stores it, in a thread
 channel.py    that thread, and its own process group
 variables.py  the variables of the script that a later line reads

@@ -1,4 +1,4 @@
-"""`rdzvrun --rescue` for sharded models. See docs/shards.md.
+"""The parts of rdzv.rescue.stores.each_step, for sharded models and loops. See docs/shards.md.
 
 A dead worker takes its shard along, so a write at the failure would be too late. Each rank copies its shard in each
 step into a *slot*: memory that its launcher holds. The shards of all ranks from one step are a *snapshot*.
@@ -15,14 +15,11 @@ memory.py       the memory that is left on the node
 
 In a worker:
 
-parts.py        the tensors that a rank has of the weights and of the optimizer's state
+parts.py        the tensors that a rank copies
 image.py        where these tensors are in a slot
 copier.py       copies them beside the next step
 samples.py      notices that they have changed meanwhile
 writes.py       writes a slot to the folder in the background
 keeper.py       lets all ranks agree on these, once in each step
 finding.py      finds, fetches and checks the snapshot that a round resumes from
-holder.py       stands for rdzv.rescue.stores.at_failure.Holder
-state.py        stands for rdzv.rescue.training_state.TrainingState
-points/         a loop with `rdzv.rescue_point()`
 """

@@ -1,0 +1,15 @@
+"""Each message of the reference is one that the source has."""
+
+import ast
+import re
+
+from tests.paths import ROOT
+
+
+def test_each_quoted_message_is_in_the_source():
+    nodes = (it for path in (ROOT / "client/rdzv").rglob("*.py") for it in ast.walk(ast.parse(path.read_text())))
+    texts = "\n".join(it.value for it in nodes if isinstance(it, ast.Constant) and isinstance(it.value, str))
+    cells = re.findall(r"^\| (`.*?`) \|", (ROOT / "docs/rescue-messages.md").read_text(), re.MULTILINE)
+    parts = [part.strip() for cell in cells for it in re.findall("`(.*?)`", cell) for part in it.split("…")]
+    assert len(parts) > 60
+    assert [it for it in parts if it not in texts] == []
