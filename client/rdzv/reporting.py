@@ -151,6 +151,12 @@ def note_check() -> None:
         page.words[Word.CHECKS] += 1
 
 
+def note_skip(*_: object) -> None:
+    """Note that this worker has read a batch on its way back to the step at which it resumes."""
+    if (page := mine.page()) is not None:
+        page.words[Word.FETCHES] += 1
+
+
 def note_state(step: int) -> None:
     """Note the step of this worker's `rdzv.State`, before and after each step. Raises StateLostError as `progress`."""
     if (page := mine.page()) is not None:

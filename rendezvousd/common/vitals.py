@@ -73,7 +73,7 @@ class ReplicaSum(Struct, frozen=True, kw_only=True):
     step: int
     group: int = 0  # equal for workers that must have the same weights
     value: int = 0
-    heals: bool = False  # a rescue can give this worker the weights of a replica, and the user allows that
+    heals: bool = False  # the workers have found an odd replica themselves, and keep it out of their rescues
 
 
 class Vitals(Struct, frozen=True, kw_only=True):

@@ -26,18 +26,19 @@ class RoundVitals(Struct, frozen=True, kw_only=True):
     slow_ranks: Map[int, int] = Map()  # in how many windows in a row
     slow_devices: Map[int, int] = Map()  # the same, for the ranks whose probe is slow
     sums: Map[str, tuple[ReplicaSum, ...]] = Map()
-    were_equal: bool = False  # all replicas, at the last comparison
+    were_equal: bool | None = None  # all replicas, at the last comparison; None: there was none
     repair: Repair | None = None
 
 
 class Retry(Struct, frozen=True, kw_only=True):
-    """A step whose update was refused, and that no round has passed since."""
+    """The last step whose update was refused."""
 
     round: int
     step: int
     origins: tuple[RefusedUpdate, ...]
     where: str  # their ranks and nodes, for people
     attempts: int
+    is_passed: bool = False  # workers have reported a later step since
 
 
 class JobVitals(Struct, frozen=True, kw_only=True):

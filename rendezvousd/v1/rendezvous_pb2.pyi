@@ -1179,7 +1179,7 @@ class ReplicaSum(google.protobuf.message.Message):
     """equal for workers that must have the same weights"""
     value: builtins.int
     heals: builtins.bool
-    """a rescue can give this worker the weights of a replica, and the user allows that"""
+    """the workers have found an odd replica themselves, and keep it out of their rescues"""
     def __init__(
         self,
         *,

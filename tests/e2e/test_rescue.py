@@ -149,7 +149,7 @@ def test_a_later_job_gets_the_rescue_only_if_it_asks_for_the_newest(jobs, kind, 
 @BOTH
 def test_weights_that_are_not_finite_go_back_to_the_regular_checkpoint(jobs, kind):
     jobs.daemon()
-    nodes = launch(jobs, kind, "ab", "nan=7", "at=8")
+    nodes = launch(jobs, kind, "ab", "nan=7", "at=8", options=("--bad-numbers=warn",))
     reach(jobs, 8)
     workers(jobs, "b", SCRIPT)[0].kill()
     jobs.order("go-8")

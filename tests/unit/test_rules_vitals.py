@@ -111,6 +111,14 @@ def test_retry_a_node_that_does_it_again_gives_its_seat_to_a_spare(second, roste
     assert sim.roster() == list(roster)
 
 
+def test_retry_ends_also_if_each_round_repeats_a_longer_training_first():
+    sim = running()
+    refuse(sim, 7)
+    sums(sim, 100, 1, 1, 1)
+    refuse(sim, 7)
+    assert sim.ending.exit_code == 94
+
+
 def test_retry_numbers_that_follow_from_a_crash_are_not_the_cause():
     sim = running("ab")
     a, b = members(sim)
@@ -135,7 +143,7 @@ def test_odd_replica_is_named_and_its_round_ends_without_a_restart():
     [
         ((1, 1), (2, 3), {}, 1),
         ((1, 1, 1), (2, 2, 3), {"heals": False}, 1),
-        ((1, 2, 3), (4, 5, 6), {}, 0),
+        ((1, 2, 3), (4, 5, 6), {"heals": False}, 0),
         ((1, 2, 1, 2), (3, 4, 3, 4), {"groups": (0, 1, 0, 1)}, 0),
     ],
     ids=["no majority", "only warn", "never equal", "shards"],

@@ -13,18 +13,25 @@ from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import last_weights, launcher, numbers, speed_probe
 from rdzv.rescue.sentinel import Guarded, Sentinel
+from rdzv.state.changes import checksums
+from rdzv.state.guard import StepGuard
 
 
 class Halted(Exception):
     pass
 
 
-def halt(is_untouched):
-    raise Halted(is_untouched)
+class Store:
+    def __init__(self):
+        self.guard = StepGuard()
+        self.guard.begin_update()
+
+    def arrive(self):
+        raise Halted(not self.guard.is_updating)
 
 
 @pytest.fixture
-def guarded(monkeypatch):
+def guarded(monkeypatch, request):
     def make(kind=torch.optim.Adam, mode=BadNumbers.RETRY, before=id, **options):
         it = SimpleNamespace(step=1, sent=[], words={Word.BAD_NUMBERS: mode})
         monkeypatch.setenv("WORLD_SIZE", "2")
@@ -34,8 +41,9 @@ def guarded(monkeypatch):
         it.optimizer = kind(it.model.parameters(), 0.01, **options)
         it.loss = lambda factor=1.0: it.model(torch.ones(2)).sum() * factor
         before(it)
-        parts = {"step": lambda: it.step, "batch": str, "replicas": int, "halt": halt}
-        it.sentinel = Sentinel(Guarded(model=it.model, optimizers=[it.optimizer], **parts))
+        parts = {"step": lambda: it.step, "store": Store, "checksum": int}
+        it.sentinel = Sentinel(Guarded(model=it.model, **parts))
+        request.addfinalizer(it.sentinel.close)
         return it
 
     return make
@@ -53,13 +61,13 @@ def train(it, steps):
 def test_a_bad_update_does_not_reach_the_weights(guarded, how, bad):
     it = guarded()
     train(it, 6)
-    before = numbers.checksum(it.model.parameters())
+    before = checksums(list(it.model.parameters()))
     it.loss(bad if how == "own" else 1).backward()
     if how == "of a peer":
         it.model[2].weight.grad[0, 0] = bad
     with pytest.raises(Halted, match="True"):
         it.optimizer.step((lambda: it.loss(bad).backward()) if how == "closure" else None)
-    assert numbers.checksum(it.model.parameters()) == before
+    assert checksums(list(it.model.parameters())) == before
     assert it.sent[-1] == ("refused", {"rank": 0, "step": 7, "is_origin": how != "of a peer", "batch": ""})
 
 
@@ -115,26 +123,16 @@ def test_an_unknown_optimizer_is_checked_by_its_result(guarded):
 def test_checksums_come_early_and_at_intervals_and_the_probe_draws_nothing(guarded, monkeypatch):
     monkeypatch.setattr(speed_probe, "EVERY_S", 0)
     it = guarded()
-    before, it.step = torch.get_rng_state(), 90
+    before, it.step = torch.get_rng_state(), 120
     train(it, 15)
-    assert [fields["step"] for _, fields in it.sent] == [93, 100]
+    assert [fields["step"] for _, fields in it.sent] == [123, 128]
     assert it.words[Word.PROBE] > 0
     assert torch.equal(before, torch.get_rng_state())
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.complex64])
-def test_each_bit_changes_the_checksum(dtype):
-    tensor, found = torch.ones(3, dtype=dtype), set()
-    for bit in range(8 * tensor.nbytes):
-        (other := tensor.clone()).view(torch.uint8)[bit // 8] ^= 1 << bit % 8
-        found.add(numbers.checksum([other, torch.tensor(1.0)]))
-    assert numbers.checksum([tensor, torch.tensor(1.0)]) not in found
 
 
 def test_odd_tensors_are_read():
     finite = [torch.full((9,), 6e4, dtype=torch.float16), torch.eye(2).to_sparse(), torch.ones(0), torch.ones(9)[::2]]
     assert numbers.are_finite(finite)
-    assert numbers.checksum(finite)
     assert not numbers.are_finite([*finite, (torch.eye(2) / 0).to_sparse()])
 
 

@@ -34,6 +34,7 @@ NAMES = {
     "torch:_foreach_copy_": (2, 4),
     "torch.distributed.tensor:DTensor._local_tensor": (2, 5),
     "torch.distributed.tensor._random:_rng_tracker": (2, 5),
+    "torch.distributed.fsdp:FSDPModule._get_fsdp_state": (2, 6),
     "batches._next_data": (2, 4),
     "batches._num_yielded": (2, 4),
     "batches._sampler_iter": (2, 4),
@@ -122,4 +123,5 @@ def test_the_list_has_every_private_name_of_torch_private():
     used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
     listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
     listed.add("_save_process")  # only a running helper has it, as in tests/e2e/test_same_training.py
+    listed |= {"_fsdp_param_group", "_unsharded_param"}  # only a model that has run, as in tests/e2e/test_alerts.py
     assert {name for name in used if name.startswith("_") and not name.endswith("__")} <= listed

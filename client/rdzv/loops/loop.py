@@ -117,9 +117,14 @@ class ResumableLoop:
         self._hooks.replace(torch, "save", self._save)
         steps.on_forward, steps.on_update = self._before_forward, self._at_update
         steps.begin(self._hooks, self._stack)
+        self._stack.callback(run.sentinel(lambda: None if self.way_back else steps.present(), self._batch).close)
         if (way := self.way_back) is not None:
             self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
             self._orders = samplers.Orders(way.began["pass"]["orders"])
+
+    def _batch(self) -> str:
+        index = self.place.index if self.present is None else self.present.index - 1
+        return f"batch {index}" + f" of epoch {self.place.epoch}" * (self._outer is not None)
 
     def is_abandoned(self, stack: Sequence[FrameType]) -> bool:
         """Return whether the loop's function has returned, while one of its variables still has the iterator."""

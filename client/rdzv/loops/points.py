@@ -25,6 +25,7 @@ from torch import Tensor
 from rdzv.loops.channel import SideChannel, open_channel
 from rdzv.rescue import launcher, run
 from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import packed_row
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
@@ -251,12 +252,13 @@ class LoopRun(run.Run):
             own["began"] = values.encode(point.began) if is_new_pass else self._began[1]
             return self._row({name: it for name, it in own.items() if is_new_pass or name != "began"}, with_buffers)
 
-        rows = self.store.gather(read, lambda: point.is_audit or self._needs_comparison(point.large))
+        is_due = point.is_audit or point.step % COMPARED_STEPS == 0
+        rows = self.store.gather(read, lambda: is_due or self._needs_comparison(point.large))
         point.has_met.set()
         self._began = (point.began, own["began"], rows) if is_new_pass else self._began
         is_usable, has_drifted = self._agree_on(point)
         if is_usable and (rows.is_flagged or has_drifted):
-            self._compare(point.large)
+            self._compare(point.large, point.step)
             is_usable, _ = self._agree_on(point)
         self.store.end_update(self._finished(point, rows, own) if is_usable else None, is_settled=True)
         point.is_read.set()
@@ -273,7 +275,7 @@ class LoopRun(run.Run):
             if isinstance(self.store, EachStep):
                 self._copied.found = sharing.copied_here(point.large)
                 self.store.mark()
-            keys = sorted(point.large.keys() - sharing.own) if exchange.size() > 1 else ()
+            keys = sorted(point.large.keys() - sharing.own - set(self._vote.outvoted)) if exchange.size() > 1 else ()
             common = Samples(locals_of(point.large[it] for it in keys)).digest()
         is_void = point.small is None or not point.probe.holds_quickly()
         numbers = [*(zlib.crc32(repr(it).encode()) for it in point.places), common]

@@ -66,6 +66,10 @@ class StepWatch:
         for it in outer:
             self._hooks.before(type(it), "__call__", self._before_forward)
 
+    def present(self) -> int:
+        """Return the number of the step in progress."""
+        return self.count + (not self._stepped)
+
     def begin_body(self) -> None:
         self.is_in_body, self._stepped = True, []
         self.phase.end()

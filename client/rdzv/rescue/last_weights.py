@@ -22,7 +22,7 @@ class _LastWeights:
     """It lives as long as its optimizer, which a script may free long before its end."""
 
     def __init__(self, optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
-        self._weights = [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
+        self.weights = [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
         self._alert, self._owner = alert, os.getpid()
 
     def __call__(self, *_: object) -> None:
@@ -36,7 +36,7 @@ class _LastWeights:
     def check(self) -> None:
         from rdzv.rescue import numbers
 
-        weights, self._weights = self._weights, []
+        weights, self.weights = self.weights, []
         if weights and not numbers.is_capturing() and not numbers.are_finite(weights):
             self._alert(WEIGHTS, "a training has ended with weights that are not finite")
 
@@ -45,6 +45,14 @@ def follow(optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
     """Check the weights of this optimizer when it is freed, or at `check_all`. `alert` gets a kind and a text."""
     _unchecked.add(last := _LastWeights(optimizer, alert))
     optimizer.register_state_dict_pre_hook(last)
+
+
+def has_first_update_failed() -> bool:
+    """Return whether an optimizer has left a NaN. A rescue point asks this, because it comes after the first update."""
+    from rdzv.state import shards, tensors
+
+    weights = (shards.local_of(it) for last in _unchecked for it in last.weights)
+    return any(it.isnan().any() for it in weights if tensors.is_readable(it))
 
 
 def check_all() -> None:

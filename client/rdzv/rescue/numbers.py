@@ -1,9 +1,8 @@
-"""Reduce the tensors of this worker to what shows that they are wrong. Nothing here makes a collective."""
+"""Find out whether the tensors of this worker are finite. Nothing here makes a collective."""
 
 from __future__ import annotations
 
 import cmath
-import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 
@@ -28,19 +27,6 @@ def are_finite(given: Iterable[Tensor]) -> bool:
             if not cmath.isfinite(torch.stack(parts).sum().item()) and not all(it.isfinite().all() for it in found):
                 return False
     return True
-
-
-def checksum(given: Iterable[Tensor]) -> int:
-    """Return a number that changes with any single bit of these tensors. Sums of integers are the same in any order."""
-    value = 0
-    with torch.no_grad():
-        for found in _by_device(given):
-            words = (
-                it.detach().contiguous().view(-1).view(torch.int16 if it.itemsize == 2 else torch.int32) for it in found
-            )
-            sums = torch.stack([it.sum(dtype=it.dtype) for it in words])  # a wider type would need a copy
-            value = zlib.crc32(repr(sums.tolist()).encode(), value)
-    return value
 
 
 def _by_device(given: Iterable[Tensor]) -> Iterable[list[Tensor]]:

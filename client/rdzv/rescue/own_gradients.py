@@ -8,6 +8,7 @@ include a retry.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 
 import torch
@@ -25,9 +26,11 @@ SUMS_MAX = 4096
 class OwnGradients:
     """Its sums stay on their device, and are read only after a refused update."""
 
-    def __init__(self, model: Module) -> None:
-        self._model = model
+    def __init__(self, model: Module, step: Callable[[], int | None]) -> None:
+        """`step` returns the number of the step in progress."""
+        self._model, self._step = model, step
         self._sums: deque[Tensor] = deque(maxlen=SUMS_MAX)
+        self._of_step: int | None = None
         self._hooks: list[RemovableHandle] = []
 
     def watch(self, *, all_weights: bool) -> None:
@@ -35,6 +38,9 @@ class OwnGradients:
 
         def note(gradient: Tensor | None) -> None:
             if gradient is not None and not torch.compiler.is_compiling() and tensors.is_plain(gradient):
+                if (step := self._step()) != self._of_step:
+                    self._of_step = step
+                    self._sums.clear()
                 self._sums.append(gradient.detach().sum(dtype=torch.promote_types(gradient.dtype, torch.bfloat16)))
 
         self.close()
@@ -47,9 +53,6 @@ class OwnGradients:
 
     def were_finite(self) -> bool:
         return numbers.are_finite(self._sums)
-
-    def forget(self) -> None:
-        self._sums.clear()
 
     def close(self) -> None:
         while self._hooks:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
@@ -33,13 +33,14 @@ from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.data.batch_marks import BatchMarks
 from rdzv.rescue.released import ReleasedRestore
+from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import Restore, packed_row
 from rdzv.rescue.run import Run
 from rdzv.rescue.shards.parts import Key
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.training_state import UPDATED
 from rdzv.rescue.writer import Contents
-from rdzv.state import exchange, tensors, values
+from rdzv.state import exchange, tensors, torch_private, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates
@@ -87,6 +88,8 @@ class TrainerRun(Run):
         self._large: dict[Key, Tensor] = {}
         self._steps = self._refreshes = 0  # of this round; groups of hooks since the last update
         self._was_copied = False
+        self._step, self._batch = 0, ""  # as `begin_step` has got them
+        self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
         self._saves: list[str] = []  # regular checkpoints since the last update
         self._earlier_batch: list[Any] = []  # of each rank, if an earlier round has made the next step too
 
@@ -108,12 +111,16 @@ class TrainerRun(Run):
             self._earlier_batch = self.record.batch_after(os.path.abspath(checkpoint))
         if saved is not None or checkpoint is not None:
             self.batches.watch_draws()
+            self._guards.enter_context(self._skipping).callback(torch_private.before_each_fetch(reporting.note_skip))
         if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return checkpoint
 
     def begin(self) -> None:
         super().begin()
+        self._guards.callback(
+            self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch).close
+        )
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
@@ -127,9 +134,11 @@ class TrainerRun(Run):
         table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
         return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
 
-    def begin_step(self, shared: Callable[[], dict[str, Any]] = dict) -> None:
-        """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread."""
+    def begin_step(self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict) -> None:
+        """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread.
+        `step` counts from 1, and `batch` says where its data begins, for people."""
         self.end_step()
+        self._step, self._batch = step, batch
         self._shared, self._steps = shared, self._steps + 1
         self.pause()
         if self.is_armed and is_audit(self._steps):
@@ -137,6 +146,7 @@ class TrainerRun(Run):
                 self.state.watch_until_update()
 
     def begin_update(self) -> None:
+        self._skipping.close()
         if self.is_armed:
             self.state.before_update()
         if self._restore is not None and self.resumed is not None and self.is_replaying:
@@ -266,6 +276,7 @@ class TrainerRun(Run):
             self.close()  # the script may free the model, and try again
 
     def close(self) -> None:
+        self._guards.close()
         self._require_replay()
         super().close()
         self._update, self._restore, self._large = None, None, {}
@@ -335,7 +346,7 @@ class TrainerRun(Run):
                 step = FinishedStep(step=update.step, target=self.folder.file(".pt"), probe=probe, read=read)
         try:
             if is_first and update.rows.is_flagged:
-                self._compare(self._large)
+                self._compare(self._large, update.step)
             if self.sharing is not None and self.is_copied:
                 self._copied.found = self.sharing.copied_here(self._large)
             self.store.end_update(step)
@@ -347,8 +358,8 @@ class TrainerRun(Run):
             return
         step = self.store.last
         try:
-            if is_audit(self._steps):
-                self._compare(self._large)
+            if is_audit(self._steps) or self._steps % COMPARED_STEPS == 0:
+                self._compare(self._large, self._step)
                 self._copied.found = self.sharing.copied_here(self._large)
             self.store.end_update(step, is_settled=True)
         except Refused as why:

@@ -24,7 +24,9 @@ from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
 from rdzv.rescue.record import Record
+from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.restore import SavedStep
+from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import SlotKeeper, Start
@@ -33,6 +35,7 @@ from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.training_state import TrainingState
+from rdzv.rescue.unshared import compare_checkpoints
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -75,6 +78,7 @@ class Run:
         self._compared: tuple[set[Key], bool] = set(), False  # the tensors of that comparison, and `_is_apart`
         self._layout: dict[str, Any] = {}
         self._is_apart = False
+        self._vote = ReplicaVote()
         self._stop_calls = stopping.calls()
 
     @property
@@ -122,6 +126,8 @@ class Run:
         chosen = self._chosen = resuming.agree(self._ranks, request, identify)
         self.is_shared, self.folder = chosen.folder is not None, chosen.folder or self.folder
         self.record = Record(chosen.folder)
+        if not self.is_shared:
+            compare_checkpoints(asked, self._ranks)
         if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
             self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
         elif chosen.has_rescue:
@@ -154,6 +160,18 @@ class Run:
             self._compare_beginnings()
             if self.resumed is None:
                 self._make_room()
+
+    def sentinel(self, step: Callable[[], int | None], batch: Callable[[], str]) -> Sentinel:
+        """Guard the updates after `begin`, until the result is closed. The arguments are fields of `Guarded`."""
+        guarded = Guarded(
+            model=self._model,
+            optimizers=self.state.objects.optimizers if self.is_armed else (),
+            step=step,
+            batch=batch,
+            store=lambda: self.store,
+            checksum=lambda: None if self.is_armed else 0,
+        )
+        return Sentinel(guarded)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -240,10 +258,15 @@ class Run:
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         return self.sharing is None or large.keys() != self._compared[0] or self._is_apart != self._compared[1]
 
-    def _compare(self, large: Mapping[Key, Tensor]) -> None:
-        """Find out which tensors differ between the ranks. Raises Refused on all ranks."""
+    def _compare(self, large: Mapping[Key, Tensor], step: int) -> None:
+        """Find out which tensors differ between the ranks after this step. Raises Refused on all ranks."""
         before, per_rank = self.sharing, self.state.per_rank_names()
-        found = self.sharing = sharing.compare(large, self._ranks, per_rank=per_rank, is_apart=self._is_apart)
+        found = self.sharing = sharing.compare(
+            large, self._ranks, per_rank=per_rank, is_apart=self._is_apart, vote=self._vote
+        )
+        if self.store is not None:
+            self.store.is_odd = exchange.rank() in self._vote.odd
+        self._vote.report(step)
         self._compared, copied = (set(large), self._is_apart), self._copied
         copied.replicas, copied.shard_count = found.replicas, found.shard_count
         copied.is_portable = found.is_portable and self.state.objects.is_portable

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from rdzv.rescue import fingerprints
+from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.shards.parts import OTHER, WEIGHT, Key, locals_of
 from rdzv.state import exchange, shards
 from rdzv.state.changes import checksums
@@ -35,9 +36,17 @@ class Sharing:
         return {key: it for key, it in found.items() if copiers.get(key, first) == first}
 
 
-def compare(found: Mapping[Key, Tensor], ranks: Exchange, *, per_rank: Collection[str], is_apart: bool) -> Sharing:
+def compare(
+    found: Mapping[Key, Tensor],
+    ranks: Exchange,
+    *,
+    per_rank: Collection[str],
+    is_apart: bool,
+    vote: ReplicaVote | None = None,
+) -> Sharing:
     """All ranks call this. `per_rank`: beginnings of the names of tensors that may differ later. `is_apart`: no other
-    rank has the small state of this one. Raises Refused."""
+    rank has the small state of this one. Ranks that lose the `vote` copy none of the common tensors, so a restore gives
+    them those of the majority. Raises Refused."""
     rank, size = exchange.rank(), exchange.size()
     sums = checksums(locals_of(found.values())) if size > 1 else [0] * len(found)
     marks = {
@@ -45,8 +54,11 @@ def compare(found: Mapping[Key, Tensor], ranks: Exchange, *, per_rank: Collectio
         for (key, it), total in zip(found.items(), sums, strict=True)
     }
     common = set.intersection(*map(set, ranks.values(list(marks.values()))))
+    vote = vote or ReplicaVote()
+    vote.count(marks, common, {key: _place_of(it) for key, it in found.items() if shards.is_distributed(it)}, ranks)
+    common |= {marks[it] for it in vote.outvoted}
     own = tuple(key for key, it in marks.items() if it not in common or shards.is_distributed(found[key]))
-    identity = fingerprints.digest((sorted(marks[it] for it in own), is_apart and rank))
+    identity = fingerprints.digest((sorted(marks[it] for it in own), is_apart and rank, rank in vote.odd))
     is_portable = all(key[1] == OTHER or _is_chunk(found[key], size) for key in own)
     seat = [int(os.environ.get(name, "1")) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]
     rows = ranks.values((identity, *seat, is_portable, bool(own) or is_apart))
@@ -54,9 +66,10 @@ def compare(found: Mapping[Key, Tensor], ranks: Exchange, *, per_rank: Collectio
     width = min(row[2] for row in rows) if sizes else 1
     kinds = [(row[0], row[1] % width) for row in rows]
     firsts = sorted({kind: at for at, kind in reversed(list(enumerate(kinds)))}.values())
+    sound = [it for it in firsts if it not in vote.odd]
     return Sharing(
         own=own,
-        copiers=divide(sizes, firsts),
+        copiers=dict.fromkeys([*vote.outvoted, *sizes] if vote.odd else (), sound[0]) | divide(sizes, sound),
         replicas=tuple(at for at, kind in enumerate(kinds) if kind == kinds[rank]),
         shard_count=len(firsts),
         is_uniform=not any(row[4] for row in rows),

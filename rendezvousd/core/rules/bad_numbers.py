@@ -48,7 +48,8 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     job = _passed(job, step)
     last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
-    attempts = 1 if last is None else last.attempts + 1
+    # The later step may have been one of an earlier training, which each round repeats.
+    attempts = 1 if last is None or (last.is_passed and last.step != step) else last.attempts + 1
     node = _only_node(job, round_, (it.rank for it in origins))
     if last is not None and last.step == step and not origins:
         origins, where = last.origins, last.where
@@ -70,10 +71,10 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
 def _passed(job: Job, step: int) -> Job:
     """Return the job whose workers have reached the update of this step."""
     retry = job.vitals.retry
-    if retry is None or step <= retry.step:
+    if retry is None or retry.is_passed or step <= retry.step:
         return job
     text = f"step {retry.step} is finite in attempt {retry.attempts + 1}, so the fault{retry.where} has left no trace"
-    return alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=None), HEALED, text)
+    return alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=replace(retry, is_passed=True)), HEALED, text)
 
 
 def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
@@ -107,14 +108,15 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
         return alerts.measured(job, sums=found)
     odd, undecided = _differing(it for of_node in found.values() for it in of_node)
     job = alerts.measured(_passed(job, step), sums=Map(), were_equal=not odd and not undecided)
-    if not known.were_equal or not (odd or undecided):
+    heals = all(it.heals for it in sums)  # then the workers have seen that they were equal
+    if not (heals if known.were_equal is None else known.were_equal) or not (odd or undecided):
         return job
     text = f"in step {step}, the weights of {alerts.named(round_, undecided or odd)} differ"
     if undecided:
         return alerts.add(job, REPLICA, f"{text} from each other, and no majority shows which are right")
     text += " from those of the other replicas"
     seat = alerts.seat_of(round_, min(odd))
-    if not all(it.heals for it in sums) or job.vitals.faults.count(seat.name) >= HEALINGS_MAX:
+    if not heals or job.vitals.faults.count(seat.name) >= HEALINGS_MAX:
         return alerts.add(job, REPLICA, text)
     job = alerts.add(job, REPLICA, f"{text}; the job continues with the weights of the majority")
     job = _count_fault(job, job.nodes.get(seat.uid))

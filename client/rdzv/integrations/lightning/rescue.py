@@ -399,7 +399,8 @@ class LightningAdapter:
         if self._must_resume:
             self._resume()
         if self._epoch.batch_progress.current.ready % trainer.accumulate_grad_batches == 0:
-            self.run.begin_step(self._shared)
+            batch = f"batch {self._epoch.batch_progress.current.ready} of epoch {trainer.current_epoch}"
+            self.run.begin_step(trainer.global_step + 1, batch, self._shared)
             self._callback.numbers_steps = not self.run.has_ended_before
             if self.run.is_armed:
                 data = trainer.datamodule.state_dict() if trainer.datamodule is not None else {}

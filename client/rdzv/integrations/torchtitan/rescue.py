@@ -144,7 +144,7 @@ class TitanAdapter:
         if run.is_armed:
             loader = values.snapshot(self._loader.state_dict(trainer.dataloader))
             self._position = {"step": step - 1, "tokens": trainer.ntokens_seen, "loader": loader}
-        run.begin_step()
+        run.begin_step(step, f"the batch after its first {trainer.ntokens_seen} tokens")
         stock(self._noted(batches))
         run.end_step()
         reporting.report_step(None if has_ended_before else step)

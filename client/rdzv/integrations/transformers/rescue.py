@@ -232,7 +232,9 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             for name, callbacks in self._exportable().items()
         }
         self.run.begin_step(
-            partial(self._shared, mark, len(state.log_history), self._odd_position(), self._epoch_random)
+            state.global_step + 1,
+            f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}",
+            partial(self._shared, mark, len(state.log_history), self._odd_position(), self._epoch_random),
         )
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:

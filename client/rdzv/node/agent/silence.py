@@ -30,7 +30,7 @@ class SilenceWatch(Struct, kw_only=True):
             self._fetches, self._fetched_at = fetches, now
         due_s = self.after_s if self.quiet is None else 2 * self.quiet.seconds
         if state[0] and now - self._since >= due_s > 0:
-            skips = state[0] == NO_FIRST_STEP and fetches > 1 and now - self._fetched_at < self.after_s / 2
+            skips = state[0] == NO_FIRST_STEP and fetches > 1 and now - self._fetched_at < self.after_s / 6
             note = (
                 f"the data is read again up to the step at which the job resumes, {fetches} batches so far; "
                 "a stream with state_dict() needs no such skip"

@@ -217,5 +217,6 @@ class Pass:
                 raise
             if self.index == 1:
                 after_first()
+            reporting.note_skip()
             reporting.report_step(None)
         self._first_at, self.is_replayed = None, False

@@ -11,15 +11,18 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
+from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import launcher, rehearsal, run
+from rdzv.rescue import last_weights, launcher, rehearsal, run
 from rdzv.rescue.points import offer
 from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.stores.store import StepStore
-from rdzv.state import exchange, torch_private
+from rdzv.state import exchange, tensors, torch_private
+from rdzv.state.changes import checksums
 from rdzv.state.errors import Refused
 
 MEET_S = 30.0  # for all ranks to reach their first rescue point
@@ -29,6 +32,7 @@ class ScriptCheckpoint(Protocol):
     """The script's own kind of checkpoint. All ranks get the same calls, and Refused is raised on all of them."""
 
     has_updated: bool  # since the last `offer`; otherwise the script only accumulates gradients
+    replica: Module | None  # the model, if each rank has all of it
 
     def take(self, state: Any, values: dict[str, Any]) -> Position | None:
         """Take the arguments of a rescue point, and return their counters. None: they are of another training."""
@@ -72,11 +76,26 @@ class PointDriver:
         vars(before_step)["_torchdynamo_disable"] = True
         self._stack.callback(register_optimizer_step_pre_hook(before_step).remove)
         self._stack.callback(self._store.close)
+        self._step = position.step or 0  # the last finished one
+        guarded = Guarded(
+            model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store, checksum=self._sum
+        )
+        sentinel = Sentinel(guarded)
+        self._stack.callback(sentinel.close)
+        if sentinel.retries and not follows and last_weights.has_first_update_failed():  # as in a retry
+            sentinel.refuse(self._step, is_untouched=False)
+
+    def _sum(self) -> int:
+        weights = () if self.kind.replica is None else self.kind.replica.parameters()
+        sums: list[int] = checksums([it for it in weights if it.requires_grad and tensors.is_readable(it)])
+        return sum(sums) % (1 << 32)
 
     def reach(self, target: Path, position: Position) -> None:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
         store = self._store
         is_step = store is not None and store.is_armed and self.kind.has_updated
+        if store is not None:
+            self._step = self._step + 1 if position.step is None else position.step
         stops = is_step and self._is_asked_to_stop()
         try:
             if store is not None:

@@ -11,6 +11,8 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from torch.nn import Module
+
 from rdzv.publishing import flush
 from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resuming
 from rdzv.rescue.folder import NOT_SHARED, Folder
@@ -66,6 +68,7 @@ class ShardedCheckpoint:
     def __init__(self, kind: ShardedFormat) -> None:
         self.kind, self._ranks = kind, Exchange()
         self.has_updated = False
+        self.replica: Module | None = None
         self._number = 0  # of points after an update, in all rounds
         self._checked_at = -LOOK_S
 

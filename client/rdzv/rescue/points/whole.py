@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn import Module
 
 from rdzv.rescue import fingerprints, launcher, places
 from rdzv.rescue.folder import NOT_SHARED, Folder
@@ -33,6 +34,7 @@ class WholeCheckpoint:
     def __init__(self, kind: Format) -> None:
         self._ranks, self.kind = Exchange(), kind
         self.has_updated = False
+        self.replica: Module | None = kind.model.module
         self._steps = 0
         self._position: object = None  # at the last of the first two points
         self._counted: set[int | None] = set()  # the first two values of its step

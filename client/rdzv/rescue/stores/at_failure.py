@@ -46,8 +46,9 @@ class AtFailure(StepStore):
             return False
         rescue = self.last
         is_worth_it = rescue is not None and (is_final or not self._is_quicker_to_repeat(rescue))
-        firsts = self._ranks.values(os.environ.get("LOCAL_RANK", "0") == "0")
-        for writing in [rank for rank, is_first in enumerate(firsts) if is_first][:WRITERS_MAX]:
+        rows = self._ranks.values((self.is_odd, os.environ.get("LOCAL_RANK", "0") != "0"))
+        best = min(rows)
+        for writing in [rank for rank, row in enumerate(rows) if row == best][:WRITERS_MAX]:
             is_due = exchange.rank() == writing and is_worth_it and rescue is not None and not rescue.why_not()
             error = self._write(is_quiet=is_final) if is_due else None
             has_failed, is_hopeless = self._ranks.values((error is not None, isinstance(error, Hopeless)))[writing]
@@ -85,6 +86,8 @@ class AtFailure(StepStore):
         """Raises Refused if a write would be wrong, or not worth its time."""
         if not self.guard.freeze():
             raise Refused("the optimizer's step was not finished")
+        if self.is_odd:
+            raise Refused("its weights differ from those of the other replicas")
         if (rescue := self.last) is None:
             return None
         self._gpu.end_training(rescue.on_gpu)

@@ -1,0 +1,66 @@
+"""Find the ranks whose weights have come to differ from those of a majority, and report checksums to the daemon.
+
+Only tensors count that steps have changed alike on all ranks. A head that one rank trains alone is equal at first too.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Collection, Mapping
+
+from rdzv.page import mine
+from rdzv.page.layout import BadNumbers, Word
+from rdzv.rescue import launcher
+from rdzv.rescue.shards.parts import OTHER, Key
+from rdzv.state import exchange
+from rdzv.state.exchange import Exchange
+
+COMPARED_STEPS = 128  # between two comparisons at most
+
+
+class ReplicaVote:
+    """Follows the comparisons of one training; see rdzv.rescue.sharing. All ranks make the same calls."""
+
+    def __init__(self) -> None:
+        self.odd: frozenset[int] = frozenset()  # ranks whose tensors no rescue may have
+        self.outvoted: list[Key] = []  # the tensors in which they differ
+        self._common: dict[Key, int] = {}  # at the last comparison, with their marks
+        self._alike: set[Key] = set()
+        self._sum = self._group = 0
+        self._reported: int | None = None  # only later steps are reported
+
+    def count(
+        self, marks: Mapping[Key, int], common: Collection[int], places: Mapping[Key, object], ranks: Exchange
+    ) -> None:
+        """`marks`: this rank's checksums. `common`: those that all ranks have. `places`: of its shards. Raises
+        Refused."""
+        now = {key: it for key, it in marks.items() if it in common and key not in places}
+        self._sum = _crc([marks.get(key) for key in sorted({*self._alike, *places}) if key[1] != OTHER])
+        self._group = _crc(sorted(set(map(repr, places.values()))))
+        drifted, self.odd, self.outvoted = sorted(self._alike - now.keys()), frozenset(), []
+        if any(kind != OTHER for _, kind in drifted):
+            page = mine.page()
+            may_heal = page is not None and page.words[Word.BAD_NUMBERS] == BadNumbers.RETRY
+            rows = ranks.values(
+                _crc([marks[it] for it in drifted]) if may_heal and marks.keys() >= {*drifted} else None
+            )
+            value, count = Counter(rows).most_common(1)[0]
+            if None not in rows and 2 * count > len(rows):
+                self.odd, self.outvoted = frozenset(at for at, it in enumerate(rows) if it != value), drifted
+        changed = {key for key, it in now.items() if key in self._alike or self._common.get(key, it) != it}
+        self._alike, self._common = changed | set(self.outvoted), now
+
+    def report(self, finished: int) -> None:
+        """Report the last comparison, which has followed this step. The first two may repeat an ended training."""
+        if self._reported is None:
+            self._reported = finished + 1
+        elif finished > self._reported:
+            self._reported, heals = finished, bool(self.odd)
+            launcher.report(
+                "sum", rank=exchange.rank(), step=finished + 1, group=self._group, value=self._sum, heals=heals
+            )
+
+
+def _crc(value: object) -> int:
+    return zlib.crc32(repr(value).encode())

@@ -1,0 +1,29 @@
+"""Name a checkpoint that only some nodes have, if they share no folder."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+
+from rdzv.rescue import launcher
+from rdzv.state import exchange
+from rdzv.state.exchange import Exchange
+from rendezvousd.common.text import listed
+from rendezvousd.common.vitals import CHECKPOINT
+
+
+def compare_checkpoints(asked: str | None, ranks: Exchange) -> None:
+    """All ranks call this with the checkpoint that their script wants to resume from."""
+    names = {os.path.basename(asked)} if asked is not None and os.path.exists(asked) else set()
+    with suppress(OSError):  # files of single ranks differ in their numbers
+        names |= {it for it in os.listdir(asked or "") if not re.search(r"_\d+\.", it)}
+    rows = ranks.values((len(names), sorted(names), asked))
+    _, most, path = max(rows, key=lambda row: row[0])
+    having = [str(rank) for rank, row in enumerate(rows) if row[1] == most]
+    if len(having) < len(rows) and str(exchange.rank()) == having[0]:
+        launcher.alert(
+            CHECKPOINT,
+            f"only the disk of rank {listed(having)} has the checkpoint {path}: save it to a folder that all nodes "
+            "share, or on each node (save_on_each_node in Transformers)",
+        )

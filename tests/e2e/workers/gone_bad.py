@@ -1,0 +1,117 @@
+"""A training that goes bad without dying: gone_bad.py FOLDER loop|trainer|plain [WORD[=VALUE]...]
+
+fsdp, hsdp    how a loop shards its model
+nan=STEP      rank 1 computes a NaN in round 1, or with `always` in each round
+flip=STEP     a weight of rank 0 changes in round 1
+slow=WHAT     node b has a slow `device` or slow `data`, or does more `work`
+healthy       a long set-up, fp16 with overflows, accumulation, masked and uneven batches, and logging on rank 0
+steps=N       their number
+"""
+
+import os
+import random
+import sys
+import time
+import zlib
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+import rdzv
+
+FOLDER, KIND = Path(sys.argv[1]), sys.argv[2]
+WORDS = dict(it.partition("=")[::2] for it in sys.argv[3:])
+RANK, ROUND, SIZE = (int(os.environ[it]) for it in ("RANK", "RENDEZVOUSD_ROUND", "WORLD_SIZE"))
+STEPS, HEALTHY = int(WORDS.get("steps", 14)), "healthy" in WORDS
+SLOW = WORDS.get("slow") if os.environ.get("HARNESS_NODE") == "b" else None
+
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 2 * SIZE * STEPS
+
+    def __getitem__(self, index):
+        time.sleep(0.2 * (SLOW == "data"))
+        return {"inputs": torch.arange(8.0).mul(index).sin(), "labels": index % 4}
+
+
+class Net(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layers = torch.nn.Sequential(torch.nn.Linear(8, 64), torch.nn.Dropout(0.1), torch.nn.Linear(64, 4))
+
+    def forward(self, inputs, labels):
+        step = present_step()
+        time.sleep(0.4 if SLOW in ("device", "work") else 0.05 * ("slow" in WORDS))
+        if HEALTHY:
+            chance = random.Random(SIZE * step + RANK)
+            time.sleep(chance.uniform(0.02, 0.1) + 0.01 * (RANK == 0))
+            labels = labels if chance.random() < 0.8 else torch.full_like(labels, -100)
+        is_bad = RANK == 1 and WORDS.get("nan") == str(step) and (ROUND == 1 or "always" in WORDS)
+        return {"loss": torch.nn.functional.cross_entropy(self.layers(inputs), labels) * (torch.nan if is_bad else 1)}
+
+
+def after_update(step):
+    if RANK == 0:
+        with (FOLDER / "steps").open("a") as file:
+            print(step, file=file)
+    if (RANK, ROUND, str(step)) == (0, 1, WORDS.get("flip")):
+        for it in net.parameters():
+            (it.to_local() if hasattr(it, "to_local") else it).data.view(-1)[1] += 1000
+
+
+if SLOW == "device":
+    mm = torch.mm
+    torch.mm = lambda *given, **named: [mm(*given, **named) for _ in range(20)][-1]
+dist.init_process_group("gloo")
+FOLDER.mkdir(exist_ok=True)
+os.chdir(FOLDER)
+time.sleep(20 * HEALTHY)
+torch.manual_seed(0)
+net = Net()
+if KIND == "trainer":
+    import transformers
+
+    class Faults(transformers.TrainerCallback):
+        def on_step_end(self, _, state, *__, **___):
+            after_update(state.global_step)
+
+    def present_step():
+        return trainer.state.global_step + 1
+
+    options = {"use_cpu": True, "ddp_backend": "gloo", "per_device_train_batch_size": 2, "disable_tqdm": True}
+    args = transformers.TrainingArguments("out", max_steps=STEPS, save_steps=4, save_total_limit=1, **options)
+    trainer = transformers.Trainer(net, args, train_dataset=Samples(), callbacks=[Faults()])
+    trainer.train()
+else:
+
+    def present_step():
+        return index + 1
+
+    if WORDS.keys() & {"fsdp", "hsdp"}:
+        from torch.distributed.fsdp import fully_shard
+
+        shape = (SIZE,) if "fsdp" in WORDS else (SIZE, 1)
+        model = fully_shard(net, mesh=dist.init_device_mesh("cpu", shape, mesh_dim_names=tuple("ab"[: len(shape)])))
+    else:
+        model = torch.nn.parallel.DistributedDataParallel(net)
+    optimizer = torch.optim.AdamW(net.parameters(), 0.01)
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**20, growth_interval=3, enabled=HEALTHY)
+    loader = torch.utils.data.DataLoader(Samples(), 2, sampler=torch.utils.data.DistributedSampler(Samples()))
+    state = rdzv.State(model=net, optimizer=optimizer, scaler=scaler)
+    for index, batch in rdzv.batches(state, loader) if KIND == "loop" else enumerate(loader):
+        with torch.autocast("cpu", torch.float16, enabled=HEALTHY):
+            loss = model(**batch)["loss"]
+        scaler.scale(loss).backward()
+        if not HEALTHY or index % 2:
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad()
+        after_update(index + 1)
+weights = torch.cat(
+    [(it.full_tensor() if hasattr(it, "full_tensor") else it).detach().view(-1) for it in net.parameters()]
+)
+(FOLDER / f"weights-{RANK}").write_text(f"{zlib.crc32(weights.numpy())} {bool(weights.abs().max() < 100)}")
+dist.barrier()
+dist.destroy_process_group()
