@@ -23,7 +23,7 @@ from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state.changes import checksums
-from rdzv.state.objects import codec
+from rdzv.state.objects import codec, decoding
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -90,6 +90,13 @@ KINDS = {
     "long list": (lambda _: list(range(70_000)), lambda it, _: it.append(it.pop(0)) or it[0]),
     "data set": (lambda _: [(at, str(at)) for at in range(5000)], lambda it, _: random.shuffle(it) or it[0][0]),
     "window": (lambda _: defaultdict(lambda: deque(maxlen=3)), lambda it, x: it["a"].append(x) or sum(it["a"])),
+    "log": (
+        lambda _: [],
+        lambda it, x: (
+            it.extend({"loss": torch.tensor(x + at)} for at in range(20))
+            or put(it[3], "n", len(it) // 130) + sum(row["loss"] for row in it).item()
+        ),
+    ),
     "slots": (lambda _: Slotted(), lambda it, x: setattr(it, "total", it.total + x) or it.total),
     "closure": (lambda _: counter(), lambda it, x: it(x)),
     "generators": (
@@ -197,14 +204,14 @@ def test_only_variables_that_a_later_line_reads_are_followed():
     ],
 )
 def test_a_new_value_keeps_its_types(value):
-    assert repr(codec.attached(codec.unpacked(pickle.dumps(codec.detached(value))))) == repr(value)
+    assert repr(decoding.attached(decoding.unpacked(pickle.dumps(codec.detached(value))))) == repr(value)
 
 
 def test_a_rescue_cannot_name_code():
     with pytest.raises(pickle.UnpicklingError, match="no data"):
-        codec.unpacked(pickle.dumps(Path("a")))
+        decoding.unpacked(pickle.dumps(Path("a")))
     with pytest.raises(codec.Uncarried, match="cannot have a Thread"):
-        codec.attached((("new", "a"), {"a": ("object", ("threading", "Thread"), [], None, None)}))
+        decoding.attached((("new", "a"), {"a": ("object", ("threading", "Thread"), [], None, None)}))
 
 
 @pytest.mark.parametrize("dtype", [torch.int8, torch.bfloat16, torch.float32, torch.int64])

@@ -20,7 +20,7 @@ ALLOWED = {
     ("client/rdzv/inprocess/tracker.py", "pickle"),
     *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
     # Its unpickler makes only tensors and plain values.
-    ("client/rdzv/state/objects/codec.py", "pickle"),
+    ("client/rdzv/state/objects/decoding.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
     ("client/rdzv/rescue/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.

@@ -34,7 +34,7 @@ from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.training_state import UPDATED
 from rdzv.state import exchange, nccl, torch_private, values
-from rdzv.state.changes import Probe, Samples
+from rdzv.state.changes import Probe, Sampler
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.objects.graph import Part
@@ -72,6 +72,7 @@ class LoopRun(run.Run):
         self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
         self._lost: tuple[int, str] | None = None  # the step at which the channel has failed, and how
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
+        self._common: tuple[object, object, Sampler] = None, None, Sampler([])  # the tensors that all ranks have
         self._stored = 0  # the last step
 
     def take(self, step: int, place: tuple[int, ...], *, is_audit: bool) -> None:
@@ -155,7 +156,7 @@ class LoopRun(run.Run):
         """The script may free its model."""
         assert self.store is not None
         self.store.last, self._submitted, self._copied.found = None, None, {}
-        del self.state, self._adapter, self._model
+        del self.state, self._adapter, self._model, self._common
         if isinstance(self.store, EachStep):
             self.store.keeper.let_go()
 
@@ -275,8 +276,12 @@ class LoopRun(run.Run):
             if isinstance(self.store, EachStep):
                 self._copied.found = sharing.copied_here(point.large)
                 self.store.mark()
-            keys = sorted(point.large.keys() - sharing.own - set(self._vote.outvoted)) if exchange.size() > 1 else ()
-            common = Samples(locals_of(point.large[it] for it in keys)).digest()
+            if self._common[0] is not point.large or self._common[1] is not sharing:
+                keys = (
+                    sorted(point.large.keys() - sharing.own - set(self._vote.outvoted)) if exchange.size() > 1 else ()
+                )
+                self._common = point.large, sharing, Sampler(locals_of(point.large[it] for it in keys))
+            common = self._common[2].take().digest()
         is_void = point.small is None or not point.probe.holds_quickly()
         numbers = [*(zlib.crc32(repr(it).encode()) for it in point.places), common]
         any_void, *found = self._ranks.greatest([is_void, *numbers, *(-it for it in numbers)])

@@ -15,7 +15,7 @@ from rdzv.rescue.data.passes import Pass
 from rdzv.rescue.restore import Restore, SavedStep, small_in
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
-from rdzv.state.objects import codec
+from rdzv.state.objects import decoding
 from rdzv.state.objects.graph import Part
 from rdzv.state.objects.nodes import Node
 
@@ -79,7 +79,7 @@ class WayBack:
                 else [None] * node.name.startswith(stems)
             )
 
-        self._skip(present, codec.attached(self.position["pass"]), put_meters)
+        self._skip(present, decoding.attached(self.position["pass"]), put_meters)
         variables.read()
         with self._run.restoring():
             restore = Restore(self._saved, self._run.state)
@@ -89,7 +89,7 @@ class WayBack:
         variables.write()
 
     def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return codec.unpacked(self._saved.position), codec.unpacked(self._saved.row["began"])
+        return decoding.unpacked(self._saved.position), decoding.unpacked(self._saved.row["began"])
 
     def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
         place, sizes = self.place, (self._saved.size, exchange.size())

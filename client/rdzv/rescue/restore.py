@@ -28,7 +28,7 @@ from rdzv.rescue.training_state import TrainingState
 from rdzv.state import exchange, generators, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.objects import codec
+from rdzv.state.objects import decoding
 from rdzv.state.objects.graph import Part, Restoring, spelled
 from rendezvousd.common.text import listed
 
@@ -39,7 +39,7 @@ def packed_row(small: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def small_in(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {**codec.unpacked(row["state"]), "buffers": codec.unpacked(row["buffers"])}
+    return {**decoding.unpacked(row["state"]), "buffers": decoding.unpacked(row["buffers"])}
 
 
 @dataclass(frozen=True)
@@ -92,7 +92,7 @@ class SavedStep:
         """Return the names of its large tensors."""
         if self.snapshot is None or self.is_released:
             return {key[0] for key in self.fields["tensors"]}
-        return {key[0] for key in (*self.snapshot.own.table, *codec.unpacked(self.fields["copiers"]))}
+        return {key[0] for key in (*self.snapshot.own.table, *decoding.unpacked(self.fields["copiers"]))}
 
 
 class Restore:
@@ -131,7 +131,7 @@ class Restore:
 
     def put_optimizer(self) -> None:
         if "updated" in self._saved.fields:
-            self._put(codec.unpacked(self._saved.fields["updated"]))
+            self._put(decoding.unpacked(self._saved.fields["updated"]))
         self._fill(self._left.large, (MOMENT,))
 
     def put_large(self, *, is_last: bool) -> None:
@@ -174,7 +174,7 @@ class Restore:
             for key in keys:
                 _overwrite(targets.get(key[0]), reading.fetch(fields["tensors"][key]), key)
         else:
-            copiers = {key: it for key, it in codec.unpacked(fields["copiers"]).items() if key[1] in kinds}
+            copiers = {key: it for key, it in decoding.unpacked(fields["copiers"]).items() if key[1] in kinds}
             keys = [key for key in {**snapshot.own.table, **copiers} if key[1] in kinds]
             self._fill_from(snapshot, {key: targets[key[0]] for key in keys if key[0] in targets}, copiers)
         state.graph.tensors.carry(names := [name for name, _ in keys], as_large=True)
@@ -207,7 +207,7 @@ class Restore:
             rows |= reading.read(io.BytesIO(it.small))["ranks"]
         found = [small_in(rows[at])["resized"] for at in range(saved.size)]
         for name, resize in wanted.items():
-            content = resize([codec.attached(it[name]) for it in found], exchange.rank(), exchange.size())
+            content = resize([decoding.attached(it[name]) for it in found], exchange.rank(), exchange.size())
             vars(declared)[name] = values.fill_content(vars(declared)[name], content)
 
 

@@ -251,7 +251,9 @@ class Run:
     def _row(self, row: dict[str, Any], with_buffers: bool) -> dict[str, Any]:
         """Return what the other ranks get of this rank's row."""
         packed = [name for name, it in row.items() if type(it) is bytes]
-        self._is_apart |= sum(len(row[it]) for it in packed) > SENT_BYTES and exchange.size() > 1
+        sizes = {name: len(row[name]) for name in packed}
+        has_no_room = self._size * (sum(sizes.values()) - sizes.get("buffers", 0)) > exchange.TABLE_BYTES_MAX // 2
+        self._is_apart |= self._size > 1 and (has_no_room or sum(sizes.values()) > SENT_BYTES)
         left_out = packed if self._is_apart else [] if with_buffers else ["buffers"]
         return {name: it for name, it in row.items() if name not in left_out}
 

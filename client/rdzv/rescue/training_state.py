@@ -7,7 +7,8 @@ the next update. Those that are seen to change earlier, like a queue in the forw
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from operator import attrgetter
+from itertools import chain
+from operator import attrgetter, is_
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from torch.nn import Module, Parameter
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
 from rdzv.state import generators, modules, shards, tensors, torch_private, values
-from rdzv.state.changes import Probe, checksums
+from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import codec
@@ -48,6 +49,9 @@ class TrainingState:
         self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
         self._addresses: list[int] = []
         self._moved: set[str] = set()
+        self._members: list[object] = []  # the names and tensors of `_large`
+        self._large: dict[Key, Tensor] = {}
+        self._probed: tuple[object, object, Sampler] = None, None, Sampler([])
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
         self.add(self._roots())
@@ -131,23 +135,30 @@ class TrainingState:
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""
         graph, trained = self.graph, self._trained
-        found = graph.tensors.large | graph.new_large(Part.OBJECTS) | graph.new_large(Part.SETTINGS)
-        keyed = {(name, WEIGHT if name in trained else OTHER): it for name, it in found.items()}
-        return keyed | {(name, MOMENT): it for name, it in graph.new_large(Part.MOMENTS).items()}
+        *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (Part.OBJECTS, *UPDATED))]
+        members = list(chain.from_iterable(chain(it, it.values()) for it in sources))
+        if len(members) != len(self._members) or not all(map(is_, members, self._members)):
+            keyed = {(name, WEIGHT if name in trained else OTHER): it for part in others for name, it in part.items()}
+            self._members, self._large = members, keyed | {(name, MOMENT): it for name, it in moments.items()}
+        return self._large
 
     def settled(self, *, keeps_addresses: bool) -> tuple[dict[Key, Tensor], Probe]:
         """Return the large tensors or their staged copies, and a probe of them. `keeps_addresses`: also stage those
         that steps replace. Raises Refused."""
         if self.objects.masters is not None:
             self.objects.masters.check()
-        found = self.large()
+        found = large = self.large()
         staged = self._early | self._moving(found) if keeps_addresses else self._early
-        for key in (
-            [it for it in found if it[0] in staged or it[0] in self._overwritten] if staged or self._overwritten else ()
-        ):
-            found[key] = self._stage(key[0], found[key]) if key[0] in staged else found[key].data
-        probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
-        return found, Probe(probed, probed)
+        if odd := staged | self._overwritten:
+            found = found | {
+                key: self._stage(key[0], it) if key[0] in staged else it.data
+                for key, it in found.items()
+                if key[0] in odd
+            }
+        if self._probed[0] is not large or self._probed[1] != (len(staged), len(odd)):
+            probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
+            self._probed = large, (len(staged), len(odd)), Sampler(probed)
+        return found, Probe(self._probed[2].tensors, self._probed[2])
 
     def stage(self, names: Iterable[str]) -> None:
         self._early.update(names)

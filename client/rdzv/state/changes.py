@@ -51,10 +51,11 @@ class Samples:
     and a GPU copies all samples of a type with one kernel.
     """
 
-    def __init__(self, tensors: Sequence[Tensor], count: int = SAMPLE) -> None:
+    def __init__(self, tensors: Sequence[Tensor], count: int = SAMPLE, views: _Views | None = None) -> None:
         self._count = count
         self._digest: int | None = None
-        self._of_host, others = self._read(tensors)
+        windows, others = views or _views_of(tensors, count)
+        self._of_host = b"".join(map(memoryview.tobytes, windows))
         self._copies = [
             views[0].clone(memory_format=torch.contiguous_format) if len(views) == 1 else torch.cat(views)
             for views in others
@@ -70,20 +71,37 @@ class Samples:
 
     def are_those_of(self, tensors: Sequence[Tensor]) -> bool:
         """This runs no kernel on a GPU. Raises Refused for a tensor whose elements cannot be read."""
-        of_host, others = self._read(tensors)
+        windows, others = _views_of(tensors, self._count)
+        of_host = b"".join(map(memoryview.tobytes, windows))
         now = [b"".join(map(bytes_of, views)) for views in others]
         return of_host == self._of_host and now == list(map(bytes_of, self._copies))
 
-    def _read(self, tensors: Sequence[Tensor]) -> tuple[bytes, list[list[Tensor]]]:
-        """Return the samples in host memory, and views of the others by their kind."""
-        windows, others = _plan_of(tensors, self._count)
-        kinds: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
-        for at in others:
-            it = tensors[at]
-            kinds[it.dtype, it.device, type(it) in PLAIN or at].append(sample(it, self._count))
-        return b"".join(map(memoryview.tobytes, windows)), list(kinds.values())
+
+class Sampler:
+    """Takes the `Samples` of the same tensors in each step. Making their views takes most of the time."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self.tensors = tensors
+        self._addresses: list[int] | None = None
+        self._views: _Views = [], []
+
+    def take(self) -> Samples:
+        if self._addresses != (addresses := list(map(Tensor.data_ptr, self.tensors))):
+            self._addresses, self._views = addresses, _views_of(self.tensors, SAMPLE)
+        return Samples((), views=self._views)
 
 
+def _views_of(tensors: Sequence[Tensor], count: int) -> _Views:
+    """Return views of the samples in host memory, and of the others by their kind."""
+    windows, others = _plan_of(tensors, count)
+    kinds: dict[tuple[Any, ...], list[Tensor]] = defaultdict(list)
+    for at in others:
+        it = tensors[at]
+        kinds[it.dtype, it.device, type(it) in PLAIN or at].append(sample(it, count))
+    return windows, list(kinds.values())
+
+
+_Views: TypeAlias = tuple[list[memoryview], list[list[Tensor]]]
 _Plan: TypeAlias = tuple[list[memoryview], list[int]]
 _plans: dict[object, _Plan] = {}
 
@@ -108,9 +126,12 @@ def _plan_of(tensors: Sequence[Tensor], count: int) -> _Plan:
 class Probe:
     """Notices whether tensors have changed since it was made."""
 
-    def __init__(self, stamped: Sequence[Tensor], sampled: Sequence[Tensor], whole: Sequence[Tensor] = ()) -> None:
+    def __init__(
+        self, stamped: Sequence[Tensor], sampled: Sequence[Tensor] | Sampler, whole: Sequence[Tensor] = ()
+    ) -> None:
         """Of `stamped` the stamps are compared, of `sampled` some elements, and of `whole` all."""
-        self._stamped, self._sampled, self._samples = stamped, sampled, Samples(sampled)
+        self._stamped, self._sampler = stamped, sampled if isinstance(sampled, Sampler) else Sampler(sampled)
+        self._samples = sampled.take() if isinstance(sampled, Sampler) else Samples(sampled)
         self._whole = [(it, it.detach().clone()) for it in whole]
         self.renew_stamps()
 
@@ -122,14 +143,14 @@ class Probe:
         """Return whether nothing has changed. It waits for the present stream of a GPU. Raises Refused as `Samples`."""
         return (
             self._stamps == torch_private.stamps(self._stamped)
-            and self._samples.are_those_of(self._sampled)
+            and self._samples.are_those_of(self._sampler.tensors)
             and all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
         )
 
     def holds_quickly(self) -> bool:
         """The same, with kernels in the place of many small copies. The GPU must not be stuck in a collective."""
         has_stamps = self._stamps == torch_private.stamps(self._stamped)
-        return has_stamps and self._samples.digest() == Samples(self._sampled).digest()
+        return has_stamps and self._samples.digest() == self._sampler.take().digest()
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]

@@ -28,6 +28,7 @@ class Draws:
         self._recorded: dict[int, States] = {}  # by batch, while they are read again
         self._left: States = {}  # by the last batch that has drawn from each generator
         self._before: States = {}
+        self._rests = False
         self._epoch = self._batches = self._bytes = 0
         self._kept: list[str] | None = None  # the lines that the file begins with; None: it has them
 
@@ -43,7 +44,11 @@ class Draws:
     def before_batch(self, *, is_replayed: bool) -> None:
         if is_replayed:
             generators.put(self._recorded.get(self._batches, {}))
-        self._before = generators.read()
+        self._before = {} if self._rests else generators.read()
+
+    def rest_if_idle(self) -> None:
+        """Stop reading the generators, if the stream has never drawn from them."""
+        self._rests = not self._left
 
     def go_on(self) -> None:
         """Set the generators as the last batches have left them, to read more batches again."""
@@ -54,6 +59,8 @@ class Draws:
         self._left = {}
 
     def after_batch(self, *, is_replayed: bool) -> None:
+        if self._rests:
+            return
         drawn = {name: it for name, it in generators.read().items() if self._before.get(name, it) != it}
         moved = {
             name: base64.b64encode(self._before[name]).decode()

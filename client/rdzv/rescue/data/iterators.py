@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, SupportsIndex
 
 from rdzv.rescue import fingerprints
 from rdzv.rescue.data import batch_marks
@@ -12,6 +12,8 @@ from rdzv.rescue.folder import Folder
 from rdzv.state import generators
 from rdzv.state.objects.reach import Positioned
 
+WATCHED = 64  # items in a step, up to which the random state is read for each
+
 
 class FollowedIterator(Positioned):
     """Stands for an iterator in the script's variables and objects. It can only go forward."""
@@ -20,6 +22,7 @@ class FollowedIterator(Positioned):
         """Without `draws`, `value` is a loader whose iteration begins now."""
         self.source, self._draws, self._pass = None if draws else value, draws, Pass(value, draws)
         self._first = self._last = list[Any]()  # samples of items
+        self._read_at = 0
 
     def __iter__(self) -> FollowedIterator:
         return self
@@ -36,8 +39,14 @@ class FollowedIterator(Positioned):
             raise AttributeError(name)
         return getattr(self._pass.open(), name)
 
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        return self._pass.open().__reduce_ex__(protocol)
+
     def state_dict(self) -> dict[str, Any]:
         it = self._pass
+        if self._draws is not None and it.index > self._read_at + WATCHED and not it.loaders:
+            self._draws.rest_if_idle()
+        self._read_at = it.index
         known = {"index": it.index, "can_skip": it.can_skip, "first": self._first, "last": self._last}
         return known | it.position() | {"began": it.began if self.source is not None else {"random": {}, "own": {}}}
 

@@ -4,5 +4,5 @@ reach.py    which members of an object belong to the training, and which to its 
 graph.py    names all objects at the beginning, and captures what has changed since
 nodes.py    notices changes of containers and attributes
 watch.py    notices changes of tensors
-codec.py    new values as data, and back
+codec.py    new values as data; decoding.py makes them again
 """

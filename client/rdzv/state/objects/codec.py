@@ -1,8 +1,7 @@
-"""New values of a training as data, and back. Rescues have this data, so its tags must keep their meaning.
+"""New values of a training as data. Rescues have this data, so its tags must keep their meaning.
 
 A number, a string, a flag and None stand for themselves. All else is a tuple that begins with a tag. An object with an
-identity is defined once, in a table, so two names for it stay two names for one object. Decoding imports no module,
-and calls no function that the data names.
+identity is defined once, in a table, so two names for it stay two names for one object.
 """
 
 from __future__ import annotations
@@ -11,12 +10,11 @@ import copyreg
 import datetime
 import decimal
 import fractions
-import io
+import operator
 import pathlib
-import pickle
-import random
 import sys
 import types
+import zlib
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -28,18 +26,19 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 from torch.utils.data import DataLoader
 
-from rdzv.state import shards, tensors, torch_private, values
+from rdzv.state import shards, tensors, values
 from rdzv.state.objects import reach
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
 NEW = "*"  # in the key of a new object, which may stand where a named one was
 INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
+CHUNK = 32  # items of a `Log`
 ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
 _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fraction, pathlib.PosixPath, torch.Size)
 _TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
-_VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
-_BASES = (OrderedDict, defaultdict, dict, list, deque, set)
+VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
+BASES = (OrderedDict, defaultdict, dict, list, deque, set)
 _OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
@@ -59,12 +58,23 @@ class Encoded:
     is_volatile: bool = False  # unless this is set
 
 
+@dataclass
+class Log:
+    """A list that grows in each step, like one of losses. Its older items are encoded once, in chunks."""
+
+    length: int
+    items: list[Any] = field(default_factory=list)
+    chunks: list[tuple[str, bytes]] = field(default_factory=list)
+    sights: list[reach.Sight] = field(default_factory=list)
+
+
 class Encoder:
     """`named` has the objects that the other process has too, and `names` their names by id."""
 
     def __init__(self, named: Mapping[str, Any], names: Mapping[int, str], is_large: Callable[[Tensor], bool]) -> None:
         self._named, self._names, self._is_large = named, names, is_large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
+        self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
         self.result = Encoded()
 
     def take(self) -> Encoded:
@@ -99,7 +109,25 @@ class Encoder:
     def items(self, found: Iterable[Any], key: str) -> list[Any]:
         if CONSTANT.issuperset(map(type, found := list(found))):
             return found
-        return [self.encode(it, f"{key}[{at}]") for at, it in enumerate(found)]
+        log = self._sealed(found, key) if len(found) > 2 * CHUNK else Log(0)
+        rest = enumerate(found[len(log.items) :], len(log.items))
+        return [*log.chunks, *(self.encode(it, f"{key}[{at}]") for at, it in rest)]
+
+    def _sealed(self, found: list[Any], key: str) -> Log:
+        log = self.logs.get(key)
+        is_valid = log is not None and log.length <= len(found) and all(map(operator.is_, log.items, found))
+        if log is None or not is_valid or not all(it.holds() for it in log.sights):
+            log = self.logs[key] = Log(len(found))
+        while log.length < len(found) >= len(log.items) + 2 * CHUNK:
+            items, encoder = found[len(log.items) :][:CHUNK], Encoder(self._named, self._names, self._is_large)
+            data = encoder.items(items, key)
+            if any(it is KEPT for it in data) or encoder.result.large:
+                break
+            log.items += items
+            log.chunks.append(("chunk", zlib.compress(values.encode((data, encoder.result.table)), 1)))
+            log.sights += [reach.Sight(encoder.result.places)] if encoder.result.places else []
+        self.result.is_volatile |= bool(log.chunks)
+        return log
 
     def _pairs(self, found: Iterable[tuple[Any, Any]], key: str) -> list[tuple[Any, Any]]:
         names = self._names
@@ -107,14 +135,14 @@ class Encoder:
 
     def _immutable(self, value: Any, key: str) -> Any:
         kind = type(value)
-        if _VALUES.get(kind.__name__) is kind:
+        if VALUES.get(kind.__name__) is kind:
             parts = (copyreg.dispatch_table.get(kind) or (lambda it: it.__reduce_ex__(4)))(value)[1]
             self.result.is_volatile |= kind is bytearray
             return "value", kind.__name__, self.items(parts, key)
         if isinstance(value, Enum):
-            return "member", _name_of(kind), value.name
+            return "member", name_of(kind), value.name
         if isinstance(value, tuple | frozenset):
-            return "tuple", _name_of(kind), self.items(value, key)
+            return "tuple", name_of(kind), self.items(value, key)
         if kind in (torch.dtype, torch.device):
             return "torch", value.type if kind is torch.device else str(value)
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
@@ -125,8 +153,8 @@ class Encoder:
 
     def _function(self, value: Any) -> Any:
         """Frameworks wrap the methods of others while they run."""
-        if isinstance(value, type) or _find(name := _name_of(value)) is value:
-            return "class" if isinstance(value, type) else "global", _name_of(value)
+        if isinstance(value, type) or find(name := name_of(value)) is value:
+            return "class" if isinstance(value, type) else "global", name_of(value)
         if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or reach.is_foreign(name[0]):
             return KEPT
         raise Uncarried("a new function")
@@ -138,8 +166,8 @@ class Encoder:
         if (found := self._with_position(value, key)) is not None:
             result.is_volatile = True
             return found
-        is_container, members = isinstance(value, _BASES), reach.members_of(value)
-        is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*_BASES, Mapping))
+        is_container, members = isinstance(value, BASES), reach.members_of(value)
+        is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*BASES, Mapping))
         if isinstance(value, DataLoader) or (is_foreign and isinstance(value, Module | torch.optim.Optimizer)):
             raise Uncarried(f"a new {kind.__name__}")
         if members is None or is_foreign or (members.counts is None and not is_container):
@@ -153,7 +181,7 @@ class Encoder:
             return kind.__name__, content
         more = value.maxlen if isinstance(value, deque) else value.default_factory if kind is defaultdict else None
         more = self.encode(more, f"{key} factory")
-        return "object", _name_of(kind), self._pairs(attributes.items(), key), content, more
+        return "object", name_of(kind), self._pairs(attributes.items(), key), content, more
 
     def _with_position(self, value: Any, key: str) -> Any:
         """Return the definition of a value that changes without an assignment. None: this is no such value."""
@@ -185,7 +213,7 @@ class Encoder:
         if hasattr(value, "__tensor_flatten__"):
             inner, context = value.__tensor_flatten__()
             parts = self.encode(({it: getattr(value, it) for it in inner}, context), f"{key} parts")
-            return "wrapper", _name_of(type(value)), parts, list(value.shape), list(value.stride())
+            return "wrapper", name_of(type(value)), parts, list(value.shape), list(value.stride())
         if value.layout is torch.sparse_coo:
             self.result.is_volatile = True
             return "sparse", value._indices().clone(), value._values().clone(), list(value.shape), value.device.type
@@ -236,190 +264,18 @@ def path_of(parent: str, key: object, names: Mapping[int, str]) -> str:
     return f"{parent}[{key if type(key) in CONSTANT else names.get(id(key), '')}]"
 
 
-class Decoder:
-    """Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
-    `follow` returns a `Positioned` for an iterable."""
-
-    def __init__(
-        self,
-        named: Mapping[str, Any],
-        table: Mapping[str, Any],
-        reused: Mapping[str, Tensor],
-        follow: Callable[[Any, str], reach.Positioned],
-    ) -> None:
-        self._named, self._table, self._reused, self._follow = named, table, reused, follow
-        self._made: dict[str, Any] = {}
-        self.large: dict[str, Tensor] = {}
-
-    def decode(self, data: Any) -> Any:
-        """Raises Uncarried."""
-        if type(data) is not tuple:
-            return data
-        match data:
-            case "new", key:
-                if key not in self._made:
-                    self._made[key] = self._define(key, self._table[key])
-                return self._made[key]
-            case ("named" | "id") as tag, name:
-                if name not in self._named:
-                    raise Uncarried(f"the script has not made {name}")
-                return id(self._named[name]) if tag == "id" else self._named[name]
-            case _:
-                return self._immutable(data)
-
-    def items(self, found: list[Any]) -> list[Any]:
-        return found if CONSTANT.issuperset(map(type, found)) else list(map(self.decode, found))
-
-    def _immutable(self, data: tuple[Any, ...]) -> Any:
-        match data:
-            case "value", name, parts:
-                return _VALUES[name](*self.items(parts))
-            case "member", kind, name:
-                return _class(kind)[name]
-            case "tuple", kind, items:
-                base: Any = tuple if issubclass(kind := _class(kind), tuple) else frozenset
-                return base.__new__(kind if hasattr(kind, "_make") else base, self.items(items))
-            case "torch", name:
-                return _dtype(name) if name.startswith("torch.") else torch.empty(0, device=name).device
-            case ("global" | "class") as tag, name:
-                return _class(name) if tag == "class" else _find(name)
-            case "scalar", kind, content:
-                return _numpy().frombuffer(content, kind)[0]
-            case _:
-                return None
-
-    def _define(self, key: str, data: tuple[Any, ...]) -> Any:
-        match data:
-            case ("dict" | "list") as name, content:
-                return self._object(key, dict if name == "dict" else list, [], content, None)
-            case "object", kind, attributes, content, more:
-                return self._object(key, _class(kind), attributes, content, self.decode(more))
-            case "memmap", path, kind, offset, shape:
-                return _numpy().memmap(path, kind, "r", offset, tuple(shape))
-            case "array", elements:
-                return self.decode(elements).numpy()
-            case "listed", kind, elements:
-                return _numpy().array(self.decode(elements), kind)
-            case "generator", detail, state:
-                return values.fill_content(_generator(self.decode(detail)), self.decode(state))
-            case "over", sequence, at:
-                (made := iter(self.decode(sequence))).__setstate__(at)
-                return made
-            case "iterator", source, state:
-                (made := self._follow(self.decode(source), "")).load_state_dict(self.decode(state))
-                return made
-            case _:
-                return self._tensor(key, data)
-
-    def _object(self, key: str, kind: Any, attributes: list[Any], content: Any, more: Any) -> Any:
-        base: Any = next((it for it in _BASES if issubclass(kind, it)), object)
-        if reach.is_foreign(kind.__module__) and not issubclass(kind, (*_BASES, Mapping)):
-            raise Uncarried(f"a rescue cannot have a {kind.__name__}")
-        made: Any = kind() if kind is types.SimpleNamespace else base.__new__(kind)
-        self._made[key] = made
-        if base in (deque, defaultdict):
-            base.__init__(made, *[()] * (base is deque), more)
-        if isinstance(made, dict):
-            for name, it in content:
-                base.__setitem__(made, self.decode(name), self.decode(it))
-        elif content is not None:
-            (base.update if base is set else base.extend)(made, self.items(content))
-        for name, it in attributes:
-            if it != KEPT or not hasattr(kind, name):  # a scheduler replaces the method `step` of its optimizer
-                if isinstance(getattr(kind, name, None), types.MemberDescriptorType):
-                    object.__setattr__(made, name, self.decode(it))
-                else:
-                    vars(made)[name] = self.decode(it)
-        if isinstance(made, torch.optim.Optimizer):
-            torch.optim.Optimizer.__setstate__(made, {})  # lets its class call hooks
-        return made
-
-    def _tensor(self, key: str, data: tuple[Any, ...]) -> Any:
-        match data:
-            case "tensor", kind, shape, strides, device, is_parameter, learns, content:
-                made = self._reused.get(key) if content is None else None
-                if made is None or (made.dtype, list(made.shape)) != (_dtype(kind), shape):
-                    made = torch.empty_strided(shape, strides, dtype=_dtype(kind), device=device).zero_()
-                self.large |= {key: made} if content is None else {}
-                made = made if content is None else made.copy_(content)
-                return Parameter(made, learns) if is_parameter else made.requires_grad_(learns)
-            case "shard", like, form, kind, is_parameter:
-                if (made := self._reused.get(key)) is None or made.dtype != _dtype(kind):
-                    made = torch_private.distributed_like(self.decode(("named", like)), _dtype(kind), form)
-                self.large[key] = made
-                return Parameter(made) if is_parameter else made
-            case "view", base, shape, strides, at:
-                return (whole := self.decode(base)).as_strided(shape, strides, whole.storage_offset() + at)
-            case "wrapper", kind, parts, shape, strides:
-                return _class(kind).__tensor_unflatten__(*self.decode(parts), torch.Size(shape), tuple(strides))
-            case "sparse", indexes, elements, shape, device:
-                return torch.sparse_coo_tensor(indexes, elements, shape, device=device, check_invariants=True)
-            case _:
-                return None
-
-
-class _DataUnpickler(pickle.Unpickler):
-    def find_class(self, module: str, name: str) -> Any:
-        found = _find((module, name))
-        if found is not values._on_cpu and not isinstance(found, torch.dtype):
-            raise pickle.UnpicklingError(f"it has {module}.{name}, which is no data")
-        return found
-
-
-def unpacked(data: bytes) -> Any:
-    """Return the data of which `values.encode` has made these bytes."""
-    return _DataUnpickler(io.BytesIO(data)).load()
-
-
 def detached(value: Any) -> Any:
     """Return a whole value as data that needs no other object. Raises Uncarried."""
     encoder = Encoder({}, {}, lambda _: False)
     return encoder.encode(value, "value"), encoder.result.table
 
 
-def attached(data: Any) -> Any:
-    """Return the value of `detached`."""
-    return Decoder({}, data[1], {}, lambda it, _: iter(it)).decode(data[0])
-
-
-def _name_of(value: Any) -> tuple[str, str]:
+def name_of(value: Any) -> tuple[str, str]:
     return value.__module__, value.__qualname__
 
 
-def _find(name: tuple[str, str]) -> Any:
+def find(name: tuple[str, str]) -> Any:
     found: Any = sys.modules.get(name[0])
     for part in name[1].split("."):
         found = getattr(found, part, None)
     return found
-
-
-def _class(name: tuple[str, str]) -> Any:
-    """A class that a function defines has no name in its module."""
-    if isinstance(found := _find(name), type):
-        return found
-    kinds: list[type] = [object]
-    for kind in kinds:
-        if _name_of(kind) == tuple(name):
-            return kind
-        derived: list[type] = type.__subclasses__(kind)
-        kinds += [it for it in reversed(derived) if it.__base__ is kind]
-    raise Uncarried(f"the script has not imported {'.'.join(name)}")
-
-
-def _dtype(name: str) -> Any:
-    return getattr(torch, name.removeprefix("torch."))
-
-
-def _numpy() -> Any:
-    import numpy
-
-    return numpy
-
-
-def _generator(detail: Any) -> Any:
-    if isinstance(detail, str):
-        return torch.Generator(detail)
-    if issubclass(detail, random.Random):
-        return random.Random()
-    numpy = _numpy().random
-    return numpy.Generator(detail()) if issubclass(detail, numpy.BitGenerator) else numpy.RandomState()

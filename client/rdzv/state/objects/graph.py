@@ -21,8 +21,9 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.state import shards, tensors, values
-from rdzv.state.objects import codec, reach
-from rdzv.state.objects.codec import Decoder, Encoder, Uncarried, path_of
+from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects.codec import Encoder, Uncarried, path_of
+from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
 from rdzv.state.objects.watch import TensorWatch
 from rdzv.state.tensors import CONSTANT
@@ -75,6 +76,7 @@ class ObjectGraph:
         self._declared: set[int] = set()
         self._stateful: dict[Part, dict[str, Any]] = {it: {} for it in Part}
         self._of_stateful: dict[Part, dict[str, Tensor]] = {it: {} for it in Part}  # large tensors in their states
+        self._logs: dict[Part, dict[str, codec.Log]] = {it: {} for it in Part}
         self._followers: dict[int, reach.Positioned] = {}  # by the id of the iterator, during a walk
 
     def add(self, roots: Iterable[tuple[str, Any, Part]], declared: Iterable[object] = (), tag: str = "") -> list[str]:
@@ -84,6 +86,7 @@ class ObjectGraph:
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._walk(tag)
+        self._logs = {it: {} for it in Part}
         return [it for it in self.named if it not in before]
 
     def remove(self, root: object, names: Collection[str]) -> None:
@@ -99,6 +102,7 @@ class ObjectGraph:
         """Return the changes of one part as data. Raises Uncarried, and what a `state_dict()` raises."""
         section = self._sections[part]
         encoder = Encoder(self.named, self.names, codec.always if part is Part.MOMENTS else codec.is_large)
+        encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if section.has_garbage():
             self.collect()
@@ -111,7 +115,8 @@ class ObjectGraph:
 
     def new_large(self, part: Part) -> dict[str, Tensor]:
         """Return the large tensors of the last capture that the training has made."""
-        return self._sections[part].large | self._of_stateful[part]
+        found, more = self._sections[part].large, self._of_stateful[part]
+        return found | more if more else found
 
     def uncarried(self, parts: Iterable[Part]) -> dict[str, tuple[str, object]]:
         """Return what the last captures lack, by name: what it is, and the value."""
@@ -131,7 +136,7 @@ class ObjectGraph:
         only members are set."""
         entries, table, states, left = {}, {}, dict[str, Any](), Restoring()
         for it in captures.values():
-            calm = codec.unpacked(zlib.decompress(it["calm"]))
+            calm = decoding.unpacked(zlib.decompress(it["calm"]))
             entries.update(calm["entries"] | it["entries"])
             table.update(calm["table"] | it["table"])
             states.update(it["states"] if spared is None else {})
@@ -172,6 +177,7 @@ class ObjectGraph:
             self._declared.discard(id(self.named[name]))
             del self.names[id(self.named.pop(name))]
         self.tensors.keep_only(self.named)
+        self._logs = {it: {} for it in Part}
         for part, section in self._sections.items():
             self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
             section.nodes = {name: it for name, it in section.nodes.items() if name in self.named}

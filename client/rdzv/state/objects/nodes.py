@@ -9,32 +9,18 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from itertools import chain
 from operator import is_
 from typing import Any
 
 from rdzv.state import values
 from rdzv.state.objects import reach
-from rdzv.state.objects.codec import KEPT, Decoder, Encoded, Encoder, Uncarried, path_of
+from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
+from rdzv.state.objects.decoding import Decoder
 from rdzv.state.tensors import CONSTANT
 
 LONG = 4096  # items. Until such a container has changed, a step compares only some of them, and an audit all
 SAMPLED = 64
 ABSENT = ("absent",)
-
-
-class Sight:
-    """The members that some containers have at one moment."""
-
-    def __init__(self, places: Iterable[Any]) -> None:
-        self._places = list(places)
-        self._views = [it.values() if isinstance(it, Mapping) else it for it in self._places]
-        self._views += [it for it in self._places if isinstance(it, dict) and type(next(iter(it), "")) is not str]
-        self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
-
-    def holds(self) -> bool:
-        has_sizes = self._sizes == list(map(len, self._places))
-        return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))
 
 
 class Node:
@@ -55,7 +41,7 @@ class Node:
         self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
-        self._sight: Sight | None = None
+        self._sight: reach.Sight | None = None
 
     @property
     def is_long(self) -> bool:
@@ -116,7 +102,7 @@ class Node:
         if self.may_drop_names and self.encoded.table:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
-        self._sight = Sight([self.place, *self.encoded.places]) if is_stable else None
+        self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
 
     def _entry(self, encoder: Encoder, key: Any, path: str) -> tuple[Any, Any]:
         value = self.place.get(key, ABSENT)
@@ -187,7 +173,7 @@ class Section:
         self.nodes: dict[str, Node] = {}
         self._restless: set[Node] = set()  # that have changed since the last audit
         self._hot: list[Node] = []
-        self._calm: Sight | None = None  # None: all nodes must be looked at
+        self._calm: reach.Sight | None = None  # None: all nodes must be looked at
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -224,7 +210,7 @@ class Section:
 
         awake = [it for it in self.nodes.values() if it.dirty or not it.is_sleepy]
         self._hot, calm = list(filter(is_hot, awake)), [it for it in awake if not is_hot(it)]
-        self._calm = Sight(place for it in calm for place in (it.place, *it.encoded.places))
+        self._calm = reach.Sight(place for it in calm for place in (it.place, *it.encoded.places))
         data, self._large = _joined(calm)
         self._packed = zlib.compress(values.encode(data), 1)
         self._keys = {at: key for it in calm for at, key in it.encoded.keys.items()}

@@ -15,9 +15,11 @@ import threading
 import types
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
+from itertools import chain
+from operator import is_
 from typing import Any, NamedTuple
 
 import torch
@@ -27,6 +29,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from rdzv.state import shards
+from rdzv.state.tensors import CONSTANT
 
 CONTAINERS = (dict, list, tuple, deque, set)
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
@@ -78,6 +81,25 @@ class Members(NamedTuple):
 
     place: Any
     counts: Callable[[str, object], bool] | None  # whether an attribute belongs to the training
+
+
+class Sight:
+    """The members that some containers have at one moment."""
+
+    def __init__(self, places: Iterable[Any]) -> None:
+        self._places = list(places)
+        self._views = [it.values() if isinstance(it, Mapping) else it for it in self._places if it]
+        # A new key may have the same constant as one that is gone.
+        self._views += [
+            it
+            for it in self._places
+            if isinstance(it, dict) and type(next(iter(it.values()), ())) in CONSTANT and "_modules" not in it
+        ]
+        self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
+
+    def holds(self) -> bool:
+        has_sizes = self._sizes == list(map(len, self._places))
+        return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))
 
 
 class _Fields(MutableMapping[str, Any]):

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from rdzv.state import shards, tensors, torch_private
-from rdzv.state.changes import Samples, checksums
+from rdzv.state.changes import Sampler, Samples, checksums
 
 ALARMS = 2  # new stamps without new elements, until carrying the tensor is cheaper than comparing it
 
@@ -34,7 +34,7 @@ class TensorWatch:
         self.large: dict[str, Tensor] = {}
         self._weights: set[str] = set()
         self._idle: dict[str, _Idle] = {}
-        self._awake: list[Tensor] = []
+        self._awake = Sampler([])
         self._stamps: object = None
         self._samples = Samples([])
 
@@ -53,7 +53,7 @@ class TensorWatch:
         for found in (self.all, self.small, self.large, self._idle):
             for name in [it for it in found if it not in names]:
                 del found[name]
-                self._stamps, self._awake = None, []
+                self._stamps, self._awake = None, Sampler([])
 
     def constant_weights(self) -> dict[str, int | None]:
         """Return the checksums of the weights that are not carried."""
@@ -61,8 +61,8 @@ class TensorWatch:
 
     def look(self, *, is_audit: bool) -> None:
         """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once."""
-        has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake)
-        if has_stamps and self._samples.digest() == Samples(self._awake).digest():
+        has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake.tensors)
+        if has_stamps and self._samples.digest() == self._awake.take().digest():
             return
         found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
         changed = []
@@ -72,5 +72,7 @@ class TensorWatch:
             changed += [name] if idle.checksum not in (None, checksum) or idle.alarms >= ALARMS else []
             idle.checksum, idle.stamp = checksum, stamp
         self.carry(changed)
-        self._awake = [it for name, it in found.items() if name in self._idle and not self._idle[name].is_sleepy]
-        self._stamps, self._samples = torch_private.stamps(self._awake), Samples(self._awake)
+        self._awake = Sampler(
+            [it for name, it in found.items() if name in self._idle and not self._idle[name].is_sleepy]
+        )
+        self._stamps, self._samples = torch_private.stamps(self._awake.tensors), self._awake.take()

@@ -1,0 +1,203 @@
+"""Make the values of rdzv.state.objects.codec again. This imports no module that the data names, and calls no function
+that it names."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import random
+import types
+import zlib
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Parameter
+
+from rdzv.state import torch_private, values
+from rdzv.state.objects import reach
+from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, name_of
+from rdzv.state.tensors import CONSTANT
+
+
+class Decoder:
+    """Large tensors are made without their elements, and collected in `large`. It takes those of `reused` that fit.
+    `follow` returns a `Positioned` for an iterable."""
+
+    def __init__(
+        self,
+        named: Mapping[str, Any],
+        table: Mapping[str, Any],
+        reused: Mapping[str, Tensor],
+        follow: Callable[[Any, str], reach.Positioned],
+    ) -> None:
+        self._named, self._table, self._reused, self._follow = named, table, reused, follow
+        self._made: dict[str, Any] = {}
+        self.large: dict[str, Tensor] = {}
+
+    def decode(self, data: Any) -> Any:
+        """Raises Uncarried."""
+        if type(data) is not tuple:
+            return data
+        match data:
+            case "new", key:
+                if key not in self._made:
+                    self._made[key] = self._define(key, self._table[key])
+                return self._made[key]
+            case ("named" | "id") as tag, name:
+                if name not in self._named:
+                    raise Uncarried(f"the script has not made {name}")
+                return id(self._named[name]) if tag == "id" else self._named[name]
+            case _:
+                return self._immutable(data)
+
+    def items(self, found: list[Any]) -> list[Any]:
+        if CONSTANT.issuperset(map(type, found)):
+            return found
+        made = []
+        for it in found:
+            if type(it) is tuple and it[0] == "chunk":
+                items, table = unpacked(zlib.decompress(it[1]))
+                made += Decoder(self._named, table, {}, self._follow).items(items)
+            else:
+                made.append(self.decode(it))
+        return made
+
+    def _immutable(self, data: tuple[Any, ...]) -> Any:
+        match data:
+            case "value", name, parts:
+                return VALUES[name](*self.items(parts))
+            case "member", kind, name:
+                return _class(kind)[name]
+            case "tuple", kind, items:
+                base: Any = tuple if issubclass(kind := _class(kind), tuple) else frozenset
+                return base.__new__(kind if hasattr(kind, "_make") else base, self.items(items))
+            case "torch", name:
+                return _dtype(name) if name.startswith("torch.") else torch.empty(0, device=name).device
+            case ("global" | "class") as tag, name:
+                return _class(name) if tag == "class" else find(name)
+            case "scalar", kind, content:
+                return _numpy().frombuffer(content, kind)[0]
+            case _:
+                return None
+
+    def _define(self, key: str, data: tuple[Any, ...]) -> Any:
+        match data:
+            case ("dict" | "list") as name, content:
+                return self._object(key, dict if name == "dict" else list, [], content, None)
+            case "object", kind, attributes, content, more:
+                return self._object(key, _class(kind), attributes, content, self.decode(more))
+            case "memmap", path, kind, offset, shape:
+                return _numpy().memmap(path, kind, "r", offset, tuple(shape))
+            case "array", elements:
+                return self.decode(elements).numpy()
+            case "listed", kind, elements:
+                return _numpy().array(self.decode(elements), kind)
+            case "generator", detail, state:
+                return values.fill_content(_generator(self.decode(detail)), self.decode(state))
+            case "over", sequence, at:
+                (made := iter(self.decode(sequence))).__setstate__(at)
+                return made
+            case "iterator", source, state:
+                (made := self._follow(self.decode(source), "")).load_state_dict(self.decode(state))
+                return made
+            case _:
+                return self._tensor(key, data)
+
+    def _object(self, key: str, kind: Any, attributes: list[Any], content: Any, more: Any) -> Any:
+        base: Any = next((it for it in BASES if issubclass(kind, it)), object)
+        if reach.is_foreign(kind.__module__) and not issubclass(kind, (*BASES, Mapping)):
+            raise Uncarried(f"a rescue cannot have a {kind.__name__}")
+        made: Any = kind() if kind is types.SimpleNamespace else base.__new__(kind)
+        self._made[key] = made
+        if base in (deque, defaultdict):
+            base.__init__(made, *[()] * (base is deque), more)
+        if isinstance(made, dict):
+            for name, it in content:
+                base.__setitem__(made, self.decode(name), self.decode(it))
+        elif content is not None:
+            (base.update if base is set else base.extend)(made, self.items(content))
+        for name, it in attributes:
+            if it != KEPT or not hasattr(kind, name):  # a scheduler replaces the method `step` of its optimizer
+                if isinstance(getattr(kind, name, None), types.MemberDescriptorType):
+                    object.__setattr__(made, name, self.decode(it))
+                else:
+                    vars(made)[name] = self.decode(it)
+        if isinstance(made, torch.optim.Optimizer):
+            torch.optim.Optimizer.__setstate__(made, {})  # lets its class call hooks
+        return made
+
+    def _tensor(self, key: str, data: tuple[Any, ...]) -> Any:
+        match data:
+            case "tensor", kind, shape, strides, device, is_parameter, learns, content:
+                made = self._reused.get(key) if content is None else None
+                if made is None or (made.dtype, list(made.shape)) != (_dtype(kind), shape):
+                    made = torch.empty_strided(shape, strides, dtype=_dtype(kind), device=device).zero_()
+                self.large |= {key: made} if content is None else {}
+                made = made if content is None else made.copy_(content)
+                return Parameter(made, learns) if is_parameter else made.requires_grad_(learns)
+            case "shard", like, form, kind, is_parameter:
+                if (made := self._reused.get(key)) is None or made.dtype != _dtype(kind):
+                    made = torch_private.distributed_like(self.decode(("named", like)), _dtype(kind), form)
+                self.large[key] = made
+                return Parameter(made) if is_parameter else made
+            case "view", base, shape, strides, at:
+                return (whole := self.decode(base)).as_strided(shape, strides, whole.storage_offset() + at)
+            case "wrapper", kind, parts, shape, strides:
+                return _class(kind).__tensor_unflatten__(*self.decode(parts), torch.Size(shape), tuple(strides))
+            case "sparse", indexes, elements, shape, device:
+                return torch.sparse_coo_tensor(indexes, elements, shape, device=device, check_invariants=True)
+            case _:
+                return None
+
+
+class _DataUnpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        found = find((module, name))
+        if found is not values._on_cpu and not isinstance(found, torch.dtype):
+            raise pickle.UnpicklingError(f"it has {module}.{name}, which is no data")
+        return found
+
+
+def unpacked(data: bytes) -> Any:
+    """Return the data of which `values.encode` has made these bytes."""
+    return _DataUnpickler(io.BytesIO(data)).load()
+
+
+def attached(data: Any) -> Any:
+    """Return the value of `detached`."""
+    return Decoder({}, data[1], {}, lambda it, _: iter(it)).decode(data[0])
+
+
+def _class(name: tuple[str, str]) -> Any:
+    """A class that a function defines has no name in its module."""
+    if isinstance(found := find(name), type):
+        return found
+    kinds: list[type] = [object]
+    for kind in kinds:
+        if name_of(kind) == tuple(name):
+            return kind
+        derived: list[type] = type.__subclasses__(kind)
+        kinds += [it for it in reversed(derived) if it.__base__ is kind]
+    raise Uncarried(f"the script has not imported {'.'.join(name)}")
+
+
+def _dtype(name: str) -> Any:
+    return getattr(torch, name.removeprefix("torch."))
+
+
+def _numpy() -> Any:
+    import numpy
+
+    return numpy
+
+
+def _generator(detail: Any) -> Any:
+    if isinstance(detail, str):
+        return torch.Generator(detail)
+    if issubclass(detail, random.Random):
+        return random.Random()
+    numpy = _numpy().random
+    return numpy.Generator(detail()) if issubclass(detail, numpy.BitGenerator) else numpy.RandomState()
