@@ -18,7 +18,7 @@ smartquotes = False  # it would join the two dashes of an option
 # Here, and not in a page, so that the pages stay plain Markdown. A page that is missing here fails the build.
 NAVIGATION = {
     "Start": "tutorial wrap choosing integrations/README",
-    "Scripts": "rescue rescue-messages rehearsal loops shards checkpoints elastic worker-api in-process",
+    "Scripts": "rescue rescue-messages rescue-costs rehearsal loops shards checkpoints elastic worker-api in-process",
     "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
     "Trouble": "operations alerts rdzvctl",
     "Reference": "rdzvrun daemon cli api metrics upgrading versions ../CHANGELOG ../SECURITY",

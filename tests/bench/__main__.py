@@ -74,6 +74,7 @@ benchmarks:
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
   rescue      what --rescue adds to a step and to the memory of GPT-2 124M; a rescue against Trainer's own checkpoint
   shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
+  snapshots   a sharded step with and without a copy, the bytes written in an hour, and the time to leave
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
   all         each of them except the first four, which need the newest torch (make bench-programs)
   saved       measure nothing; print the saved results of failure, and draw them with --plot
@@ -163,6 +164,8 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
     elif name == "shards":
         cases += rescue.shards(options.repeat, options.sharding or rescue.SHARDINGS, is_small=options.small)
+    elif name == "snapshots":
+        cases += rescue.snapshots(options.repeat, is_small=options.small)
     elif bench := OTHERS.get(name) or PUBLIC.get(name):
         cases += bench(options.repeat)
     elif name != "saved":

@@ -1,8 +1,10 @@
 """What --rescue costs while all is well."""
 
 import json
+import re
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from tests.bench.harness import BenchFailed, scenario
@@ -58,6 +60,35 @@ def shards(_repeat, shardings=SHARDINGS, *, is_small=False):
     return cases
 
 
+def snapshots(repeat, *, is_small=False):
+    """Run a sharded loop on one worker, so that a core is spare, and end it with SIGTERM."""
+    cases, sizes = [], ("2", "256", "10") if is_small else ("32", "2048", "30")
+    title = f"snapshots of {int(sizes[0]) * 12.6:.0f} MB"
+    steps = new_case(cases, f"{title}: a step", "ms", peer="without a copy")
+    written = new_case(cases, f"{title}: written in an hour, at the interval that the job has chosen", "GB")
+    leaving = new_case(cases, f"{title}: a node leaves", peer="its write")
+    for _ in range(repeat):
+        with scenario() as scene:
+            side = Ours(
+                worker=(str(GPT2.with_name("snapshot_costs.py")), *sizes), options=("--rescue", "--no-learn-imports")
+            )
+            launcher, path = side.standalone(scene, 1), scene.events_file.with_name("costs.json")
+            while not path.exists():
+                if launcher.poll() is not None:
+                    raise BenchFailed(scene.log_tails(30))
+                time.sleep(0.1)
+            began_at, costs = time.monotonic(), json.loads(path.read_text())
+            launcher.terminate()
+            launcher.wait(BOUND_S)
+            leaving.add("SIGTERM to exit", time.monotonic() - began_at)
+            leaving.add("its write", float(re.findall(r"B\s+in (\S+) s,", scene.log_of(launcher).read_text())[-1]))
+            written.add("ours", costs["gb_an_hour"][-1])
+            for key in ("with", "without"):
+                for value in costs[key]:
+                    steps.add(f"{key} a copy", value)
+    return cases
+
+
 def exchange(repeat):
     """Measure what a rank computes for the exchange of one step, in jobs of three sizes."""
     cases = []
@@ -69,4 +100,4 @@ def exchange(repeat):
     return cases
 
 
-BENCHES = {"rescue": overhead, "shards": shards, "exchange": exchange}
+BENCHES = {"rescue": overhead, "shards": shards, "snapshots": snapshots, "exchange": exchange}

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests import needs
-from tests.chaos import sandbox
 from tests.e2e.harness import until
 from tests.e2e.test_folder_faults import small_disk
 
@@ -70,7 +69,31 @@ def test_a_job_in_a_small_cgroup_trains_on(jobs, cgroup, states, line, resumes):
     assert "oom_kill 0" in (cgroup / "memory.oom_control").read_text()
 
 
-@pytest.mark.system(sandbox.missing())
+@pytest.mark.system(needs.root())
+@pytest.mark.parametrize(
+    ("words", "spare", "lines"),
+    [
+        ("peak", 1.4e9, "has run short of memory, so the slots"),
+        ("start kill", 1.2e9, "the workers need that memory at their start.*snapshot of step . in the folder"),
+        ("peak sudden", 1.4e9, "killed for lack of memory; the slots of --rescue held.*of step . in the folder"),
+    ],
+    ids=["in a step", "at the start", "too sudden"],
+)
+def test_slots_give_way_to_a_peak_of_the_script(jobs, cgroup, words, spare, lines):
+    enter = ("sh", "-c", 'echo $$ > "$0" && exec "$@"', str(cgroup / "cgroup.procs"))
+    probe = launch(jobs, jobs.directory, "at=1", before=enter)
+    reach(jobs, probe, 1)
+    used = int(re.search(r"^total_rss (\d+)", (cgroup / "memory.stat").read_text(), re.MULTILINE)[1])
+    jobs.order("go")
+    assert probe.ends() == 0
+    (cgroup / "memory.limit_in_bytes").write_text(str(used + int(spare)))
+    node = launch(jobs, jobs.directory, *words.split(), before=enter)
+    assert node.ends() == 0
+    assert re.search(lines, node.text(), re.DOTALL)
+    assert ("oom_kill 0" in (cgroup / "memory.oom_control").read_text()) != ("sudden" in words)
+
+
+@pytest.mark.system(needs.root() or needs.program("nsenter"))
 def test_a_launcher_that_leaves_a_small_disk_writes_no_shard(jobs):
     with small_disk(disk := jobs.directory / "disk", size=str(int(2.5 * STATE_BYTES))) as inside:
         node = launch(jobs, disk, "at=5", "save", before=inside)
@@ -83,7 +106,7 @@ def test_a_launcher_that_leaves_a_small_disk_writes_no_shard(jobs):
         assert not subprocess.check_output([*inside, "find", disk, "-name", "*.shard"])
 
 
-@pytest.mark.system(sandbox.missing())
+@pytest.mark.system(needs.root() or needs.program("nsenter"))
 def test_snapshots_give_way_to_checkpoints_that_fill_the_disk(jobs):
     with small_disk(disk := jobs.directory / "disk", size=str(int(3.2 * STATE_BYTES))) as inside:
         node = launch(jobs, disk, "save", "kill", before=inside)

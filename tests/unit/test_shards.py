@@ -14,16 +14,18 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from rdzv import worker
 from rdzv.node.launcher.slots import Slots
 from rdzv.rescue import room
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import copier, finding, generations, image, label, memory, pace, slots
+from rdzv.rescue.shards import copier, finding, generations, image, keeper, label, memory, pace, pressure, slots
 from rdzv.rescue.shards.choice import Generations
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import SlotKeeper, Start
 from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.state.errors import Refused
+from rdzv.state.errors import NoRoom, Refused
 from rdzv.state.exchange import Exchange
+from tests.e2e.harness import until
 
 
 class Rank:
@@ -72,6 +74,7 @@ def launcher(monkeypatch):
     monkeypatch.setattr(pace, "FREE_S", 60.0)
     it.warnings = warnings
     yield it
+    pressure.stop()
     it.close()
 
 
@@ -201,7 +204,7 @@ def test_the_shards_of_other_nodes_do_not_take_the_room_of_their_own_snapshot(ra
     rank.step()
     rank.keeper.wait()
     slot = slots.of_this_worker()[0]
-    small_disk(monkeypatch, 3 * 4 * slot.label().end)
+    small_disk(monkeypatch, 3 * 4 * slot.label().end + room.SPARE_BYTES)
     for at in range(4):
         slot.commit(replace(slot.label(), ranks=(at,), world_size=4))
         rank.files.write(slot, slot.label())
@@ -219,7 +222,7 @@ def test_the_files_of_a_launcher_give_way_before_the_round_has_written_any(rank,
 
 def test_without_memory_no_slot_is_filled(rank, monkeypatch):
     monkeypatch.setattr(memory, "free_bytes", lambda: 500_000)
-    with pytest.raises(Refused, match="more than half of the"):
+    with pytest.raises(Refused, match="two copies of a node"):
         rank.step()
     assert not any(it.allocated_bytes for it in slots.of_this_worker())
 
@@ -396,28 +399,50 @@ def test_another_shape_is_refused(rank):
         image.fill({("0.weight", ""): torch.empty(300, 41)}, [own])
 
 
-@pytest.mark.parametrize(
-    ("present", "wait_s", "step_s", "wanted"),
-    [
-        (1, 0.005, 0.01, 1),
-        (1, 0.02, 1.0, 1),
-        (1, 0.1, 1.0, 5),
-        (5, 0.08, 1.0, 5),
-        (5, 0.04, 1.0, 2),
-        (5, 0.001, 1.0, 1),
-        (5, 0.009, 0.12, 5),
-    ],
-)
-def test_steps_wait_for_two_percent_of_their_time(present, wait_s, step_s, wanted):
-    assert pace.interval(present, wait_s, step_s) == wanted
+def test_a_copy_that_slows_its_step_without_a_wait_is_made_less_often(rank, monkeypatch, caplog):
+    clock, copy = SimpleNamespace(now=0.0), copier.Copier.copy
+
+    def slow_copy(*it):
+        clock.now += 0.07
+        return copy(*it)
+
+    monkeypatch.setattr(pace, "FREE_S", 0.01)
+    monkeypatch.setattr(keeper, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(copier.Copier, "copy", slow_copy)
+    for _ in range(50):
+        rank.step()
+        rank.keeper.wait()
+        clock.now += 1
+    assert 46 < rank.found() <= 50
+    assert rank.keeper._copies < 30
+    assert caplog.text.count("one step in 4 is copied") == caplog.text.count("is copied") == 1
 
 
-def test_a_slow_copy_is_made_less_often(rank, monkeypatch, caplog):
-    monkeypatch.setattr(pace, "interval", lambda *_: 4)
-    rank.step(20)
-    assert 16 < rank.found() <= 20
-    assert rank.keeper._copies < 15
-    assert caplog.text.count("one step in 4 is copied") == 1
+@pytest.mark.parametrize(("option", "is_once"), [("null", True), ("3600", True), ("1e-9", False)])
+def test_writes_keep_their_interval_and_one_line_names_it(rank, monkeypatch, caplog, option, is_once):
+    monkeypatch.setenv(worker.RESCUE_JOB, f'{{"write_interval_s": {option}}}')
+    for _ in range(8):
+        rank.step()
+        rank.keeper._writes.wait()
+    assert (rank.files.labels()[0].name.step == 1) == is_once
+    assert caplog.text.count("is written every" + " 60 min" * (option == "3600")) == 1
+
+
+def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, monkeypatch, caplog):
+    def run_short():
+        with monkeypatch.context() as patches:
+            patches.setattr(memory, "free_bytes", lambda: 0)
+            until(lambda: not any(it.allocated_bytes for it in slots.of_this_worker()), "the slots are free")
+
+    rank.step(3)
+    run_short()
+    rank.step(4)
+    assert "memory for only 2 copies" in caplog.text
+    assert rank.keeper.keep_now(7, dict)
+    run_short()
+    with pytest.raises(NoRoom, match="has run short of memory"):
+        rank.step()
+    assert "a hook has changed" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -264,7 +264,6 @@ class LoopRun(run.Run):
         self.store.end_update(self._finished(point, rows, own) if is_usable else None, is_settled=True)
         point.is_read.set()
         if isinstance(self.store, EachStep):
-            self.store.keeper.settle()
             self.store.agree()
         self._stored = point.step if is_usable else self._stored
 

@@ -10,7 +10,7 @@ import ctypes
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import torch
 
@@ -19,6 +19,14 @@ from rdzv.state.errors import Refused
 
 GPU_S = 3.0  # for the kernels of the last update
 HIGH_PRIORITY = -1
+_RELAXED = 2  # cudaStreamCaptureModeRelaxed
+
+
+def allow_captures() -> None:
+    """Call this in a thread of ours. By default, its calls would fail a CUDA graph that the script captures."""
+    if threading.current_thread() is not threading.main_thread():
+        with suppress(AttributeError):  # torch has linked the runtime statically
+            ctypes.CDLL(None).cudaThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(_RELAXED)))
 
 
 def _wait_for_ever(_: object) -> int:
@@ -34,6 +42,7 @@ class Gpu:
 
     def __init__(self) -> None:
         self._device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+        self._stream: torch.cuda.Stream | None = None
         self._is_of_main_thread = threading.current_thread() is threading.main_thread()
 
     def end_training(self, update: torch.cuda.Event | None) -> None:
@@ -59,8 +68,11 @@ class Gpu:
         if self._device is None:
             yield
             return
+        allow_captures()
         self._wait_for(update)
-        with torch.cuda.device(self._device), torch.cuda.stream(torch.cuda.Stream(priority=HIGH_PRIORITY)):
+        if self._stream is None:  # torch caches memory for each stream, and its pool also has those of the script
+            self._stream = torch.cuda.Stream(self._device, priority=HIGH_PRIORITY)
+        with torch.cuda.device(self._device), torch.cuda.stream(self._stream):
             yield
 
     def _wait_for(self, update: torch.cuda.Event | None) -> None:

@@ -10,15 +10,16 @@ from __future__ import annotations
 import json
 import mmap
 import os
+import threading
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
-from rdzv.rescue.gpu import HIGH_PRIORITY
-from rdzv.rescue.shards import image
+from rdzv.rescue.gpu import HIGH_PRIORITY, allow_captures
+from rdzv.rescue.shards import chunks, image
 from rdzv.rescue.shards.label import Label
 from rdzv.rescue.shards.parts import Key, ShardTensors, locals_of
 from rdzv.rescue.shards.samples import Views, by_kind
@@ -67,15 +68,59 @@ class _Mapped:
         self.bytes.madvise(mmap.MADV_DONTFORK)
         self.layout, self._memory = layout, torch.frombuffer(self.bytes, dtype=torch.uint8)
         views = [it.view(self._memory) for it in layout.table]
-        self.kinds = [([views[at] for at in kind], [layout.sources[at] for at in kind]) for kind in layout.kinds]
+        limit = min(chunks.BYTES_MAX, layout.table_at // chunks.GPU_CHUNKS_MIN) if pins else chunks.BYTES_MAX
+        kinds = (((views[at], layout.sources[at]) for at in kind) for kind in layout.kinds)
+        self.chunks = [chunk for pairs in kinds for chunk in chunks.of(pairs, limit)]
         self.samples = Views(views, layout.samples.kinds)
-        # If the driver refuses, the copy is only slower.
-        self._is_pinned = pins and not int(torch.cuda.cudart().cudaHostRegister(self._memory.data_ptr(), size, 0))
+        self._gpu = torch.cuda.current_device() if pins else -1
+        self._is_pinned = pins and self._succeeds("cudaHostRegister", size, 0)  # otherwise the copy is only slower
 
     def unpin(self) -> None:
         if self._is_pinned:
             self._is_pinned = False
-            torch.cuda.cudart().cudaHostUnregister(self._memory.data_ptr())
+            self._succeeds("cudaHostUnregister")
+
+    def _succeeds(self, function: str, *more: int) -> bool:
+        """CUDA keeps an error in its thread, whose next kernel would raise it. So the call gets its own thread."""
+        errors: list[int] = []
+
+        def call() -> None:
+            _enter_gpu(self._gpu)
+            errors.append(int(getattr(torch.cuda.cudart(), function)(self._memory.data_ptr(), *more)))
+
+        with suppress(RuntimeError):  # Python starts no thread while it exits
+            (thread := threading.Thread(target=call, name="rdzv-pin", daemon=True)).start()
+            thread.join()
+        return errors == [0]
+
+
+class MappedSlots:
+    """The slots that a copier has mapped. Any thread may take them away."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()  # a copy holds it
+        self.have_given_way = False  # a copy stops, and none begins, until the owner resets this
+        self._mapped: dict[int, _Mapped] = {}
+
+    def get(self, slot: Slot, layout: Layout, size: int, *, pins: bool) -> _Mapped:
+        old = self._mapped.get(slot.fd)
+        if old is None or old.layout is not layout or len(old.bytes) < size:
+            if old is not None:
+                old.unpin()
+            self._mapped[slot.fd] = _Mapped(slot, layout, size, pins=pins)
+        return self._mapped[slot.fd]
+
+    def release(self, slots: Sequence[Slot]) -> None:
+        """Unmap all slots, and give the memory of these back to the node."""
+        with self.lock:
+            while self._mapped:
+                self._mapped.popitem()[1].unpin()
+            for slot in slots:
+                slot.free()
+
+    def give_way(self, slots: Sequence[Slot]) -> None:
+        self.have_given_way = True
+        self.release(slots)
 
 
 class Copier:
@@ -84,7 +129,7 @@ class Copier:
     def __init__(self, parts: ShardTensors) -> None:
         self._parts = parts
         self._layout: Layout | None = None
-        self._mapped: dict[int, _Mapped] = {}
+        self.slots = MappedSlots()
         device = next((it.device for it in locals_of(parts.found.values()) if it.is_cuda), None)
         self._stream = None if device is None else torch.cuda.Stream(device, priority=HIGH_PRIORITY)
 
@@ -100,46 +145,46 @@ class Copier:
         return Mark(layout=self._layout, found=listed, stamps=stamps, samples=samples, on_gpu=event)
 
     def copy(self, mark: Mark, small: bytes, slot: Slot, label: Label) -> Label | None:
-        """Fill a slot, and return its label. None: the tensors have changed. Raises Refused and OSError."""
+        """Fill a slot, and return its label. None: the tensors have changed, or the slots have given way. Raises
+        Refused and OSError."""
         layout = mark.layout
         small_at = layout.table_at + len(layout.encoded)
         label = replace(label, table_at=layout.table_at, small_at=small_at, end=small_at + len(small))
         slot.erase()
-        with self._beside_training(mark), torch.no_grad():
-            mapped = self._map(slot, layout, label.end)
-            for targets, sources in mapped.kinds:
-                torch_private.copy_all(targets, sources)
-            mapped.bytes[label.table_at : label.end] = layout.encoded + small
-            if self._stream is not None:
-                self._stream.synchronize()
-            if not (mapped.samples.have(mark.samples) and mark.holds()):
+        with self.slots.lock, self._beside_training(mark), torch.no_grad():
+            if self.slots.have_given_way:
                 return None
-        slot.commit(label)
+            mapped = self.slots.get(slot, layout, label.end, pins=self._stream is not None)
+            mapped.bytes[label.table_at : label.end] = layout.encoded + small
+            if not (all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.holds()):
+                return None
+            slot.commit(label)
         return label
 
     def release(self, slots: Sequence[Slot] = ()) -> None:
         """Let go of the tensors, and give the memory of these slots back to the node."""
-        for mapped in self._mapped.values():
-            mapped.unpin()
-        self._layout, self._mapped = None, {}
-        for slot in slots:
-            slot.free()
+        self._layout = None
+        self.slots.release(slots)
 
-    def _map(self, slot: Slot, layout: Layout, size: int) -> _Mapped:
-        old = self._mapped.get(slot.fd)
-        if old is None or old.layout is not layout or len(old.bytes) < size:
-            if old is not None:
-                old.unpin()
-            self._mapped[slot.fd] = _Mapped(slot, layout, size, pins=self._stream is not None)
-        return self._mapped[slot.fd]
+    def _copies(self, chunk: chunks.Chunk) -> bool:
+        """Copy a chunk, and return whether to go on."""
+        torch_private.copy_all(*chunk)
+        if self._stream is not None:
+            self._stream.synchronize()
+        return not self.slots.have_given_way
 
     def _beside_training(self, mark: Mark) -> AbstractContextManager[object]:
         if self._stream is None:
             return nullcontext()
-        torch.cuda.set_device(self._stream.device)  # of this thread
+        _enter_gpu(self._stream.device.index)
         self._stream.wait_event(mark.on_gpu)
         context: AbstractContextManager[object] = torch.cuda.stream(self._stream)
         return context
+
+
+def _enter_gpu(index: int) -> None:
+    torch.cuda.set_device(index)  # of this thread
+    allow_captures()
 
 
 def _signs(found: Mapping[Key, Tensor]) -> object:

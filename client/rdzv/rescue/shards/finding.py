@@ -11,7 +11,7 @@ from typing import Any
 
 from rdzv.rescue import launcher, reading
 from rdzv.rescue.folder import stamp_of
-from rdzv.rescue.shards import choice, generations, slots
+from rdzv.rescue.shards import choice, generations, pressure, slots
 from rdzv.rescue.shards.choice import Found, Generations, Plan
 from rdzv.rescue.shards.files import Files, label_at
 from rdzv.rescue.shards.image import Image
@@ -69,6 +69,7 @@ class Search:
 
     def __init__(self, training: str, ranks: Exchange) -> None:
         self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
+        pressure.stop()
         found, recorded = self._look()
         self._seen = max(recorded.last, choice.last_generation(found.all()))
         found = found.without_dropped(recorded)

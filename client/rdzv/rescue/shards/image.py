@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 import math
 import mmap
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import NamedTuple
 
 import torch
@@ -73,10 +74,12 @@ class Image:
     def tensor(self, key: Key) -> Tensor:
         return self.table[key].view(self._memory)
 
-    def require_finite(self) -> None:
-        """Raises Refused."""
-        if not all(tensors.is_finite(self.tensor(key)) for key in self.table if key[1] != OTHER):
-            raise Refused(f"the state of step {self.label.name.step} is not finite")
+    def require_finite(self, reading: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
+        """Raises Refused. Each tensor is read in a block of `reading`."""
+        for key in (it for it in self.table if it[1] != OTHER):
+            with reading():
+                if not tensors.is_finite(self.tensor(key)):
+                    raise Refused(f"the state of step {self.label.name.step} is not finite")
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]

@@ -9,21 +9,19 @@ the snapshot before. All decisions use agreed values only, so all ranks copy and
 from __future__ import annotations
 
 import io
-import os
 import secrets
-import statistics
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 
 from rdzv.rescue import launcher, room
-from rdzv.rescue.shards import choice, memory, pace
+from rdzv.rescue.shards import choice, pace, pressure
 from rdzv.rescue.shards.copier import Copier, Mark
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label, Name
@@ -33,6 +31,7 @@ from rdzv.rescue.shards.writes import Writes
 from rdzv.state import exchange
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
+from rendezvousd.common.text import size_text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,8 +51,10 @@ class _Status(NamedTuple):
     is_writing: int
     is_resting: int
     write_has_failed: int
-    wait_us: int
-    step_us: int
+    is_short: int  # of memory, so the slots have given way
+    write_us: int
+    step_us: int  # of the last whole step; 0: it has been reported
+    copy_us: int  # of its copy; 0: it had none
 
 
 class _Kept(NamedTuple):
@@ -63,7 +64,7 @@ class _Kept(NamedTuple):
 
 class SlotKeeper:
     """Copies and writes the steps of one training. All ranks make the same calls, from one thread. Any thread may call
-    `wait` and `settle`."""
+    `wait`."""
 
     def __init__(self, files: Files, slots: Sequence[Slot], parts: ShardTensors, ranks: Exchange, start: Start) -> None:
         """Raises Refused on all ranks."""
@@ -81,23 +82,21 @@ class SlotKeeper:
         self._filed: Name | None = None
         self._filed_step = start.filed_step
         self._count = self._snapshot_bytes = self._copies = self._skipped = 0
-        self._interval, self.may_overlap = 1, True
-        self._waits: deque[float] = deque(maxlen=pace.TIMED_COPIES)
-        self._steps: deque[float] = deque(maxlen=pace.TIMED_COPIES)
-        self._waited_s, self._agreed_at = 0.0, time.monotonic()
+        self._pacer, self.may_overlap = pace.Pacer(), True
+        self._step_at: float | None = None  # a step is timed from the beginning of its copy
+        self._copy_s = self._reading_s = 0.0
+        self._timed = 0.0, 0.0  # the last whole step and its copy, until the next agreement
+        self._memory = pressure.MemoryWatch(slots, partial(self._copier.slots.give_way, slots))
+        self._count_max = pace.SLOTS
         self._has_warned = False
-
-    @property
-    def is_due(self) -> bool:
-        """Whether the next `end_step` begins a copy."""
-        return self._skipped + 1 >= self._interval
+        self.is_due = True  # the next `end_step` begins a copy. No agreement changes that
 
     @contextmanager
     def timed(self) -> Iterator[None]:
-        """Count this block as time that a step waits for its copy."""
+        """Count this block as a part of the next copy."""
         began_at = time.monotonic()
         yield
-        self._waited_s += time.monotonic() - began_at
+        self._reading_s += time.monotonic() - began_at
 
     def mark(self) -> None:
         """Take the tensors as they are now for those of a finished step. No copy may be in progress."""
@@ -109,31 +108,23 @@ class SlotKeeper:
     def end_step(self, step: int, read: Callable[[], dict[str, Any]]) -> None:
         """Begin a copy of the mark if one is due. `read` returns the small state. Raises Refused on all ranks."""
         self._skipped += 1
-        if self._skipped >= self._interval:
+        began_at, self._step_at = self._step_at, time.monotonic() - self._reading_s
+        self._timed = (0.0 if began_at is None else self._step_at - began_at), self._copy_s
+        self._copy_s = self._reading_s = 0.0
+        if self.is_due:
             self._begin_copy(step, read)
+        self.is_due = self._pacer.is_due(self._skipped + 1)
 
     def wait(self, seconds: float | None = None) -> None:
-        """Return when the tensors may change. A wait with a limit is not that of a step."""
+        """Return when the tensors may change, or after this long."""
         if (copy := self._copy) is not None:
-            began_at = time.monotonic()
             wait([copy[1]], seconds)
-            self._waited_s += time.monotonic() - began_at if seconds is None else 0.0
-
-    def settle(self) -> None:
-        """Wait before an evaluation or a save, which is no cost of a step."""
-        if (copy := self._copy) is not None:
-            wait([copy[1]])
 
     def before_update(self) -> None:
         """Raises Refused on all ranks."""
         self.wait()
-        now = time.monotonic()
-        self._steps.append(now - self._agreed_at - self._waited_s)
-        if self._copy is not None:
-            self._waits.append(self._waited_s)
-        self._waited_s, self._agreed_at = 0.0, now
         was_writing, status = self._written is not None, self._agree()
-        if status.is_changed:
+        if status.is_changed and not status.is_short:
             self._note_change()
         self._set_interval(status)
         if not (was_writing or status.is_writing or status.is_resting):
@@ -141,15 +132,15 @@ class SlotKeeper:
 
     def keep_now(self, step: int, read: Callable[[], dict[str, Any]]) -> bool:
         """Return whether all ranks have this step in their slots. Raises Refused on all ranks."""
-        self.settle()
+        self.wait()
         self._agree()
         if self._free_slot() is None:
             self._finish_write()
         before = self._safe
         self._begin_copy(step, read)
-        self.settle()
+        self.wait()
         self._agree()
-        return self._safe is not before
+        return self._safe is not None and self._safe is not before
 
     def can_be_filed(self) -> bool:
         """Return whether the folder has room for the newest snapshot, which launchers write if they leave."""
@@ -194,7 +185,6 @@ class SlotKeeper:
         self._find_room()
         if self._copy is not None or (slot := self._free_slot()) is None:
             return
-        began_at = time.monotonic()
         self._copies, self._skipped = self._copies + 1, 0
         name = Name(generation=self._generation, number=self._copies, step=step, token=self._token)
         label = Label(
@@ -209,7 +199,6 @@ class SlotKeeper:
         except Exception as error:  # noqa: BLE001  hooks of the script run too; the next agreement reports it
             self._copy = slot, Future()
             self._copy[1].set_exception(error)
-        self._waited_s += time.monotonic() - began_at
         if not self.may_overlap:
             self.wait()
 
@@ -217,30 +206,38 @@ class SlotKeeper:
         if not isinstance(mark, Mark):
             raise mark
         torch.save(small, file := io.BytesIO())
-        return self._copier.copy(mark, file.getvalue(), slot, label)
+        copied = self._copier.copy(mark, file.getvalue(), slot, label)
+        self._copy_s = 0.0 if self._step_at is None else time.monotonic() - self._step_at
+        return copied
 
     def _find_room(self) -> None:
         """Decide on the number of slots, when the first step has taken its memory. Raises Refused on all ranks."""
         if self._count:
             return
         size = self._parts.expected_bytes()
-        workers, free = int(os.environ.get("LOCAL_WORLD_SIZE", "1")), memory.free_bytes()
-        own = workers * sum(it.allocated_bytes for it in self._slots)
-        count = pace.SLOTS if free is None else pace.slots_that_fit(size, workers, free + own)
-        rows = self._ranks.values((count, 2 * workers * size, (free or 0) + own, size))
-        self._count, needed, free, _ = min(rows)
+        of_node, allowed = self._memory.workers * size, self._memory.room()
+        rows = self._ranks.values((pace.slots_that_fit(of_node, allowed, self._count_max), allowed, 2 * of_node, size))
+        self._count, allowed, needed, _ = min(rows)
         self._snapshot_bytes = self._parts.shard_count * max(row[-1] for row in rows)
         self._give_way()
         if not self._count:
-            raise NoRoom(
-                f"two copies of a node's shards take {needed / 1e9:.2f} GB, which is more than half of the "
-                f"{free / 1e9:.2f} GB of memory that it has left"
-            )
+            self._copier.release(self._slots)
+            spare = f"can spare {size_text(int(allowed))}" if 0 < allowed < needed else "has run short of memory"
+            raise NoRoom(f"two copies of a node's shards take {size_text(needed)}, and the node {spare}")
+        self._memory.guard(self._count * size)
         if self._count < pace.SLOTS:
             launcher.log_on_rank_0(
                 f"a node has memory for only {self._count} copies of its shards, so copies pause during a write to the "
                 "folder. A failure then also repeats the steps of that pause"
             )
+
+    def _shrink(self) -> None:
+        """Begin again with fewer slots, because a rank has freed its own."""
+        self._copier.slots.release(self._slots)
+        self._copier.slots.have_given_way = False
+        self._safe, self._count, self._count_max = None, 0, (self._count or self._count_max) - 1
+        launcher.report_snapshots((0, self._filed_step))
+        launcher.log_on_rank_0("a node has run short of memory, so the slots with the copies of its shards are freed")
 
     # --------------------------------------------------------------------------------------------- the agreement
 
@@ -249,26 +246,31 @@ class SlotKeeper:
         copy, self._copy = self._copy, None
         error = None if copy is None else copy[1].exception()
         label = None if copy is None or error is not None else copy[1].result()
-        is_timed = len(self._waits) == pace.TIMED_COPIES
+        (step_s, copy_s), self._timed = self._timed, (0.0, 0.0)
         mine = _Status(
             has_error=error is not None,
             is_changed=copy is not None and label is None,
-            is_writing=self._writes.is_busy,  # first, because its thread sets the next two
+            is_writing=self._writes.is_busy,  # first, because its thread sets its problem and its time
             is_resting=self._writes.is_resting,
             write_has_failed=bool(self._writes.problem),
-            wait_us=int(1e6 * statistics.median(self._waits)) if is_timed else 0,
-            step_us=int(1e6 * statistics.median(self._steps)) if is_timed else 0,
+            is_short=self._copier.slots.have_given_way,
+            write_us=int(1e6 * self._writes.took_s),
+            step_us=int(1e6 * step_s),
+            copy_us=int(1e6 * copy_s),
         )
         self._ranks.collectives.confirm()  # after an abort of another group, the peers may never come
         status = _Status(*self._ranks.greatest(mine))
         if status.has_error:
             why = self._first(reason(error) if isinstance(error, Exception) else "")
             raise Refused(f"its shards cannot be copied ({why})")
-        if not status.is_changed and copy is not None and label is not None:
+        if status.is_short:
+            self._shrink()
+        elif not status.is_changed and copy is not None and label is not None:
             if self._safe is None:
                 launcher.send("copied")
             self._safe = _Kept(copy[0], label)
         if self._written is not None and not status.is_writing:
+            self._writes.rest(self._written.label, status.write_us / 1e6, has_failed=bool(status.write_has_failed))
             self._end_write(self._written.label.name, has_failed=bool(status.write_has_failed))
         if self._safe is not None and copy is not None:
             self._erase_others(self._safe)
@@ -276,32 +278,25 @@ class SlotKeeper:
         return status
 
     def _erase_others(self, safe: _Kept) -> None:
-        """A launcher that leaves writes all that its slots have."""
+        """A launcher promises all that its slots have. An earlier round may have used more slots than this one."""
         for at, slot in enumerate(self._slots):
             if at != safe.slot and (self._written is None or at != self._written.slot):
-                slot.erase()
+                slot.free() if at >= self._count and slot.allocated_bytes else slot.erase()
 
     def _note_change(self) -> None:
         if self.may_overlap:
             self.may_overlap = False
-            self._waits.clear()
             launcher.log_on_rank_0(
                 "a hook has changed the weights during their copy, so that snapshot is not used. From now on, "
                 "each step waits for its copy"
             )
 
     def _set_interval(self, status: _Status) -> None:
-        if not status.step_us:
-            return
-        before, self._interval = (
-            self._interval,
-            pace.interval(self._interval, status.wait_us / 1e6, status.step_us / 1e6),
-        )
-        if self._interval != before:
+        if status.step_us and (pacer := self._pacer).note(status.step_us / 1e6, status.copy_us / 1e6):
             launcher.log_on_rank_0(
-                f"a copy of the shards holds a step of {status.step_us / 1e3:.0f} ms up for "
-                f"{status.wait_us / 1e3:.0f} ms, so one step in {self._interval} is copied. A failure repeats up to "
-                f"{self._interval + 1} steps"
+                f"a copy of the shards holds a step of {1e3 * pacer.step_s:.0f} ms up for "
+                f"{max(0.0, 1e3 * pacer.cost_s):.0f} ms, so one step in {pacer.interval} is copied. A failure repeats "
+                f"up to {pacer.interval + 1} steps"
             )
 
     def _first(self, text: str) -> str:

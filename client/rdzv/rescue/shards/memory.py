@@ -7,31 +7,40 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-# By the controllers in /proc/self/cgroup: the mount, the limit, the usage, and the page cache that can be dropped.
+# By the controllers in /proc/self/cgroup: the mount, the limit, the usage, and the prefix in memory.stat.
 _VERSIONS = {
-    "": ("sys/fs/cgroup", "memory.max", "memory.current", "(?:in)?active_file"),
-    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_(?:in)?active_file"),
+    "": ("sys/fs/cgroup", "memory.max", "memory.current", ""),
+    "memory": ("sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
 }
+_UNLIMITED = 1 << 62
 
 
 def free_bytes(root: Path = Path("/")) -> int | None:
     """Return the least of what the host and each cgroup above this process have left. None: it is not known."""
-    host = [
-        1024 * int(it) for it in re.findall(r"^MemAvailable: +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE)
-    ]
-    return min([*host, *_left_in_cgroups(root)], default=None)
+    return min((free for free, _ in _limits(root)), default=None)
 
 
-def _left_in_cgroups(root: Path) -> Iterator[int]:
+def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
+    """The same with all shared memory. This number stays when slots are filled or freed."""
+    return min(map(sum, _limits(root)), default=None)
+
+
+def _limits(root: Path) -> Iterator[tuple[int, int]]:
+    """Yield the free and the shared memory of the host and of each cgroup with a limit."""
+    host = dict(re.findall(r"^(MemAvailable|Shmem): +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE))
+    if "MemAvailable" in host:
+        yield 1024 * int(host["MemAvailable"]), 1024 * int(host.get("Shmem", 0))
     for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", _read(root / "proc/self/cgroup"), re.MULTILINE):
         if (version := _VERSIONS.get("memory" if "memory" in controllers.split(",") else controllers)) is None:
             continue
-        mount, limit, usage, cache = version
+        mount, limit, usage, prefix = version
         for level in (Path(path), *Path(path).parents):  # a container's own cgroup is the top of its mount
             folder = root / mount / level
-            cached = sum(map(int, re.findall(rf"^{cache} (\d+)$", _read(folder / "memory.stat"), re.MULTILINE)))
             with suppress(ValueError):  # there is no limit
-                yield max(0, int(_read(folder / limit)) - int(_read(folder / usage)) + cached)
+                if (allowed := int(_read(folder / limit))) < _UNLIMITED:
+                    counts = dict(re.findall(rf"^{prefix}(\w+) (\d+)$", _read(folder / "memory.stat"), re.MULTILINE))
+                    cached = sum(int(counts.get(it, 0)) for it in ("active_file", "inactive_file"))  # it can be dropped
+                    yield max(0, allowed - int(_read(folder / usage)) + cached), int(counts.get("shmem", 0))
 
 
 def _read(path: Path) -> str:

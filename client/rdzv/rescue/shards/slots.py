@@ -42,8 +42,8 @@ class Slot:
 
     def free(self) -> None:
         """Give the memory back. The slot keeps its size, because it may be mapped."""
+        self.erase()  # first, so that a reader stops
         with IN_USE:
-            self.erase()
             if size := os.fstat(self.fd).st_size:
                 try:
                     with mmap.mmap(self.fd, 0) as mapped:

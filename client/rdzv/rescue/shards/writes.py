@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+import os
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
+from rdzv.rescue import job, launcher
 from rdzv.rescue.shards import pace
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.label import Label, Name
-from rdzv.rescue.shards.slots import Slot
-from rdzv.state.errors import reason
+from rdzv.rescue.shards.slots import IN_USE, Slot
+from rdzv.state.errors import Refused, reason
+from rendezvousd.common.text import size_text
 
 
 class Writes:
@@ -21,7 +26,8 @@ class Writes:
         self._files, self._rank = files, rank
         self._thread: threading.Thread | None = None
         self._rests_until = -math.inf
-        self.problem = ""  # of the last write
+        self.problem, self.took_s = "", 0.0  # of the last write
+        self._printed_s = math.nan
 
     @property
     def is_busy(self) -> bool:
@@ -36,6 +42,20 @@ class Writes:
         self.problem = ""
         if label.ranks[0] == self._rank:
             self._start(threading.Thread(target=self._write, args=(slot, label)))
+
+    def rest(self, label: Label, took_s: float, *, has_failed: bool) -> None:
+        """Pause after a write that has taken this long on the slowest rank. A line names the first pause, and one that
+        has doubled or halved."""
+        if (rest_s := job.present().write_interval_s) is None:
+            rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
+        self._rests_until = time.monotonic() + (max(rest_s, pace.RETRY_S) if has_failed else rest_s)
+        if not has_failed and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
+            self._printed_s = rest_s
+            launcher.log_on_rank_0(
+                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(rest_s + took_s)}, so a "
+                f"host that dies with the only copy of a shard costs up to {_duration(rest_s + 2 * took_s)} "
+                "(--rescue-write-interval)"
+            )
 
     def tidy(self, name: Name, *, is_complete: bool) -> None:
         """Remove what the write of this snapshot has made useless, after it has ended on all ranks."""
@@ -54,8 +74,27 @@ class Writes:
     def _write(self, slot: Slot, label: Label) -> None:
         began_at = time.monotonic()
         try:
-            Image(slot.fd, label).require_finite()  # or it would replace the last good snapshot
+            _require_finite(slot, label)  # or it would replace the last good snapshot
             self._files.write(slot, label)
         except Exception as error:  # noqa: BLE001  the other ranks must learn of any failure
             self.problem = reason(error)
-        self._rests_until = time.monotonic() + pace.rest_s(time.monotonic() - began_at, has_failed=bool(self.problem))
+        self.took_s = time.monotonic() - began_at
+
+
+def _require_finite(slot: Slot, label: Label) -> None:
+    """Raises Refused. The slot may be freed between two tensors."""
+
+    @contextmanager
+    def reading() -> Iterator[None]:
+        with IN_USE:
+            if slot.label() != label:
+                raise Refused("its slot has been freed")
+            yield
+
+    with reading():
+        image = Image(slot.fd, label)
+    image.require_finite(reading)
+
+
+def _duration(seconds: float) -> str:
+    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"

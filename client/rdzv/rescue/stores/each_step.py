@@ -43,7 +43,7 @@ class EachStep(StepStore):
             self.keeper.end_step(step.step, self._marked(step))
 
     def release_weights(self, *, is_update: bool = False) -> None:
-        (self.keeper.wait if is_update else self.keeper.settle)()
+        self.keeper.wait()
 
     def save_now(self, *, is_final: bool = False) -> bool:
         """A launcher that leaves writes its slots itself. A later training needs them, so the last step is written."""

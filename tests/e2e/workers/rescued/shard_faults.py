@@ -7,7 +7,7 @@ from unittest.mock import patch
 from rdzv.rescue.shards import copier, files, image, pace
 
 pace.FREE_S = 60.0  # each step is copied, also on a busy machine
-pace.REST_S = pace.REST_FACTOR = 0
+pace.rest_s = lambda *_: 0
 
 
 def faults_in_shards(case) -> ExitStack:

@@ -1,0 +1,43 @@
+"""Real trainings on `cuda` and NCCL: a kill changes no bit, and a step seldom waits for the GPU."""
+
+import re
+
+import pytest
+
+from tests.slow import slow
+
+MORE_WAITS_MAX = 2  # in a step, beyond those of the script
+
+
+def train(jobs, host, kind, *words, rescue):
+    """Return each rank's digest, the steps of the last round, and the most waits of a rank in a usual step."""
+    (folder := jobs.directory / f"run-{len(jobs.launchers)}").mkdir()
+    options = ["--nproc-per-node=2", "--shutdown-timeout=2", *["--rescue", "--max-restarts=1"] * rescue]
+    node = jobs.run("a", *options, "-m", "tests.cuda.workers.trainers", kind, str(folder), *words, env=host.env)
+    assert node.process.wait(280) == 0, node.text()
+    found = sorted(re.findall(r"rank (\d): (\w+) after (\d+) steps with (\d+) waits", node.text()))
+    _, digests, steps, waits = zip(*found, strict=True)
+    return digests, int(steps[0]), max(map(int, waits))
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "training",
+    ["loop layers=20", "fsdp2", *map(slow, ["ddp", "ddp layers=20", "zero2", "zero3", "lightning", "sharded-loop"])],
+)
+def test_a_kill_changes_no_bit_and_a_step_has_at_most_two_more_waits(jobs, stand_ins, training):
+    host = stand_ins()
+    wanted, _, own_waits = train(jobs, host, *training.split(), rescue=False)
+    digests, steps, waits = train(jobs, host, *training.split(), "kill", rescue=True)
+    assert digests == wanted
+    assert steps <= 8  # 6 of 12 were finished
+    assert waits <= own_waits + MORE_WAITS_MAX
+
+
+@pytest.mark.parametrize("refuses_pins", [False, True])
+def test_a_shard_is_copied_in_chunks_and_a_refused_pin_costs_only_speed(jobs, stand_ins, refuses_pins):
+    (host := stand_ins()).set(refuses_pins=refuses_pins)
+    node = jobs.run("a", "-m", "tests.cuda.workers.copies", env=host.env)
+    assert node.ends() == 0
+    queued = int(re.search(r"is copied, with at most (\d+) % of it queued", node.text())[1])
+    assert queued == 0 if refuses_pins else 0 < queued <= 4
