@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.e2e.harness import until
 from tests.e2e.test_shards import SLOW, WARM, run_loop, slow
 
 SCRIPT = "kinds_of_state"
@@ -40,8 +41,7 @@ def test_a_node_has_all_that_a_dead_one_has_copied(jobs, has_spare):
     jobs.daemon()
     words, nnodes = ("batches", "host", "updated-7"), "2" if has_spare else "1:2"
     nodes = [launch(jobs, name, nnodes, *words) for name in "ab"]
-    for it in nodes:
-        it.prints("the host may die")
+    until(lambda: sum(it.text().count("the host may die") for it in nodes) == 4, "all ranks have made their update")
     totals = [float(total) for it in nodes for total in re.findall(r"step 7 begins with (\S+)", it.text())]
     nodes.pop(0).kill()
     nodes += [launch(jobs, "c", nnodes, *words)] if has_spare else []

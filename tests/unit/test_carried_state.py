@@ -23,7 +23,7 @@ from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state.changes import checksums
-from rdzv.state.objects import codec, decoding
+from rdzv.state.objects import codec, decoding, reach
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -180,6 +180,12 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
 
     job.resume(run, ("backward", 3))
     assert len(caplog.messages) == 1
+
+
+def test_a_lazy_table_of_a_library_is_not_read():
+    lazy = type("Lazy", (OrderedDict,), {"items": lambda _: 1 / 0, "__module__": "numpy"})
+    assert reach.members_of(lazy()) is None
+    assert reach.members_of(Counter()) is not None
 
 
 def test_only_variables_that_a_later_line_reads_are_followed():

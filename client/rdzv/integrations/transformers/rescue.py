@@ -108,7 +108,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self.run = TrainerRun(self, self._put_shared)
         self._trainer, self._callback, self._stack, self._leaves = trainer, callback, stack, leaves
         self._resumes = self._has_evaluated = self._was_skipped = False
-        self._fetches = Fetches()
+        self._fetches, self._of_replay = Fetches(), stack.enter_context(ExitStack())
         self._draws: Draws | None = None  # of a stream that this process reads
         self._arguments: dict[str, Any] = {}  # at the beginning
         self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
@@ -143,7 +143,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         # The trainer gets only its position. The replayed step restores all else.
         for name in ("_load_from_checkpoint", "_load_callback_state", "_load_optimizer_and_scheduler"):
             NAMES.replace(self._stack, trainer, name, lambda *_, **__: None)
-        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="rdzv-rescue-"))
+        folder = self._of_replay.enter_context(tempfile.TemporaryDirectory(prefix="rdzv-rescue-"))
 
         def load(stock: Callable[..., Any], engine: Any, path: str, **named: Any) -> Any:
             return None if path == folder else stock(engine, path, **named)  # the best checkpoint, at the end
@@ -296,6 +296,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def _put_shared(self, shared: dict[str, Any]) -> None:
         vars(self._trainer.args).update(shared["arguments"])
+        self._of_replay.close()  # a kill would leave its folder behind
 
     def _exportable(self) -> dict[str, list[Any]]:
         found: dict[str, list[Any]] = {}

@@ -132,8 +132,9 @@ def members_of(value: Any) -> Members | None:
     kind: Any = type(value)
     if issubclass(kind, (type, types.ModuleType, Enum, Positioned, io.IOBase)) or is_iterator(value):
         return None
-    if issubclass(kind, CONTAINERS):
-        return Members(value, None)
+    if issubclass(kind, CONTAINERS):  # a library's own kind may compute its members, and import modules for that
+        is_lazy = any(type(getattr(kind, it, None)) is types.FunctionType for it in ("items", "values", "__iter__"))
+        return None if is_lazy and _is_installed(kind.__module__) else Members(value, None)
     if kind is types.FunctionType:
         is_open = value.__closure__ and not _is_installed(value.__globals__.get("__name__"))
         inner = value.__closure__ if is_open else (vars(value).get("__wrapped__"),)
