@@ -37,6 +37,20 @@ def overhead(_repeat):
             for key, values in json.loads(scene.events_file.with_name("costs.json").read_text()).items():
                 for value in values:
                     found[key].add(name, value)
+    return cases + loop()
+
+
+def loop():
+    """Run the same model in a hand-written loop, which is copied in each step."""
+    cases = []
+    case = new_case(cases, "rescue, GPT-2 124M: what a DDP loop waits for its point and its copy", "ms", peer="step")
+    with scenario() as scene:
+        options = ("--rescue", "--no-learn-imports", f"--rescue-dir={scene.events_file.parent}")
+        if Ours(worker=(str(GPT2.with_name("loop_costs.py")),), options=options).standalone(scene, 2).wait(BOUND_S):
+            raise BenchFailed(scene.log_tails(30))
+        for side, values in json.loads(scene.events_file.with_name("costs.json").read_text()).items():
+            for value in values:
+                case.add(side, 1000 * value)
     return cases
 
 

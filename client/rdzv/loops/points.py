@@ -188,7 +188,7 @@ class LoopRun(run.Run):
             self._do_without_copies(why)
 
     def _do_without_copies(self, why: NoRoom) -> None:
-        if self.sharing is not None and not self.sharing.is_uniform:
+        if not self.is_shared or (self.sharing is not None and not self.sharing.is_uniform):
             raise why
         launcher.log_on_rank_0(
             f"{why}. So a survivor writes the state at a failure, and one after the update of a step goes back to the "

@@ -60,6 +60,19 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
     return None
 
 
+def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder | None:
+    """Return the first of rank 0's folders that each node can make on its own disk. None: there is none."""
+    for stem in stems:
+        if (first := ranks.values(_begin(stem) if exchange.rank() == 0 else None)[0]) is None:
+            continue
+        must_make = os.environ.get("LOCAL_RANK", "0") == "0" and not Folder(first).is_of_this_round()
+        if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin(first)))):
+            if first.parent.name == HIDDEN:
+                unlisted.hide(HIDDEN)
+            return Folder(first)
+    return None
+
+
 def _begin(stem: Path | None) -> Path | None:
     if stem is None:
         return None

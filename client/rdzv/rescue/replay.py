@@ -215,7 +215,7 @@ class TrainerRun(Run):
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
         is_finite = all(self._ranks.values(_are_finite(self.state.trained()))) if self.is_copied else None
-        if can_resume and self.record.is_kept:
+        if can_resume and self.is_shared and self.record.is_kept:
             trained = (it for it in self._model.parameters() if it.requires_grad)
             self.record.add_checkpoint(path, is_finite=_are_finite(trained) if is_finite is None else is_finite)
             self._saves = [*self._saves, path] if self.is_armed else []
@@ -247,7 +247,7 @@ class TrainerRun(Run):
             return
         if loaded is not None:
             self._record_end()
-        if self._stage is _Stage.ENDED_AND_SAVED and self.end is None and self.record.is_kept:
+        if self._stage is _Stage.ENDED_AND_SAVED and self.end is None and self.is_shared and self.record.is_kept:
             try:
                 end = {"values": results, "weights": {} if loaded is None else self._carried_weights()}
                 if (

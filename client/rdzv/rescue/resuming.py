@@ -46,7 +46,8 @@ class Request:
 
 @dataclass(frozen=True, kw_only=True)
 class Chosen:
-    folder: Folder | None  # None: not all nodes see any place
+    folder: Folder | None  # None: not all nodes can write to any place
+    is_local: bool = False  # each node has that folder on its own disk
     owner: str = ""
     checkpoint: str | None = None  # a regular one
     has_rescue: bool = False
@@ -71,27 +72,35 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     launchers = sorted(set(ranks.values(job.present().launcher)))
     found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
-    facts = None if found is None else (found.stem, secrets.token_hex(6), "has_shards" in found.fields)
-    known, name, has_shards = ranks.values(facts)[0]
+    facts = (
+        None
+        if found is None
+        else (found.stem, secrets.token_hex(6), "has_shards" in found.fields, "is_local" in found.fields)
+    )
+    known, name, has_shards, is_local = ranks.values(facts)[0]
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
-    if known is not None:  # another node may have mounted its place elsewhere
+    if is_local:
+        folder = places.agree_on_own_disks(ranks, [known])
+    elif known is not None:  # another node may have mounted its place elsewhere
         mine = next((it for it in stems if it is not None and it.parent.name == known.parent.name), None)
         folder = places.agree(ranks, [mine if found is None else known], takes_rank_0s=True)
     if folder is None:
         folder = places.agree(ranks, stems, takes_rank_0s=True)
         found = found and replace(found, stem=None, fields={})
+        if is_local := folder is None:
+            folder = places.agree_on_own_disks(ranks, stems)
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
     launcher.send("uses", text=str(folder.stem))
-    search = Search(str(folder.stem), ranks) if has_shards else None
+    search = Search(str(folder.stem), ranks, is_local=is_local) if has_shards else None
     snapshot = None if search is None else search.newest
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
     if search is not None and chosen.is_void:
         search.void()
     if chosen.has_rescue:
         launcher.send("resumes", text=str(folder.stem))
-    return replace(chosen, folder=folder, search=search)
+    return replace(chosen, folder=folder, is_local=is_local, search=search)
 
 
 def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -> _Found:

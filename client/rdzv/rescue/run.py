@@ -20,7 +20,7 @@ from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
-from rdzv.rescue.folder import HIDDEN, NOT_SHARED, Folder
+from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
 from rdzv.rescue.record import Record
@@ -124,8 +124,10 @@ class Run:
             )
 
         chosen = self._chosen = resuming.agree(self._ranks, request, identify)
-        self.is_shared, self.folder = chosen.folder is not None, chosen.folder or self.folder
-        self.record = Record(chosen.folder)
+        self.is_shared, self.folder = chosen.folder is not None and not chosen.is_local, chosen.folder or self.folder
+        self.record, self._is_apart = Record(chosen.folder), chosen.is_local
+        if chosen.is_local:
+            self.record.update(is_local=True)
         if not self.is_shared:
             compare_checkpoints(asked, self._ranks)
         if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
@@ -140,8 +142,8 @@ class Run:
         self._size = exchange.size()  # a script may destroy its group before the rescue
         with self.reading():
             objects = self._adapter.objects()
-            if not self.is_shared:
-                raise Refused(NOT_SHARED)
+            if self._chosen.folder is None:
+                raise Refused("its nodes cannot write beside its output folder. Give --rescue-dir")
             self.state = TrainingState(objects, self.iterators.follow)
             self._copied.found = self.state.large()
         if (search := self._chosen.search) is not None:
@@ -156,6 +158,11 @@ class Run:
                     raise
             launcher.name_obstacle(str(why))
             return
+        if not self.is_shared and self.resumed is None:
+            launcher.log_on_rank_0(
+                "the nodes share no folder, so each one keeps its own part of the last step. A host that dies or "
+                "leaves costs the steps since the script's last checkpoint. A shared --rescue-dir covers that too"
+            )
         if self.record.is_kept:
             self._compare_beginnings()
             if self.resumed is None:
@@ -199,7 +206,7 @@ class Run:
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         with reporting.phase(RESCUE):
-            return self.store is not None and self._in_store(self.store.save_now)
+            return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
@@ -230,14 +237,18 @@ class Run:
         """Choose the first store. Raises Refused on all ranks."""
         is_sharded = self.state.objects.needs_copies or any(map(shards.is_distributed, self._copied.found.values()))
         has_snapshot = self.resumed is not None and self.resumed.snapshot is not None
-        (self._copy_each_step if is_sharded or has_snapshot else self._write_at_failure)()
+        (self._copy_each_step if is_sharded or has_snapshot or not self.is_shared else self._write_at_failure)()
 
     def _write_at_failure(self) -> None:
         self._replace_store(lambda: AtFailure(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
 
     def _copy_each_step(self) -> None:
         keeper = SlotKeeper(
-            Files(str(self.folder.stem)), slots.of_this_worker(), self._copied, self._ranks, self._start
+            Files(str(self.folder.stem), is_local=not self.is_shared),
+            slots.of_this_worker(),
+            self._copied,
+            self._ranks,
+            self._start,
         )
         has_ended = self.resumed is not None and self.resumed.is_final
         self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
@@ -271,13 +282,14 @@ class Run:
         self._vote.report(step)
         self._compared, copied = (set(large), self._is_apart), self._copied
         copied.replicas, copied.shard_count = found.replicas, found.shard_count
-        copied.is_portable = found.is_portable and self.state.objects.is_portable
+        copied.is_portable = found.is_portable and self.is_shared and self.state.objects.is_portable
+        copied.is_on_each_node = found.is_uniform
         copied.may_grow = all(kind != MOMENT for _, kind in large)
         self._layout = {
             "copiers": values.encode({key: (at, large[key].nbytes) for key, at in found.copiers.items()}),
             "placing": sharing.placing_of(large),
         }
-        if found.is_uniform:
+        if found.is_uniform or not self.is_shared:
             return
         names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
         if not self.is_copied:

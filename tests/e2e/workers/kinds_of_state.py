@@ -140,10 +140,11 @@ if CALL == "rounds":
     sys.exit()
 ddp = wrap()
 if CALL == "batches":
-    for _ in rdzv.batches(state, range(STEPS)):
-        print(f"step {state.step} begins with {state.total}", flush=True)
-        learn(ddp)
-        state.step += 1
+    for steps in [STEPS // 2] * 2 if "stages" in FEATURES else [STEPS]:
+        for _ in rdzv.batches(state, range(steps)):
+            print(f"step {state.step} begins with {state.total}", flush=True)
+            learn(ddp)
+            state.step += 1
 else:
     state.restore("state.pt")
     while state.step < STEPS:

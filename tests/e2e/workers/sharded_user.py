@@ -33,7 +33,7 @@ class Model(torch.nn.Module):
 
 def note(name, step, model, optimizer):
     found = [it for weight in model.parameters() for it in (weight, *optimizer.state.get(weight, {}).values())]
-    whole = [it.full_tensor() for it in found if hasattr(it, "full_tensor")]
+    whole = found if SHARDING == "ddp" else [it.full_tensor() for it in found if hasattr(it, "full_tensor")]
     digest = hashlib.sha256(b"".join(it.detach().numpy().tobytes() for it in whole)).hexdigest()[:10]
     if os.environ["RANK"] == "0":
         with (FOLDER / name).open("a") as file:
@@ -80,7 +80,7 @@ arguments = transformers.TrainingArguments(
     ddp_backend="gloo",
     disable_tqdm=True,
     report_to=[],
-    **sharding_on_cpu.arguments(SHARDING),
+    **{"use_cpu": True} if SHARDING == "ddp" else sharding_on_cpu.arguments(SHARDING),
 )
 rows = [{"inputs": it} for it in torch.randn(720, 8)]
 trainer = transformers.Trainer(model, arguments, train_dataset=rows, callbacks=callbacks)

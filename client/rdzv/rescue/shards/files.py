@@ -30,10 +30,14 @@ CHUNK_BYTES = 4 << 20
 
 
 class Files:
-    """`training`: see `Folder.stem`."""
+    """`training`: see `Folder.stem`. `is_local`: each node has its own shards, on its own disk."""
 
-    def __init__(self, training: str) -> None:
+    def __init__(self, training: str, *, is_local: bool = False) -> None:
+        self.is_local = is_local
         self.training, self.path = training, Path(training + ENDING)
+
+    def is_tidied_by(self, rank: int) -> bool:
+        return os.environ.get("LOCAL_RANK", "0") == "0" if self.is_local else rank == 0
 
     def of(self, shard: Label) -> Path:
         return self.path / str(shard.name) / f"{shard.ranks[0]}.shard"

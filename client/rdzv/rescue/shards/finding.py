@@ -67,8 +67,8 @@ class Search:
     `ranks` gets only values that JSON can hold.
     """
 
-    def __init__(self, training: str, ranks: Exchange) -> None:
-        self._files, self._ranks, self._slots = Files(training), ranks, slots.of_this_worker()
+    def __init__(self, training: str, ranks: Exchange, *, is_local: bool = False) -> None:
+        self._files, self._ranks, self._slots = Files(training, is_local=is_local), ranks, slots.of_this_worker()
         pressure.stop()
         found, recorded = self._look()
         self._seen = max(recorded.last, choice.last_generation(found.all()))
@@ -117,8 +117,11 @@ class Search:
             promised = self._files.promised()
             filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
             shared = _fields(promised), _fields(filed), asdict(self._recorded())
-        rows = self._ranks.values((_fields(held), shared))
+        own = [it for it in self._files.labels() if exchange.rank() in it.ranks] if self._files.is_local else []
+        rows = self._ranks.values((_fields(held), shared, _fields(own)))
         promises, files, recorded = rows[0][1]
+        if self._files.is_local:
+            promises, files = [], [it for row in rows for it in row[2]]
         found = Found(held=[_labels(row[0]) for row in rows], promised=_labels(promises), filed=_labels(files))
         return found, Generations(**recorded)
 

@@ -270,7 +270,13 @@ class SlotKeeper:
                 launcher.send("copied")
             self._safe = _Kept(copy[0], label)
         if self._written is not None and not status.is_writing:
-            self._writes.rest(self._written.label, status.write_us / 1e6, has_failed=bool(status.write_has_failed))
+            is_needed = not (self._files.is_local or self._parts.is_on_each_node)
+            self._writes.rest(
+                self._written.label,
+                status.write_us / 1e6,
+                has_failed=bool(status.write_has_failed),
+                is_needed=is_needed,
+            )
             self._end_write(self._written.label.name, has_failed=bool(status.write_has_failed))
         if self._safe is not None and copy is not None:
             self._erase_others(self._safe)
@@ -311,7 +317,7 @@ class SlotKeeper:
 
     def _give_way(self) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
-        if exchange.rank() == 0:
+        if self._files.is_tidied_by(exchange.rank()):
             room.keep_free_of(self._files.path, pace.room_needed(self._snapshot_bytes) - self._snapshot_bytes)
 
     def _finish_write(self) -> None:

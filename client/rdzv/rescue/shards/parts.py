@@ -26,6 +26,7 @@ class ShardTensors:
     replicas: tuple[int, ...] = (0,)  # the ranks with the same tensors
     shard_count: int = 1
     is_portable: bool = False  # another number of ranks can load the shards
+    is_on_each_node: bool = False  # each node has a whole snapshot
     may_grow: bool = False  # the first step has overflowed, and made no moments
 
     def expected_bytes(self) -> int:

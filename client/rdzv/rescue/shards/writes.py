@@ -43,13 +43,13 @@ class Writes:
         if label.ranks[0] == self._rank:
             self._start(threading.Thread(target=self._write, args=(slot, label)))
 
-    def rest(self, label: Label, took_s: float, *, has_failed: bool) -> None:
+    def rest(self, label: Label, took_s: float, *, has_failed: bool, is_needed: bool) -> None:
         """Pause after a write that has taken this long on the slowest rank. A line names the first pause, and one that
-        has doubled or halved."""
+        has doubled or halved, if the job needs these writes to survive a host."""
         if (rest_s := job.present().write_interval_s) is None:
             rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
         self._rests_until = time.monotonic() + (max(rest_s, pace.RETRY_S) if has_failed else rest_s)
-        if not has_failed and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
+        if is_needed and not has_failed and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
             self._printed_s = rest_s
             launcher.log_on_rank_0(
                 f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(rest_s + took_s)}, so a "
@@ -59,7 +59,7 @@ class Writes:
 
     def tidy(self, name: Name, *, is_complete: bool) -> None:
         """Remove what the write of this snapshot has made useless, after it has ended on all ranks."""
-        if self._rank == 0:
+        if self._files.is_tidied_by(self._rank):
             remove = self._files.remove_before if is_complete else self._files.discard
             self._start(threading.Thread(target=remove, args=(name,)))
 
