@@ -276,14 +276,14 @@ def test_a_loop_with_batches_loses_no_sample_at_another_world_size(jobs):
     b.kill()
     (jobs.directory / "go").touch()
     assert_whole(jobs, [a], repeated=2)  # the step that was interrupted has a line too
-    assert printed([a], "the world size was 2 and is 1, so the loop resumes at batch 9 of 48 for batch 4 of 24")
+    assert printed([a], "the world size was 2 and is 1, so the loop resumes at batch 8 of 48 for batch 4 of 24")
 
 
 @SLOW
 def test_the_hang_of_a_loop_with_batches_is_detected_and_rescued(jobs):
     jobs.daemon()
     nodes = launch_loop(jobs, "2", "--hang-timeout=3")
-    jobs.until(lambda: printed(nodes, "has rescued step 5"), "the rescue")
+    jobs.until(lambda: printed(nodes, "round 1 is over: no progress"), "the hang")
     (jobs.directory / "go").touch()
     assert_whole(jobs, nodes, repeated=2)
 

@@ -31,7 +31,7 @@ from rdzv.loops.released import ReleasedWayBack
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Variables
 from rdzv.loops.way_back import WayBack
-from rdzv.rescue import launcher, rehearsal
+from rdzv.rescue import launcher, rehearsal, room
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.draws import Draws
@@ -368,6 +368,7 @@ class ResumableLoop:
                 return
             launcher.log.warning("rdzv: %s", SAVES_EARLY)
         elif self.run.record.is_kept and not hasattr(f, "getvalue"):
+            room.give_way()
             saves = self.run.record.fields.get("saves", {})
             if self.steps.count not in saves.values():
                 last = dict(list(saves.items())[-SAVES_MAX:])

@@ -149,6 +149,7 @@ class LoopRun(run.Run):
         if has_run_out and self.is_armed:
             self._record_last_point()
             launcher.send("advanced")
+            self._make_room(has_ended=True)
         if self.store is not None and (has_run_out or self.is_copied or not self.is_armed):
             wait([self._channel.submit(self._let_go)], PATIENCE_S if has_run_out else 0)
 

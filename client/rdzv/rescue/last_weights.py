@@ -28,9 +28,9 @@ class _LastWeights:
     def __call__(self, *_: object) -> None:
         """As a hook it is neither saved nor copied with its optimizer."""
 
-    def __del__(self) -> None:
-        with suppress(Exception):
-            if not sys.is_finalizing() and self._owner == os.getpid():
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and self._owner == os.getpid():  # by then, the module has lost its globals
+            with suppress(Exception):
                 self.check()
 
     def check(self) -> None:

@@ -236,7 +236,7 @@ class TrainerRun(Run):
             with reporting.phase(RESCUE):
                 self._stage = _Stage.ENDED_AND_SAVED if self.store.save_now(is_final=True) else _Stage.ENDED
             launcher.send("advanced")
-            self._make_room()
+            self._make_room(has_ended=True)
         self.close()
 
     def keep_end(self, results: dict[str, Any], *, loaded: str | None) -> None:

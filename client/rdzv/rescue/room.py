@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import shutil
 import threading
@@ -42,10 +43,11 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-def keep_free(folder: Folder, needed: int) -> None:
+def keep_free(folder: Folder, needed: int, *, has_ended: bool = False) -> None:
     """From now on, remove the present large files of a training if their disk has fewer bytes left."""
+    draws = folder.stem.parent.glob(f"{glob.escape(folder.stem.name)}.draws-*") if has_ended else ()
     with _files.lock:
-        for path in map(folder.file, _ENDINGS):
+        for path in (*map(folder.file, _ENDINGS), *draws):
             if (stamp := stamp_of(path)) is not None:
                 _files.kept[path] = _Kept(stamp, needed + SPARE_BYTES)
     _begin_watch()

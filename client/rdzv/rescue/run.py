@@ -324,9 +324,9 @@ class Run:
         own = self.state.state_bytes() + sum(int(shards.local_of(it).nbytes) for it in self._model.parameters())
         return own * (1 if self.sharing is None or self.sharing.is_uniform else self.sharing.shard_count)
 
-    def _make_room(self) -> None:
+    def _make_room(self, *, has_ended: bool = False) -> None:
         if self.record.is_kept:
-            room.keep_free(self.folder, self._checkpoint_bytes())
+            room.keep_free(self.folder, self._checkpoint_bytes(), has_ended=has_ended)
 
     def _record_end(self, weights: Iterable[Tensor] | None = None) -> None:
         if self.record.is_kept:
