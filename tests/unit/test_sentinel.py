@@ -9,6 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from rdzv.rescue.replicas import ReplicaVote
+from rdzv.rescue.shards.parts import WEIGHT
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import last_weights, launcher, numbers, speed_probe
@@ -149,3 +151,23 @@ def test_the_last_weights_are_checked_once(value, kinds, is_freed):
     gc.collect(1)
     last_weights.check_all()
     assert found == kinds
+
+
+@pytest.mark.parametrize(
+    ("history", "mode", "odd"),
+    [
+        (["111", "222", "334", "556"], BadNumbers.RETRY, {2}),
+        (["111", "222", "334"], BadNumbers.WARN, set()),
+        (["111", "222", "345"], BadNumbers.RETRY, set()),
+        (["11", "22", "34"], BadNumbers.RETRY, set()),
+        (["111", "111", "112"], BadNumbers.RETRY, set()),
+    ],
+    ids=["odd", "turned off", "no majority", "two", "one rank trains it alone"],
+)
+def test_only_a_minority_in_a_weight_that_all_train_is_outvoted(monkeypatch, history, mode, odd):
+    monkeypatch.setattr(mine, "page", lambda: SimpleNamespace(words={Word.BAD_NUMBERS: mode}))
+    vote = ReplicaVote()
+    for marks in ([int(it) for it in row] for row in history):
+        ranks = SimpleNamespace(values=lambda own, marks=marks: [own if it == marks[0] else it for it in marks])
+        vote.count({("w", WEIGHT): marks[0]}, marks if len(set(marks)) == 1 else (), {}, ranks)
+    assert vote.odd == odd

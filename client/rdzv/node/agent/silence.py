@@ -33,7 +33,7 @@ class SilenceWatch(Struct, kw_only=True):
             skips = state[0] == NO_FIRST_STEP and fetches > 1 and now - self._fetched_at < self.after_s / 6
             note = (
                 f"the data is read again up to the step at which the job resumes, {fetches} batches so far; "
-                "a stream with state_dict() needs no such skip"
+                "rdzv.batches() needs no such skip for a stream with state_dict()"
             )
             self.quiet = Quiet(state[0], max(1, round(due_s)), note if skips else "")
         return self.quiet
