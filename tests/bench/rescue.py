@@ -29,7 +29,11 @@ def overhead(_repeat):
     found = {
         key: new_case(cases, f"rescue, GPT-2 124M: {it}", unit, peer="plain") for key, (it, unit) in titles.items()
     }
-    for name, options in (("plain", ()), ("--rescue", ("--rescue",)), ("unchecked", ("--rescue", "--bad-numbers=warn"))):
+    for name, options in (
+        ("plain", ()),
+        ("--rescue", ("--rescue",)),
+        ("unchecked", ("--rescue", "--bad-numbers=warn")),
+    ):
         with scenario() as scene:
             launcher = Ours(worker=(str(GPT2),), options=(*options, "--no-learn-imports")).standalone(scene, 2)
             if launcher.wait(BOUND_S):

@@ -9,12 +9,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from rdzv.rescue.replicas import ReplicaVote
-from rdzv.rescue.shards.parts import WEIGHT
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import last_weights, launcher, numbers, speed_probe
+from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
+from rdzv.rescue.shards.parts import WEIGHT
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
 

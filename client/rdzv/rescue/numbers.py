@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from rdzv.state import shards, tensors
+from rdzv.state import shards, tensors, torch_private
 
 
 def is_capturing() -> bool:
@@ -21,12 +21,37 @@ def are_finite(given: Iterable[Tensor]) -> bool:
     """Return whether this worker's elements of these tensors are finite. It reads one number from each GPU."""
     with torch.no_grad():
         for found in _by_device(given):
-            is_fused = found[0].is_cuda and not any(it.is_complex() for it in found)
-            parts = torch._foreach_norm(found) if is_fused else [it.sum() for it in found]
             # Finite elements may have a sum that overflows.
-            if not cmath.isfinite(torch.stack(parts).sum().item()) and not all(it.isfinite().all() for it in found):
+            if not cmath.isfinite(_total(found).item()) and not all(it.isfinite().all() for it in found):
                 return False
     return True
+
+
+class EarlyCheck:
+    """Begins a check on a GPU. Its result arrives during a wait that the caller has anyway."""
+
+    def __init__(self, given: list[Tensor]) -> None:
+        self._stamps: set[tuple[int, int]] = set()
+        with torch.no_grad():
+            groups = list(_by_device(given))
+            if len(groups) == 1 and groups[0][0].is_cuda:
+                self._total = _total(groups[0]).to("cpu", non_blocking=True)
+                self._event = torch.cuda.current_stream(groups[0][0].device).record_event()
+                self._stamps = _stamps(given)
+
+    def proves_finite(self, given: list[Tensor]) -> bool:
+        """Return whether these tensors were finite, and have not changed since. It does not wait."""
+        is_known = bool(self._stamps) and _stamps(given) <= self._stamps and self._event.query()
+        return is_known and cmath.isfinite(self._total.item())
+
+
+def _stamps(given: list[Tensor]) -> set[tuple[int, int]]:
+    return {(id(it), torch_private.version(it)) for it in given}
+
+
+def _total(found: list[Tensor]) -> Tensor:
+    is_fused = found[0].is_cuda and not any(it.is_complex() for it in found)
+    return torch.stack(torch._foreach_norm(found) if is_fused else [it.sum() for it in found]).sum()
 
 
 def _by_device(given: Iterable[Tensor]) -> Iterable[list[Tensor]]:

@@ -118,9 +118,8 @@ class TrainerRun(Run):
 
     def begin(self) -> None:
         super().begin()
-        self._guards.callback(
-            self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch).close
-        )
+        self._sentinel = self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch)
+        self._guards.callback(self._sentinel.close)
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
@@ -148,6 +147,8 @@ class TrainerRun(Run):
     def begin_update(self) -> None:
         self._skipping.close()
         if self.is_armed:
+            if self.state.objects.masters is None:  # otherwise the update is over
+                self._sentinel.look_ahead()
             self.state.before_update()
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():

@@ -59,6 +59,8 @@ class Sentinel:
         self._rank = int(os.environ.get("RANK", "0"))
         self._undo: list[Callable[[], object]] = [self._own.close]
         self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._followed: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._early: dict[Optimizer, numbers.EarlyCheck] = {}
         self._updates = 0
         self._last: int | None = None  # the last step in which an optimizer has begun
         self._is_doubtful = False  # the present optimizer has got bad gradients, and may cope with them
@@ -71,7 +73,13 @@ class Sentinel:
         if self.retries:
             self._own.watch(all_weights=True)
 
+    def look_ahead(self) -> None:
+        """Call this before a wait for the GPU that precedes an update. The check then needs no wait of its own."""
+        if self.retries and torch.cuda.is_initialized() and not numbers.is_capturing():
+            self._early = {it: numbers.EarlyCheck(_gradients(it)) for it in self._followed}
+
     def close(self) -> None:
+        self._early = {}
         while self._undo:
             self._undo.pop()()
 
@@ -83,6 +91,7 @@ class Sentinel:
         model, weights = self._guarded.model, modules.optimized([optimizer])
         is_ours = model is None or not set(map(id, weights)).isdisjoint(map(id, model.parameters()))
         if weights and (is_ours or optimizer in map(modules.innermost, self._guarded.optimizers)):
+            self._followed.add(optimizer)
             self._probe = self._probe or SpeedProbe(self._words, weights[0].device)
             self._undo.append(optimizer.register_step_pre_hook(torch.compiler.disable(self._before)).remove)
             self._undo.append(optimizer.register_step_post_hook(torch.compiler.disable(self._after)).remove)
@@ -96,8 +105,8 @@ class Sentinel:
             return
         # A GradScaler lets a fused optimizer skip the update itself.
         if step is not None and self.retries and getattr(optimizer, "found_inf", None) is None:
-            found = (it.grad for group in optimizer.param_groups for it in group["params"])
-            self._is_doubtful = not numbers.are_finite(it for it in found if it is not None)
+            found, early = _gradients(optimizer), self._early.pop(optimizer, None)
+            self._is_doubtful = not (early is not None and early.proves_finite(found)) and not numbers.are_finite(found)
             if self._is_doubtful and type(optimizer).step.__module__.partition(".")[0] in _APPLY_ALL:
                 self.refuse(step, is_untouched=step != self._last)
         if step is None or step != self._last:
@@ -133,3 +142,7 @@ class Sentinel:
                 store.guard.finish_step()
             store.arrive()
         threading.Event().wait()
+
+
+def _gradients(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [found for group in optimizer.param_groups for it in group["params"] if (found := it.grad) is not None]
