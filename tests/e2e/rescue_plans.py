@@ -57,6 +57,7 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
     plan["faults"] = sorted((_fault(chance, plan | fixed) for _ in range(4)), key=lambda it: (it["call"], it["step"]))
     plan["stream"] = chance.random() < 0.2 and not plan["resumes"]  # Trainer's own checkpoints lose its position
     if kind == "batches":
+        plan["repeats"] = {"kill": 2, "raise": 2, "node": 2}
         plan["style"] = chance.choice(("epochs", "epochs", "epochs", "range", "endless"))
         plan["loader"] = chance.choice(("distributed", "random", "generator", "wrapped", "stateful", "accelerate"))
         plan |= {name: chance.random() < 0.4 for name in ("two_optimizers", "evaluates_alone")}

@@ -48,6 +48,17 @@ def test_seeded_faults_change_no_loop_with_batches(jobs):
 
 
 @SLOW
+def test_the_end_of_a_loop_is_kept_for_later_ones_if_a_round_has_resumed_at_its_last_step(jobs):
+    jobs.daemon()
+    plan = plan_of(3, "batches", (1, 2), calls=2, loaders=0, persistent=False, compile=False)
+    plan["faults"] = [
+        {"kind": "kill", "call": 0, "step": 1, "place": "after", "rank": 1},
+        {"kind": "kill", "call": 1, "step": 8, "place": "update", "rank": 1},
+    ]
+    assert differences(jobs, [plan]) == []
+
+
+@SLOW
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(
     ("kind", "shape"), [*((it, to) for it in ("trainer", "lightning", "batches") for to in SHAPES), ("loop", (2, 1))]

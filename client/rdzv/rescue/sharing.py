@@ -105,4 +105,4 @@ def _place_of(tensor: Tensor) -> object:
 
 
 def _is_chunk(tensor: Tensor, size: int) -> bool:
-    return shards.is_chunk(tensor) and tensor.placements[-1].dim == 0 and tensor.device_mesh.size() == size
+    return shards.is_chunk(tensor) and tensor.device_mesh.size() == size

@@ -57,7 +57,7 @@ class _Status(NamedTuple):
     copy_us: int  # of its copy; 0: it had none
 
 
-class _Kept(NamedTuple):
+class _FilledSlot(NamedTuple):
     slot: int
     label: Label
 
@@ -77,8 +77,8 @@ class SlotKeeper:
         self._thread = ThreadPoolExecutor(1, "rdzv-shard-copy")
         self._copy: tuple[int, Future[Label | None]] | None = None  # until the next agreement
         self._mark: Mark | Exception = Refused("no step has ended")
-        self._safe: _Kept | None = None
-        self._written: _Kept | None = None
+        self._safe: _FilledSlot | None = None
+        self._written: _FilledSlot | None = None
         self._filed: Name | None = None
         self._filed_step = start.filed_step
         self._count = self._snapshot_bytes = self._copies = self._skipped = 0
@@ -157,6 +157,8 @@ class SlotKeeper:
     def file_now(self) -> bool:
         """Return whether the folder has the newest snapshot. Raises Refused on all ranks."""
         self._finish_write()
+        if self._safe is None:
+            return self._file_resumed()
         self._begin_write()
         self._finish_write()
         return self._safe is not None and self._filed == self._safe.label.name
@@ -268,7 +270,7 @@ class SlotKeeper:
         elif not status.is_changed and copy is not None and label is not None:
             if self._safe is None:
                 launcher.send("copied")
-            self._safe = _Kept(copy[0], label)
+            self._safe = _FilledSlot(copy[0], label)
         if self._written is not None and not status.is_writing:
             is_needed = not (self._files.is_local or self._parts.is_on_each_node)
             self._writes.rest(
@@ -283,7 +285,7 @@ class SlotKeeper:
             launcher.report_snapshots((self._safe.label.name.step, self._filed_step))
         return status
 
-    def _erase_others(self, safe: _Kept) -> None:
+    def _erase_others(self, safe: _FilledSlot) -> None:
         """A launcher promises all that its slots have. An earlier round may have used more slots than this one."""
         for at, slot in enumerate(self._slots):
             if at != safe.slot and (self._written is None or at != self._written.slot):
@@ -314,6 +316,21 @@ class SlotKeeper:
         if self._safe is not None and self._safe.label.name != self._filed:
             self._written = self._safe
             self._writes.begin(self._slots[self._safe.slot], self._safe.label)
+
+    def _file_resumed(self) -> bool:
+        """Write the snapshot that this round has resumed from. The folder has the shards that no slot has."""
+        slot = None if self._start.safe is None else self._slots[self._start.safe]
+        label = None if slot is None else slot.label()
+        holders = self._ranks.values(label is not None)
+        why = ""
+        if slot is not None and label is not None and exchange.rank() == min(it for it in label.ranks if holders[it]):
+            try:
+                self._files.write(slot, label)
+            except (OSError, Refused) as error:
+                why = reason(error)
+        if why := self._first(why):
+            launcher.log_on_rank_0(f"cannot write the shards to {self._files.path}: {why}")
+        return any(holders) and not why
 
     def _give_way(self) -> None:
         """Let the folder's snapshots give way to the script's files. Launchers and earlier rounds write some too."""
