@@ -21,7 +21,7 @@ from typing import Protocol
 ABANDONED_S = 3600.0  # without a write
 
 
-class Round(Protocol):
+class FollowedRound(Protocol):
     """The round of `rdzv.rounds()` in this process."""
 
     @property
@@ -31,11 +31,11 @@ class Round(Protocol):
         """Raise RoundBroken if it is over."""
 
 
-_round: Round | None = None  # inside `with world.process_group()`
+_round: FollowedRound | None = None  # inside `with world.process_group()`
 _thread = 0
 
 
-def follow(round_: Round | None) -> None:
+def follow(round_: FollowedRound | None) -> None:
     """Begin or end the block of a round, in the thread that trains."""
     global _round, _thread
     _round, _thread = round_, threading.get_ident()

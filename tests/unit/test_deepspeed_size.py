@@ -21,11 +21,11 @@ def of_transformers(config):
 
 
 def of_lightning(config):
-    from rdzv.integrations.lightning.batch import GlobalBatch
+    from rdzv.integrations.lightning.batch import FitBatch
 
     strategy = Of(strategy_name="deepspeed", config=config, handles_gradient_accumulation=True)
     trainer = Of(strategy=strategy, callbacks=[], lightning_module=Of(automatic_optimization=True))
-    return GlobalBatch._what_is_fixed(Of(_trainer=trainer), iter(()), is_known=False)
+    return FitBatch._what_is_fixed(Of(_trainer=trainer), iter(()), is_known=False)
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ class _Inert:
     __setitem__ = append = extend = __call__
 
 
-class _Mapping(dict[Any, Any]):
+class _InertMapping(dict[Any, Any]):
     """Stands for an OrderedDict, which a state dict is. It has attributes too."""
 
 
@@ -51,7 +51,7 @@ class _Outline(pickle.Unpickler):
         self.storages: set[str] = set()
 
     def find_class(self, module: str, name: str) -> type[Any]:
-        return _Mapping if (module, name) == ("collections", "OrderedDict") else _Inert
+        return _InertMapping if (module, name) == ("collections", "OrderedDict") else _Inert
 
     def persistent_load(self, pid: Any) -> None:
         self.storages.add(pid[2])  # torch writes ("storage", type, key, device, size)

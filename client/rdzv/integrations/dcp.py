@@ -23,7 +23,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.integrations.private_names import wrap_method
 from rdzv.rescue import fingerprints, reading
-from rdzv.rescue.points.continuation import Position, position_in
+from rdzv.rescue.points.continuation import PointCounters, position_in
 from rdzv.rescue.points.offer import Offer, packed, unpacked
 from rdzv.rescue.shards.finding import POLL_S, Resumed
 from rdzv.rescue.shards.parts import WEIGHT, ShardTensors, locals_of
@@ -108,7 +108,7 @@ class OfDcp:
         self._flat.replicas = tuple(at for at, it in enumerate(found) if it == mine)
         self._flat.shard_count = len(set(found))
 
-    def counters(self, state: Any) -> Position:
+    def counters(self, state: Any) -> PointCounters:
         return position_in(state)
 
     def read(self, state: Any, target: Path) -> None:

@@ -13,7 +13,7 @@ from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.private_names import wrap_method
 from rdzv.rescue import sharing
 from rdzv.rescue.adapter import Objects
-from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.offer import Offer, packed, unpacked
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.restore import Restore, SavedStep, packed_row
@@ -80,8 +80,8 @@ class OfShardedAccelerator:
         for it, content in zip((*self._registered(), *self._loaders()), contents, strict=True):
             it.load_state_dict(content)
 
-    def counters(self, state: Any) -> Position:
-        return Position(step=None)
+    def counters(self, state: Any) -> PointCounters:
+        return PointCounters(step=None)
 
     def read(self, state: Any, target: Path) -> None:
         self._updated = values.encode(self._state.parts(UPDATED, is_audit=False))

@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from rdzv.integrations.lightning import loader as loaders
-from rdzv.integrations.lightning.batch import GlobalBatch
-from rdzv.integrations.lightning.loop import Loop
+from rdzv.integrations.lightning.batch import FitBatch
+from rdzv.integrations.lightning.loop import FitSteps
 from rdzv.integrations.peers import check_peers
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.reporting import progress
@@ -42,7 +42,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         self._phase = CurrentPhase()
         self._total: dict[str, Any] = {}
         self._step = 0  # before the present batch
-        self._parts: tuple[GlobalBatch, Loop] | None = None  # during `fit()`
+        self._parts: tuple[FitBatch, FitSteps] | None = None  # during `fit()`
         self._state: dict[str, Any] = {}  # for a checkpoint that the script saves after `fit()`
 
     @property
@@ -57,7 +57,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
 
     def setup(self, trainer: Any, pl_module: Any = None, stage: str = "fit") -> None:
         if stage == "fit" and self._parts is None:
-            self._parts = GlobalBatch(trainer), Loop(trainer, lambda: self._save(trainer))
+            self._parts = FitBatch(trainer), FitSteps(trainer, lambda: self._save(trainer))
 
     def teardown(self, *_: Any, **__: Any) -> None:
         self.state_dict()

@@ -24,7 +24,7 @@ log = logging.getLogger("rdzv.integrations.lightning")
 IN_BATCHES = ("val_check_interval", "limit_train_batches")  # as whole numbers, these options count micro-batches
 
 
-class GlobalBatch:
+class FitBatch:
     """The batch of one call of `fit()`, and the position in its epoch."""
 
     def __init__(self, trainer: Any) -> None:

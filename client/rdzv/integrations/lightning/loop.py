@@ -24,7 +24,7 @@ from rdzv.stopping import leave
 AFTER_BATCH, AFTER_EPOCH = "batch", "epoch"
 
 
-class Loop:
+class FitSteps:
     """The loop of one call of `fit()`."""
 
     def __init__(self, trainer: Any, save: Callable[[], None]) -> None:

@@ -12,7 +12,7 @@ from rdzv.checkpoints import files
 from rdzv.rescue import job, launcher, reading, room
 from rdzv.rescue.folder import Folder, stamp_of
 from rdzv.rescue.points import continuation
-from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.continuation import PointCounters
 from rdzv.state import exchange
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
@@ -28,13 +28,13 @@ class LoopFile:
         self._folder, self._shapes = folder, shapes
         self._stamp, self._looked_at = stamp_of(target), time.monotonic()
         self._unchecked: list[tuple[Folder, dict[str, Any]]] = []
-        self._last: Position | None = None
+        self._last: PointCounters | None = None
         self._facts: dict[str, Any] = {"shapes": shapes}
         self._foreign, damage = ranks.values(self._begin(target, follows=follows) if exchange.rank() == 0 else None)[0]
         if damage:
             raise RuntimeError(damage)
 
-    def note_step(self, position: Position, weights: list[str], *, has_updated: bool) -> dict[str, Any]:
+    def note_step(self, position: PointCounters, weights: list[str], *, has_updated: bool) -> dict[str, Any]:
         """Return what the record of this step's rescue has. `weights`: before the first update of this round."""
         for folder, rescue in self._unchecked:
             if line := continuation.difference(rescue, position, weights, has_updated=has_updated):
@@ -56,7 +56,7 @@ class LoopFile:
         before, self._stamp, self._looked_at = self._stamp, stamp_of(target), now
         return before != self._stamp
 
-    def why_not_replace(self, target: Path, position: Position) -> str:
+    def why_not_replace(self, target: Path, position: PointCounters) -> str:
         """Return why the file has a state of this job that is at least as new. Empty: it has not."""
         if stamp_of(target) in (None, self._foreign):
             return ""

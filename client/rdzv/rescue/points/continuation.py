@@ -14,13 +14,13 @@ _NO_POSITION = re.compile(r"max|total|last|warm|per_|every|interval|accum|eval|l
 
 
 @dataclass(frozen=True, kw_only=True)
-class Position:
+class PointCounters:
     """The counters of a loop. A step may count within its epoch."""
 
     step: int | None
     epoch: int | None = None
 
-    def is_before(self, other: Position) -> bool:
+    def is_before(self, other: PointCounters) -> bool:
         if self.step is None or other.step is None:
             return False
         if self.epoch is None or other.epoch is None:
@@ -28,7 +28,7 @@ class Position:
         return (self.epoch, self.step) < (other.epoch, other.step)
 
 
-def position_in(values: Mapping[Any, Any]) -> Position:
+def position_in(values: Mapping[Any, Any]) -> PointCounters:
     """Return the counters among the values of a rescue point, or of a checkpoint."""
     numbers = {}
     for name, value in values.items():
@@ -39,16 +39,16 @@ def position_in(values: Mapping[Any, Any]) -> Position:
     # A plural, like `num_steps`, is often the total.
     guessed = min(numbers, key=lambda name: name.endswith("s"), default="")
     step = numbers.get("global_step", numbers.get("step", numbers.get(guessed)))
-    return Position(step=step, epoch=epoch)
+    return PointCounters(step=step, epoch=epoch)
 
 
-def difference(rescue: Mapping[str, Any], first: Position, weights: Sequence[str], *, has_updated: bool) -> str:
+def difference(rescue: Mapping[str, Any], first: PointCounters, weights: Sequence[str], *, has_updated: bool) -> str:
     """Return what is wrong with the first step of a round. Empty: nothing. Pure.
 
     `rescue`: its record. `weights`: the fingerprints of the optimizers' parameters before this step. Without
     an update, as after an overflow or a part of a batch, the step may still be that of the rescue.
     """
-    saved, stride = Position(step=rescue.get("step"), epoch=rescue.get("epoch")), rescue.get("stride") or 1
+    saved, stride = PointCounters(step=rescue.get("step"), epoch=rescue.get("epoch")), rescue.get("stride") or 1
     has_other_weights = bool(weights and rescue.get("weights")) and set(weights).isdisjoint(rescue["weights"])
     found = ["it begins with other weights"] if has_other_weights else []
     if saved.step is not None and first.step is not None:

@@ -18,7 +18,7 @@ from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import last_weights, launcher, rehearsal, run
 from rdzv.rescue.points import offer
-from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.stores.store import StepStore
 from rdzv.state import exchange, tensors, torch_private
@@ -34,28 +34,28 @@ class ScriptCheckpoint(Protocol):
     has_updated: bool  # since the last `offer`; otherwise the script only accumulates gradients
     replica: Module | None  # the model, if each rank has all of it
 
-    def take(self, state: Any, values: dict[str, Any]) -> Position | None:
+    def take(self, state: Any, values: dict[str, Any]) -> PointCounters | None:
         """Take the arguments of a rescue point, and return their counters. None: they are of another training."""
 
     def on_device(self) -> AbstractContextManager[object]: ...
 
-    def begin(self, target: Path, position: Position, stack: ExitStack, *, follows: bool) -> StepStore:
+    def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         """`follows`: this process has trained another model before."""
 
     def before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """A hook before the step of any optimizer."""
 
-    def offer(self, target: Path, position: Position, *, stops: bool) -> None:
+    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
         """Give the store the state of this moment, if there was an update. `stops`: `save` follows."""
 
-    def save(self, target: Path, position: Position) -> None:
+    def save(self, target: Path, position: PointCounters) -> None:
         """Save that state for a drain."""
 
 
 class PointDriver:
     """The rescue points of one training."""
 
-    def __init__(self, kind: ScriptCheckpoint, target: Path, position: Position, *, follows: bool) -> None:
+    def __init__(self, kind: ScriptCheckpoint, target: Path, position: PointCounters, *, follows: bool) -> None:
         self.kind, self._stack, self._stop_calls = kind, ExitStack(), 0
         self._store: StepStore | None = None
         try:
@@ -90,7 +90,7 @@ class PointDriver:
         sums: list[int] = checksums([it for it in weights if it.requires_grad and tensors.is_readable(it)])
         return sum(sums) % (1 << 32)
 
-    def reach(self, target: Path, position: Position) -> None:
+    def reach(self, target: Path, position: PointCounters) -> None:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
         store = self._store
         is_step = store is not None and store.is_armed and self.kind.has_updated
@@ -133,7 +133,7 @@ def reach(path: str, state: Any, values: dict[str, Any], kind_of: Callable[[], S
         kind, follows = kind_of(), bool(_drivers)
         while _drivers:
             _drivers.pop().close()
-        position = kind.take(state, values) or Position(step=None)
+        position = kind.take(state, values) or PointCounters(step=None)
         with kind.on_device():
             _drivers.append(PointDriver(kind, target, position, follows=follows))
     with _drivers[0].kind.on_device():

@@ -13,7 +13,7 @@ import torch
 from torch.nn import Module, ModuleDict
 
 from rdzv.rescue.points import checks
-from rdzv.rescue.points.continuation import Position, position_in
+from rdzv.rescue.points.continuation import PointCounters, position_in
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, modules, tensors
 from rdzv.state.changes import Probe
@@ -56,7 +56,7 @@ class Format:
         self._values = now
         return True
 
-    def counters(self, values: dict[str, Any]) -> Position:
+    def counters(self, values: dict[str, Any]) -> PointCounters:
         return position_in(self._values | values)
 
     def position(self) -> object:

@@ -18,7 +18,7 @@ from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resumin
 from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.points import continuation, offer
 from rdzv.rescue.points.checkpoint import LOOK_S
-from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.finding import Search
@@ -48,7 +48,7 @@ class ShardedFormat(Protocol):
     def compare(self, ranks: Exchange) -> None:
         """Find out which ranks are replicas. All ranks call this after `begin`. Raises Refused on all of them."""
 
-    def counters(self, state: Any) -> Position: ...
+    def counters(self, state: Any) -> PointCounters: ...
 
     def read(self, state: Any, target: Path) -> None:
         """Take the state for a copy. Raises Refused."""
@@ -72,7 +72,7 @@ class ShardedCheckpoint:
         self._number = 0  # of points after an update, in all rounds
         self._checked_at = -LOOK_S
 
-    def take(self, state: Any, values: dict[str, Any]) -> Position | None:
+    def take(self, state: Any, values: dict[str, Any]) -> PointCounters | None:
         if not self.kind.is_of(state):
             return None
         self._state = state
@@ -86,18 +86,18 @@ class ShardedCheckpoint:
             # `get_state_dict()` makes a step at a rate of 0 with plain SGD, which ends no accumulation.
             self._before_update(counts=any(it.get("lr", 1) != 0 for it in optimizer.param_groups))
 
-    def offer(self, target: Path, position: Position, *, stops: bool) -> None:
+    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
         has_updated, self.has_updated = self.has_updated, False
         if has_updated:
             self._number += 1
             self._look(target)
             self._offer(target, position, stops=stops)
 
-    def save(self, target: Path, position: Position) -> None:
+    def save(self, target: Path, position: PointCounters) -> None:
         if self._store.save_now() and self._save(target, self._state, position):
             self._search.void()
 
-    def begin(self, target: Path, position: Position, stack: ExitStack, *, follows: bool) -> StepStore:
+    def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         self._last_step, self._first_target, self._follows = position.step, target, follows
         self._looked = time.monotonic(), 0, str(target), resuming.written_ns_of(str(target))
         parts, obstacle = None, ""
@@ -137,9 +137,9 @@ class ShardedCheckpoint:
             raise Refused(NOT_SHARED)
         return folder
 
-    def _compare(self, point: dict[str, Any], first: Position, *, is_taken: bool) -> None:
+    def _compare(self, point: dict[str, Any], first: PointCounters, *, is_taken: bool) -> None:
         """Print a line if the script does not continue from this snapshot, or from a later checkpoint."""
-        saved = Position(step=point["step"], epoch=point["epoch"])
+        saved = PointCounters(step=point["step"], epoch=point["epoch"])
         if is_taken:
             line = continuation.difference(point | {"last_of_epoch": saved.step}, first, [], has_updated=False)
         else:
@@ -152,7 +152,7 @@ class ShardedCheckpoint:
         self.has_updated |= counts
         self._store.release_weights(is_update=True)
 
-    def _offer(self, target: Path, position: Position, *, stops: bool) -> None:
+    def _offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
         point = {"kind": self.kind.name, "path": str(target), "number": self._number, **vars(position)}
         point |= {"files": self.kind.files, "is_numbered": target != self._first_target}
         is_due = stops or self._keeper.is_due
@@ -194,7 +194,7 @@ class ShardedCheckpoint:
             with suppress(OSError):
                 self._folder.write(lineage=job.present().lineage, **fields)
 
-    def _save(self, target: Path, state: Any, position: Position) -> bool:
+    def _save(self, target: Path, state: Any, position: PointCounters) -> bool:
         """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot. Return
         whether it is at its path."""
         is_published = False

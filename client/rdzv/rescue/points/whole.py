@@ -17,7 +17,7 @@ from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.points.checkpoint import LoopFile
 from rdzv.rescue.points.checks import EarlyChecks, obstacle_of
-from rdzv.rescue.points.continuation import Position
+from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.formats import Format
 from rdzv.rescue.shards.parts import COPIES
 from rdzv.rescue.stores.at_failure import AtFailure
@@ -40,7 +40,7 @@ class WholeCheckpoint:
         self._counted: set[int | None] = set()  # the first two values of its step
         self._weights = {*map(id, kind.model.parameters.values()), *map(id, modules.optimized(kind.optimizers))}
 
-    def take(self, state: Any, values: dict[str, Any]) -> Position | None:
+    def take(self, state: Any, values: dict[str, Any]) -> PointCounters | None:
         if not self.kind.take(state, values):
             return None
         position = self.kind.counters(values)
@@ -54,7 +54,7 @@ class WholeCheckpoint:
         device = self.kind.model.device
         return torch.cuda.device(device.index if device.type == "cuda" else -1)
 
-    def begin(self, target: Path, position: Position, stack: ExitStack, *, follows: bool) -> StepStore:
+    def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         folder, weights = self._agree(target), self.kind.model.parameters.values()
         launcher.send("uses", text=str(folder.stem))
         shapes = fingerprints.digest([tuple(it.shape) for it in weights])
@@ -71,7 +71,7 @@ class WholeCheckpoint:
             return None  # rank 0 alone may train another model
         return updates.before_step(self._begin_update, optimizer, args, options)
 
-    def save(self, target: Path, position: Position) -> None:
+    def save(self, target: Path, position: PointCounters) -> None:
         self._store.save_now()
 
     def _begin_update(self) -> None:
@@ -85,7 +85,7 @@ class WholeCheckpoint:
             self._table = store.begin_update(self.kind.rank_state)
         self.has_updated = self._table is not None
 
-    def offer(self, target: Path, position: Position, *, stops: bool) -> None:
+    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
         store, table, self._table, self.has_updated = self._store, self._table, None, False
         if table is None or not store.is_armed:
             if self._checks.is_early and store.last is not None and not store.last.probe.holds():
