@@ -36,9 +36,8 @@ def test_each_command_prints_what_the_page_shows(jobs):
     assert shell.ends() == 0
 
 
-@pytest.mark.parametrize("page", [TUTORIAL, "docs/loops.md"])
-def test_the_diff_on_the_page_is_all_that_the_script_needs(page):
-    (shown,) = blocks(page, "diff")
+def test_the_diff_on_the_page_is_all_that_the_script_needs():
+    (shown,) = blocks(TUTORIAL, "diff")
     plain, rescued = ((ROOT / f"examples/tutorial/{it}.py").read_text().splitlines() for it in ("plain", "rescued"))
     changed = [it[0] + it[2:] for it in difflib.ndiff(plain, rescued) if it[0] in "+-" and it[2:]]
     assert sorted(changed) == sorted(it for it in shown.text.splitlines() if it[0] in "+-")

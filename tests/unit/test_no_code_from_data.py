@@ -21,6 +21,9 @@ ALLOWED = {
     *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
     # Its unpickler makes only tensors and plain values.
     ("client/rdzv/state/objects/decoding.py", "pickle"),
+    # In a rehearsal, a launcher reads what its own workers have written to a folder that only their user can open.
+    ("client/rdzv/rescue/rehearsal/recorder.py", "pickle"),
+    ("client/rdzv/node/launcher/rehearsal/node.py", "pickle"),
     # Only for its exception. A rescue is read with weights_only=True.
     ("client/rdzv/rescue/reading.py", "pickle"),
     # state.restore() loads the file that the script names, with the same values. Its documentation says so.

@@ -100,7 +100,7 @@ class Restore:
 
     def __init__(self, saved: SavedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
-        self._known = set(state.graph.tensors.all)
+        self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large())
 
     def put_weights(self) -> None:
         """Put back the large tensors that the script has made before its training."""
@@ -183,8 +183,7 @@ class Restore:
         return set(names)
 
     def _fill_from(self, snapshot: Resumed, targets: dict[Key, Tensor], copiers: Mapping[Key, tuple[int, int]]) -> None:
-        has_weights = any(kind == WEIGHT for _, kind in targets)
-        if has_weights and self._saved.fields["placing"] != sharing.placing_of(targets):
+        if self._saved.fields["placing"] != self._placing:
             raise Refused("it has another mesh, or other placements")
         copiers = copiers if self._saved.size == exchange.size() else {}  # otherwise each rank reads all shards
         image.fill({key: it for key, it in targets.items() if key not in copiers}, snapshot.images())

@@ -116,13 +116,11 @@ def ask_oracle():
 
 
 state = rdzv.State(model=model, optimizer=optimizer, scheduler=scheduler, losses=0.0)
-is_first = True
 for epoch in rdzv.epochs(state, range(3)):
     sampler.set_epoch(epoch)
     for _, batch in rdzv.batches(state, loader):
-        if "oracle" in words and is_first and state.step:
+        if "oracle" in words and f"stop-{state.step}" in words:
             ask_oracle()
-        is_first = False
         model(batch).square().mean().backward()
         pass_place("update")
         optimizer.step()
