@@ -274,18 +274,18 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes *attributes, const vo
   return cudaSuccess;
 }
 
-// The call "may return before the copy is complete". The stand-in copies data for the device into a buffer first. It
-// waits for data from the device, unless the host's memory is page-locked.
+// The call "may return before the copy is complete". The stand-in copies data for the device into a buffer first,
+// and waits for data from the device. It does neither if the host's memory is page-locked.
 cudaError_t cudaMemcpyAsync(void *to, const void *from, size_t size, cudaMemcpyKind kind, cudaStream_t handle) {
   auto &stream = stream_of(handle);
   has_just_copied = false;
-  if (kind == cudaMemcpyHostToDevice) {
+  if (kind == cudaMemcpyHostToDevice && !is_page_locked(const_cast<void *>(from))) {
     std::string data(static_cast<const char *>(from), size);
     stream.issue([=] { memcpy(to, data.data(), size); });
     return status();
   }
   long ticket = stream.issue([=] { memmove(to, from, size); });
-  if (kind == cudaMemcpyDeviceToDevice) return status();
+  if (kind == cudaMemcpyDeviceToDevice || kind == cudaMemcpyHostToDevice) return status();
   if (is_page_locked(to)) {
     most_queued_bytes = std::max(most_queued_bytes.load(), queued_bytes += size);
     return status();
