@@ -56,6 +56,10 @@ def has_nvidia_driver(environ: Mapping[str, str]) -> bool:
     return any(os.path.exists(os.path.join(folder, _NVML)) for folder in folders)
 
 
+def has_amd_driver() -> bool:
+    return _has_node(("/dev/kfd",))
+
+
 def cpu_count() -> int:
     """Return how many CPUs this process may use, as torchrun counts them."""
     return len(os.sched_getaffinity(0))

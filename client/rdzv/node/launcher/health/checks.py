@@ -14,7 +14,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, orders
 from rdzv.node.agent.gate import MEMORY_WAIT_S
 from rdzv.node.agent.hardware import Reading
-from rdzv.node.cli.devices import has_nvidia_driver
+from rdzv.node.cli.devices import has_amd_driver, has_nvidia_driver
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.health.command import END_S, HealthCommand
 from rdzv.node.launcher.health.gpus import QUERY_S, START_S, Gpus
@@ -54,7 +54,9 @@ class HealthChecks:
         )
         self._running_command: asyncio.Task[None] | None = None
         self._last = Reading()
-        self.reads_hardware = self._gpus is not None or self._ports is not None
+        has_amd = options.health_checks != "off" and has_amd_driver() and not has_nvidia_driver(environ)
+        self._unchecked = "the GPU health checks are off, because they do not support AMD's GPUs" * has_amd
+        self.reads_hardware = self._gpus is not None or self._ports is not None or has_amd
         # The longest time until a check has a result.
         self.limit_s = (START_S + QUERY_S + MEMORY_WAIT_S) * self.reads_hardware
         self.limit_s += options.health_timeout_s + END_S if options.health_command else 0.0
@@ -97,7 +99,7 @@ class HealthChecks:
             self._command.ended(fact)
 
     async def _read(self, number: int) -> None:
-        reading = Reading() if self._gpus is None else await self._gpus.read()
+        reading = Reading(unknown=self._unchecked) if self._gpus is None else await self._gpus.read()
         if self._ports is not None:
             with contextlib.suppress(TimeoutError):
                 reading = replace(reading, ports=await run_blocking(self._ports.read, within_s=QUERY_S))
