@@ -142,6 +142,24 @@ def test_a_declared_state_dict_may_have_large_tensors(job):
     job.resume(run, ("backward", 3))
 
 
+def test_the_extra_state_of_a_layer_is_carried(job):
+    class Layer(torch.nn.Module):
+        def get_extra_state(self):
+            return self.local.rows
+
+        def set_extra_state(self, rows):
+            self.local.rows = rows
+
+    def run(script):
+        script.state.layer = layer = Layer()
+        layer.local = Hidden().local
+        for _, batch in rdzv.batches(script.state, script.loader):
+            layer.local.rows += batch.mean()
+            script.learn(batch + layer.local.rows[7])
+
+    job.resume(run, ("backward", 3))
+
+
 def test_a_late_change_of_a_constant_is_carried(job):
     def run(script):
         target, scale = copy.deepcopy(script.model[0]), [1.0]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import traceback
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -117,7 +119,7 @@ class StepWatch:
         if id(module) not in self._models:
             return
         self.has_used_model = True
-        if self.is_in_body and torch.is_grad_enabled() and module.training:
+        if self.is_in_body and torch.is_grad_enabled() and module.training and not _infers_shapes():
             if (wrapper := getattr(module, "_orig_mod", module)) in self._wrappers.values():
                 torch_private.sort_buckets(wrapper)  # as this very call would
             with self._declared.on_device():
@@ -155,3 +157,11 @@ class StepWatch:
                 reporting.report_step(self.count if self.numbers_steps else None)
             self._stepped.append(optimizer)
             self.on_update(True)
+
+
+def _infers_shapes() -> bool:
+    """A stage of torch's pipelines begins each process with a forward pass of made-up inputs."""
+    if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
+        return False
+    frames = traceback.walk_stack(sys._getframe())
+    return any(it.f_globals is vars(stage) and it.f_code.co_name.endswith("_inference") for it, _ in frames)

@@ -30,6 +30,7 @@ log = logging.getLogger("rdzv.rescue")
 
 TEXT_MAX = 8000  # bytes of a message
 _WITH_PATH = ("uses", "armed", "resumes")
+_WITH_ADAPTER = ("transformers", "lightning", "pytorch_lightning", "torchtitan")
 FRAMES = 12  # of a victim's traceback, so that it fits a message
 UNEVEN = "its ranks may make different numbers of steps, in DDP's join()"
 UNNOTICED_STEPS = 20  # of an optimizer, until a script that cannot be rescued is named
@@ -50,6 +51,7 @@ class _Worker:
         self.is_served = self.is_used = self.has_joined = False
         self.holder: Holding | None = None
         self.steps = 0
+        self.untested: set[str] = set()
         self.first_weights: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
 
@@ -120,6 +122,13 @@ def name_obstacle(why: str) -> None:
     )
 
 
+def name_untested(what: str) -> None:
+    """Say once that a training is followed, although no test has its layout or its version."""
+    if what not in _worker.untested:
+        _worker.untested.add(what)
+        log_on_rank_0(f"--rescue is not tested with {what}. Check that it resumes this training: rdzvrun --rehearse")
+
+
 def has_all_workers(size: int) -> bool:
     """Return whether a trainer with this many ranks can be followed. Rank 0 alone may train a small model."""
     if not (has_all := size == int(os.environ.get("WORLD_SIZE", "1"))):
@@ -171,8 +180,20 @@ def note_optimizer_step(_: object) -> None:
     _worker.steps += 1
     if (page := mine.page()) is not None:
         page.words[Word.UPDATES] = _worker.steps
-    if _worker.steps == UNNOTICED_STEPS and not _worker.is_used and is_open():
-        name_obstacle("it has no trainer of Transformers or Lightning, and its loop has no rdzv.batches()")
+    if _worker.steps in (1, UNNOTICED_STEPS) and not _worker.is_used and is_open():
+        if framework := _running_trainer():
+            name_obstacle(f"the hook for the trainer of {framework} was not called")
+        elif _worker.steps == UNNOTICED_STEPS:
+            name_obstacle("it has no trainer of Transformers or Lightning, and its loop has no rdzv.batches()")
+
+
+def _running_trainer() -> str:
+    """Return the name and version of the framework whose trainer has made this call. Empty: none has."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = str(frame.f_globals.get("__package__")).partition(".")[0]
+        if package in _WITH_ADAPTER and "Trainer" in type(frame.f_locals.get("self")).__name__:
+            return f"{package} {getattr(sys.modules.get(package), '__version__', '')}".strip()
+    return ""
 
 
 def enter_join(stock: Callable[[Any], Any], join: Any) -> Any:

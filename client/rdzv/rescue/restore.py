@@ -23,9 +23,9 @@ from torch import Tensor
 from rdzv.rescue import launcher, reading, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
-from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, reshard
+from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key
 from rdzv.rescue.training_state import TrainingState
-from rdzv.state import exchange, generators, tensors, values
+from rdzv.state import exchange, fsdp, generators, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
@@ -167,8 +167,7 @@ class Restore:
     def _fill(self, targets: Mapping[str, Tensor], kinds: Collection[str]) -> set[str]:
         """Return the names of the saved tensors of these kinds."""
         state, fields, snapshot = self._state, self._saved.fields, self._saved.snapshot
-        for model in state.objects.models.values():
-            reshard(model)
+        fsdp.drop_gathered(state.of_kind(torch.nn.Module).values())
         if snapshot is None:
             keys = [key for key in fields["tensors"] if key[1] in kinds]
             for key in keys:

@@ -56,6 +56,10 @@ def compare(
     common = set.intersection(*map(set, ranks.values(list(marks.values()))))
     vote = vote or ReplicaVote()
     vote.count(marks, common, {key: _place_of(it) for key, it in found.items() if shards.is_distributed(it)}, ranks)
+    weights = (key for key, it in found.items() if key[1] == WEIGHT and not shards.is_distributed(it))
+    if any(ranks.values(any(marks[it] not in common and it not in vote.outvoted for it in weights))):
+        # Flat shards, stages or experts are equal only by chance, like moments that are still zero.
+        common = {it for key, it in marks.items() if key[1] == OTHER and it in common}
     common |= {marks[it] for it in vote.outvoted}
     own = tuple(key for key, it in marks.items() if it not in common or shards.is_distributed(found[key]))
     identity = fingerprints.digest((sorted(marks[it] for it in own), is_apart and rank, rank in vote.odd))

@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
-from rdzv.state import generators, modules, shards, tensors, torch_private, values
+from rdzv.state import fsdp, generators, modules, shards, tensors, torch_private, values
 from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
@@ -27,6 +28,22 @@ from rdzv.state.objects.reach import Positioned
 
 UPDATED = (Part.SETTINGS, Part.MOMENTS)
 _LEARNS = attrgetter("requires_grad")
+# Their layers and optimizers may keep state in global variables or in native code.
+_UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
+
+
+class _ExtraStates:
+    """What layers add to their `state_dict()`. It need not be in their attributes."""
+
+    def __init__(self, layers: list[Module]) -> None:
+        self._layers = layers
+
+    def state_dict(self) -> dict[int, object]:
+        return {at: it.get_extra_state() for at, it in enumerate(self._layers)}
+
+    def load_state_dict(self, saved: dict[int, object]) -> None:
+        for at, it in saved.items():
+            self._layers[at].set_extra_state(it)
 
 
 class TrainingState:
@@ -37,8 +54,8 @@ class TrainingState:
         self.objects, models = objects, objects.models.values()
         for model in models:
             reshard(model)
-            if any(type(it).get_extra_state is not Module.get_extra_state for it in model.modules()):
-                raise Refused("a module has a state of its own (get_extra_state)")
+        extra = [it for model in models for it in model.modules() if _has_extra_state(it)]
+        self._stateful = [*objects.stateful, *([_ExtraStates(extra)] if extra else [])]
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
         self.graph = ObjectGraph(follow, hidden=derived)
         self._masters = [] if objects.masters is None else objects.masters.tensors()
@@ -55,6 +72,12 @@ class TrainingState:
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
         self.add(self._roots())
+        if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
+            raise Refused("it has a model without its outermost wrapper of FSDP1")
+        self._gathered = fsdp.GatheredWeights(self.of_kind(Module))
+        kinds = set(map(type, self.of_kind((Module, torch.optim.Optimizer, Tensor)).values()))
+        for package in sorted(_UNTESTED.intersection(it.__module__.partition(".")[0] for it in kinds)):
+            launcher.name_untested(package)
         left_out = {id(it) for model in models for it in self._below_adapters(model)}
         self._carry(it for model in models for it in model.parameters() if id(it) not in left_out)
         found = [modules.ModuleTensors(model).buffers(small=it) for model in models for it in (True, False)]
@@ -69,7 +92,8 @@ class TrainingState:
     def add(self, roots: Iterable[tuple[str, Any, Part]], tag: str = "") -> list[str]:
         """Follow more objects; see `ObjectGraph.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
-        names = self.graph.add(roots, [*self.objects.stateful, *declared], tag)
+        names = self.graph.add(roots, [*self._stateful, *declared], tag)
+        self._lenders = fsdp.lenders(self.of_kind(Module).values())
         self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
         self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
         for group in (group for it in self.optimizers for group in it.param_groups):
@@ -99,6 +123,13 @@ class TrainingState:
 
     def small(self, parts: Iterable[Part], *, is_audit: bool) -> dict[str, Any]:
         """Return a copy of this rank's small state in these parts, as data."""
+        self.graph.tensors.follow_shards()
+        if is_audit and (stale := self._gathered.first_stale()) is not None:
+            self._gathered = fsdp.GatheredWeights({})
+            launcher.log_on_rank_0(
+                f"{spelled(stale)} computes with gathered weights that differ from its shards, and a restart keeps "
+                "only the shards. Reshard it after each forward pass"
+            )
         found = self.parts(parts, is_audit=is_audit)
         self.graph.tensors.look(is_audit=is_audit)
         small = self.graph.tensors.small.items()
@@ -205,7 +236,7 @@ class TrainingState:
     def _roots(self) -> list[tuple[str, Any, Part]]:
         it = self.objects
         inner = [(f"optimizer{at or ''}", modules.innermost(found)) for at, found in enumerate(it.optimizers)]
-        updated = [("masters", self._masters), *inner, *((type(found).__name__, found) for found in it.stateful)]
+        updated = [("masters", self._masters), *inner, *((type(found).__name__, found) for found in self._stateful)]
         others = [*([] if it.declared is None else [("state", it.declared)]), *it.others]
         groups = (it.models.items(), Part.OBJECTS), (updated, Part.SETTINGS), (others, Part.OBJECTS)
         return [(name, value, part) for found, part in groups for name, value in found]
@@ -215,6 +246,7 @@ class TrainingState:
         return {name: it for name, it in found.items() if not name.startswith("_")}
 
     def _carry(self, found: Iterable[Any], *, as_large: bool = False) -> set[str]:
+        found = (self._lenders.get(id(it), it) for it in found)
         names = [name for it in found for part in _with_inner(it) if (name := self.graph.names.get(id(part)))]
         self.graph.tensors.carry(names, as_large=as_large)
         return set(names)
@@ -226,6 +258,10 @@ class TrainingState:
             return []
         kept, found = set(map(id, self.objects.kept_frozen)), model.named_parameters()
         return [it for name, it in found if not (it.requires_grad or id(it) in kept or ".original_module." in name)]
+
+
+def _has_extra_state(layer: Module) -> bool:
+    return all(getattr(type(layer), it) is not getattr(Module, it) for it in ("get_extra_state", "set_extra_state"))
 
 
 def _with_inner(value: Any) -> list[Any]:

@@ -11,6 +11,7 @@ modules.py        the tensors and modes of modules, and the groups of optimizers
 attributes.py     what a layer keeps outside of its `state_dict()`, for rdzv.inprocess
 objects/          all that a step changes in any object, for rdzv.rescue
 generators.py     the random state of torch, Python and numpy
+fsdp.py           flat parameters and gathered weights, with the private names of FSDP
 
 When it may be read:
 
@@ -26,7 +27,7 @@ exchange.py       gives each rank the small state of all ranks
 link.py           the socket between a worker and its launcher
 
 errors.py         Refused
-torch_private.py  all private names of torch that a worker uses
+torch_private.py  all other private names of torch that a worker uses
 
 errors.py, guard.py and link.py need no torch.
 """

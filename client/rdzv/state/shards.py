@@ -48,12 +48,19 @@ def local_of(tensor: Tensor) -> Tensor:
     if type(tensor) is Tensor:
         return tensor
     local: Tensor | None = getattr(tensor, "ds_tensor", getattr(tensor, "_local_shard", None))
+    if local is None and is_flat(tensor):  # before its first forward pass, which gives it other elements for a while
+        return tensor.data
     return torch_private.local(tensor) if local is None else local
+
+
+def is_flat(value: object) -> bool:
+    """Return whether this is a flat parameter of FSDP1."""
+    return hasattr(value, "_is_flat_param")
 
 
 def is_borrowed(value: object) -> bool:
     """Return whether this is a parameter that only shows a part of a flat one of FSDP1."""
-    return hasattr(value, "_fsdp_flattened") and not hasattr(value, "_is_flat_param")
+    return hasattr(value, "_fsdp_flattened") and not is_flat(value)
 
 
 def shards_of(tensors: Mapping[str, Tensor]) -> list[Shard]:

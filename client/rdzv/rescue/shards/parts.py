@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias
@@ -10,7 +9,7 @@ from typing import TypeAlias
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state import shards, tensors
+from rdzv.state import fsdp, shards, tensors
 from rdzv.state.errors import Refused
 
 Key: TypeAlias = tuple[str, str]  # the name of a tensor, and its kind. Release 0.5 has the optimizer's key as the kind
@@ -42,11 +41,8 @@ class ShardTensors:
 
 
 def reshard(model: Module) -> None:
-    """Let a model show its shards. After an evaluation, the root of FSDP2 has whole copies, which it frees later."""
-    kind = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     for it in model.modules():
-        if isinstance(it, kind):
-            it.reshard()
+        fsdp.show_shards(it)
 
 
 def locals_of(found: Iterable[Tensor]) -> list[Tensor]:

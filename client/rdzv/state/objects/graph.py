@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from rdzv.state import shards, tensors, values
+from rdzv.state import fsdp, shards, tensors, values
 from rdzv.state.objects import codec, decoding, reach
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
@@ -211,6 +211,7 @@ class ObjectGraph:
             while name in self.named:
                 name += "'"
             self.named[name], self.names[id(value)] = value, name
+            fsdp.show_shards(value)
         name = it.name if name is None else name
         if (tensor := reach.as_tensor(value)) is not None:
             return self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
@@ -225,6 +226,8 @@ class ObjectGraph:
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             node = Node(name, members, is_sleepy=it.is_sleepy)
         found = [] if part is Part.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
+        if (flat := fsdp.flat_of(value)) is not None:
+            found.append(_Visit(f"{it.name}.flat", flat, part))
         if is_new and not isinstance(node.place, tuple):
             self._sections[part].nodes[name] = node
             node.first = {} if part is Part.MOMENTS else node.first  # so a loaded state counts as a new one
@@ -235,12 +238,13 @@ class ObjectGraph:
             return [
                 it._replace(name=f"{it.name}.{at}", value=getattr(tensor, at)) for at in tensor.__tensor_flatten__()[0]
             ]
-        if is_new and not shards.is_borrowed(it.value):
+        if is_new and not shards.is_borrowed(it.value) and not reach.is_view_of_weight(tensor):
             own = tensor if shards.is_distributed(tensor) else tensors.plain_alias(tensor)
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
-            if own.layout is torch.strided and not reach.is_view_of_weight(own):
+            if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
                 self.tensors.add(it.name, own, is_weight=is_weight, is_sleepy=it.is_sleepy and not is_weight)
+                self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
         return []
 
     def _members(self, node: Node, of: _Visit, tag: str | None, *, is_new: bool) -> list[_Visit]:

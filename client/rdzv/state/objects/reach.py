@@ -182,7 +182,7 @@ def is_input_file(value: Any) -> bool:
 
 def is_view_of_weight(tensor: Tensor) -> bool:
     """Return whether a forward pass has made this from a weight, as that of FSDP1 does."""
-    return tensor._base is not None and tensor._base.is_leaf and tensor._base.requires_grad
+    return (base := tensor._base) is not None and ((base.is_leaf and base.requires_grad) or shards.is_flat(base))
 
 
 def as_tensor(value: Any) -> Tensor | None:

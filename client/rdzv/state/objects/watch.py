@@ -32,6 +32,7 @@ class TensorWatch:
         self.all: dict[str, Tensor] = {}
         self.small: dict[str, Tensor] = {}
         self.large: dict[str, Tensor] = {}
+        self.flat: dict[str, Tensor] = {}  # the parameters of FSDP1 whose shards are among these
         self._weights: set[str] = set()
         self._idle: dict[str, _Idle] = {}
         self._awake = Sampler([])
@@ -50,10 +51,17 @@ class TensorWatch:
             del self._idle[name]
 
     def keep_only(self, names: Container[str]) -> None:
-        for found in (self.all, self.small, self.large, self._idle):
+        for found in (self.all, self.small, self.large, self.flat, self._idle):
             for name in [it for it in found if it not in names]:
                 del found[name]
                 self._stamps, self._awake = None, Sampler([])
+
+    def follow_shards(self) -> None:
+        """With offload, the first forward pass of FSDP1 moves its shards to pinned memory."""
+        for name, flat in self.flat.items():
+            if (shard := shards.local_of(flat)).data_ptr() != self.all[name].data_ptr():
+                self.all[name], self._stamps = shard, None
+                self.large |= {name: shard} if name in self.large else {}
 
     def constant_weights(self) -> dict[str, int | None]:
         """Return the checksums of the weights that are not carried."""
