@@ -139,9 +139,13 @@ test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Pytho
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
 
+BESIDE_4 = huggingface_hub==0.36.2 peft==0.15.2 kernels==0.9.0 datasets==3.6.0
 $(VENV)/.installed-packages: $(VENV)/.installed
 	$(INSTALL) --quiet --editable '.[packages]'
 	$(INSTALL) --quiet --no-deps --upgrade --target build/packages timm torchtitan==0.2.2
+	$(INSTALL) --quiet --no-deps --upgrade --target build/torchtitan-0.3 torchtitan==0.3.0 torch_checkpointing spmd_types==0.2.3
+	$(INSTALL) --quiet --no-deps --upgrade --target build/transformers-4.52 transformers==4.52.4 tokenizers==0.21.4 accelerate==1.7.0 $(BESIDE_4)
+	$(INSTALL) --quiet --no-deps --upgrade --target build/transformers-4.57 transformers==4.57.6 tokenizers==0.22.2 $(BESIDE_4)
 	@touch $@
 
 # timm and torchtitan need torchvision and Triton, which only the newest torch has beside it.
@@ -150,6 +154,7 @@ WITH_PACKAGES = PYTHONPATH='$(abspath $(NEW_TORCH)):$(abspath build/packages)'
 test-packages: $(VENV)/.installed-packages newest-torch  ## compare the learned packages in forked workers and in new Pythons
 	$(WITH_PACKAGES) $(BIN)/python -m pytest --no-skips tests/e2e/test_learned_packages.py \
 	  tests/e2e/test_shards.py::test_seeded_faults_change_no_training_of_torchtitan
+	$(BIN)/python -m pytest --no-skips tests/e2e/test_layouts.py
 
 test-wheel: $(VENV)/.installed  ## build the packages, install them in a new environment, and run the tests there
 	$(BIN)/python -m tests.installed

@@ -167,13 +167,13 @@ def test_lightning_with_fsdp2_resumes_at_another_size(jobs):
 
 @SLOW
 @pytest.mark.skipif(not find_spec("lightning"), reason="needs lightning: make test-packages")
-def test_lightning_under_its_other_name_resumes_and_names_an_average(jobs):
+def test_lightning_under_its_other_name_resumes_and_follows_an_average(jobs):
     jobs.daemon()
     node = launch_lightning(jobs, "a", "1", "lightning.pytorch", "whole", "killed", "averaged")
     assert node.ends() == 0
     assert len({(jobs.directory / it / "result").read_text() for it in ("whole", "killed", "averaged")}) == 1
     assert re.search("resuming from the snapshot of step [1-5] in memory", node.text())
-    assert re.search("--rescue cannot save this training: .*it changes Average.weights", node.text())
+    assert "--rescue cannot save" not in node.text()
 
 
 def launch(jobs, names, *words, sharding="fsdp2", nnodes="2", options=(), **more):
@@ -322,7 +322,7 @@ def test_snapshots_after_which_two_rounds_fail_are_dropped(jobs):
 @DEEPSPEED
 @pytest.mark.parametrize(
     ("sharding", "word", "why"),
-    [("fsdp2", "average", "it changes Average.module"), ("zero2", "clamp", "their masters")],
+    [("zero2", "clamp", "their masters")],
 )
 def test_what_a_snapshot_would_lack_is_named_in_round_1(jobs, sharding, word, why):
     jobs.daemon()

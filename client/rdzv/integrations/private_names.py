@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -15,20 +16,23 @@ _MISSING = object()
 class PrivateNames:
     """Each name is a path that begins with a root, such as `trainer`. A test looks for all of them."""
 
-    major: int  # the version that is tested
+    tested: tuple[str, str]  # the first and the last version
     replaced: tuple[str, ...]
     read: tuple[str, ...]
 
     def obstacle(self, title: str, version: str, roots: Mapping[str, Any]) -> str:
-        """Return why this version cannot be followed, by the names below these roots. Empty: it can."""
-        if int(version.partition(".")[0]) != self.major:
-            return f"{title} {version} is not tested, only version {self.major}"
+        """Return why this version cannot be followed, by the names below these roots. Empty: it can. A version
+        that has all names and is not tested gets a line on the console."""
+        from rdzv.rescue.launcher import name_untested  # the callbacks do not need that package
+
         for path in (*self.replaced, *self.read):
             first, *parts = path.split(".")
             found = roots.get(first)
             for part in parts if first in roots else ():
                 if (found := getattr(found, part, _MISSING)) is _MISSING:
-                    return f"this version of its framework has no {path}"
+                    return f"{title} {version} has no {path}"
+        if not _numbers(self.tested[0]) <= _numbers(version) <= _numbers(self.tested[1]):
+            name_untested(f"{title} {version}")
         return ""
 
     def replace(self, stack: ExitStack, target: Any, name: str, value: Any) -> None:
@@ -52,6 +56,10 @@ def wrap_method(stack: ExitStack, kind: type, name: str, method: Callable[..., A
 
     stack.callback(setattr, kind, name, stock)
     setattr(kind, name, wrapper)
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(it) for it in re.findall(r"\d+", version)[:2]]
 
 
 def _put_back(target: Any, name: str, before: Any) -> None:

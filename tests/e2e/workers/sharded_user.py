@@ -4,7 +4,6 @@ Before each step it appends ROUND FINISHED_STEPS DIGEST to the file `steps`, and
 digest is that of the whole weights and moments. After the step `at=STEP`, it waits for the order `go`.
 """
 
-import copy
 import hashlib
 import os
 import sys
@@ -54,14 +53,6 @@ class Steps(transformers.TrainerCallback):
         time.sleep(float(WORDS.get("pause", 0)))
 
 
-class Average(transformers.TrainerCallback):
-    def __init__(self, model):
-        self.module = copy.deepcopy(model)
-
-    def on_step_end(self, *_, **__):
-        self.module.body[1].weight.data.mul_(0.9)
-
-
 class Clamp(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, model, **_):
         model.body[1].weight.data.clamp_(-0.01, 0.01)
@@ -70,7 +61,7 @@ class Clamp(transformers.TrainerCallback):
 torch.manual_seed(0)
 torch.distributed.init_process_group("gloo")
 model = Model()
-callbacks = [Steps(), *[Average(model)] * ("average" in WORDS), *[Clamp()] * ("clamp" in WORDS)]
+callbacks = [Steps(), *[Clamp()] * ("clamp" in WORDS)]
 arguments = transformers.TrainingArguments(
     OUTPUT,
     max_steps=int(WORDS.get("steps", 12)),

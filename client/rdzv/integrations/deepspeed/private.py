@@ -9,7 +9,7 @@ SCALERS = ("loss_scaler", "loss_scale_config")  # of its optimizer, which has on
 
 # `zero2` is the optimizer of stages 1 and 2, `zero3` that of stage 3, and `mixed` that of stage 0 with 16 bits.
 NAMES = PrivateNames(
-    major=0,
+    tested=("0.20", "0.20"),
     replaced=("engine.step",),
     read=(
         *(f"engine.{it}" for it in COUNTERS),
@@ -21,6 +21,7 @@ NAMES = PrivateNames(
         "engine.zero_offload_param",
         "zero2.loss_scaler",
         "zero2.parallel_partitioned_bit16_groups",
+        "zero2.real_dp_process_group",
         "zero2.single_partition_of_fp32_groups",
         "zero2.update_lp_params",
         "zero3.checkpoint_event_epilogue",

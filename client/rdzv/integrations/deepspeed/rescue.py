@@ -13,8 +13,9 @@ import torch
 from torch import Tensor
 
 from rdzv.integrations.deepspeed.private import COUNTERS, NAMES, SCALERS
+from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
-from rdzv.state import exchange, tensors
+from rdzv.state import tensors
 from rdzv.state.errors import Refused
 
 COMPARED = 4096  # elements of a partition, with those of its master
@@ -49,7 +50,8 @@ class _Stage2(_Zero):
         self._zero.update_lp_params()
 
     def _partitions(self) -> list[tuple[Tensor, Tensor]]:
-        lows = [it[exchange.rank()] for it in self._zero.parallel_partitioned_bit16_groups]
+        pairs = zip(self._zero.parallel_partitioned_bit16_groups, self._zero.real_dp_process_group, strict=True)
+        lows = [it[torch.distributed.get_rank(group)] for it, group in pairs]
         return list(zip(self._zero.single_partition_of_fp32_groups, lows, strict=True))
 
 
@@ -106,6 +108,14 @@ def with_engine(objects: Objects, engine: Any) -> Objects:
     """Return the objects with the optimizer, the counters and the scheduler of an engine without an obstacle."""
     optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
     schedulers = [engine.lr_scheduler] if not objects.stateful and hasattr(engine.lr_scheduler, "state_dict") else []
+    untested = {
+        "CPU Adam": type(getattr(optimizer, "optimizer", None)).__name__ == "DeepSpeedCPUAdam",
+        "tensor or sequence parallelism": engine.mpu is not None,
+        "mixture of experts": engine.has_moe_layers,
+        "torch_autocast": engine.torch_autocast_enabled(),
+    }
+    for name in filter(untested.get, untested):
+        launcher.name_untested(f"DeepSpeed's {name}")
     return replace(
         objects,
         optimizers=[optimizer.optimizer if kind in (*_ZERO, _MIXED) else optimizer],
@@ -124,11 +134,8 @@ def obstacle(engine: Any) -> str:
         return why
     offloads = (engine.zero_offload_optimizer(), engine.zero_offload_param())
     uncovered = {
-        "offload": any(it is not None and it.device != "none" for it in offloads),
+        "offload to NVMe": any(it is not None and it.device == "nvme" for it in offloads),
         "pipeline parallelism": engine.pipeline_parallelism,
-        "tensor or sequence parallelism": engine.mpu is not None,
-        "a mixture of experts": engine.has_moe_layers,
-        "torch_autocast": engine.torch_autocast_enabled(),
         kind: kind not in (*_ZERO, _MIXED) and not isinstance(optimizer, torch.optim.Optimizer),
     }
     return next((f"DeepSpeed with {name} is not covered" for name, is_used in uncovered.items() if is_used), "")

@@ -12,7 +12,7 @@ from rdzv.integrations.private_names import PrivateNames
 OF_SAVER = ("_last_checkpoint_saved", "_last_global_step_saved", "_defer_save_until_validation")
 
 NAMES = PrivateNames(
-    major=2,
+    tested=("2.5", "2.6"),
     replaced=(
         "trainer.fit",  # in its class
         # for the global batch, and for a drain
@@ -40,6 +40,7 @@ NAMES = PrivateNames(
         "trainer.fit_loop._data_fetcher",
         "trainer.fit_loop._data_source.instance",
         "trainer.fit_loop._load_combined_loader_states",
+        "trainer.fit_loop._should_accumulate",
         "trainer.fit_loop.epoch_loop.val_loop._combined_loader",
         "trainer.fit_loop.restarted_mid_epoch",
         "call._call_callback_hooks",

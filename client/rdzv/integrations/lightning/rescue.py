@@ -16,6 +16,7 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
@@ -24,13 +25,15 @@ from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun, start_workers
 from rdzv.rescue.run import outermost
 from rdzv.rescue.writer import WithoutCollectives
-from rdzv.state import tensors
+from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
 
 ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
+ACROSS_EPOCHS = "DeepSpeed accumulates gradients across the end of an epoch"
+_STRATEGIES = {"DDPStrategy", "SingleDeviceStrategy", "ModelParallelStrategy", "FSDPStrategy"}  # and their subclasses
 _SHAPING = ("max_epochs", "max_steps", "accumulate_grad_batches", "gradient_clip_val")
 _UNSUPPORTED = ("StochasticWeightAveraging", "ModelPruning")  # they rebuild the model or its schedule
 _folders: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()  # by trainer
@@ -109,13 +112,11 @@ def _describe(trainer: Any) -> Description:
 
 
 def _obstacle(trainer: Any) -> str:
-    strategies = {it.__name__ for it in type(trainer.strategy).__mro__}
-    if "DeepSpeedStrategy" in strategies:
-        return "DeepSpeed keeps the state of its optimizer"
-    if "FSDPStrategy" in strategies:
-        return "its model is sharded by FSDP1 (FSDPStrategy), and only FSDP2 is covered (ModelParallelStrategy)"
-    if strategies.isdisjoint(("DDPStrategy", "SingleDeviceStrategy", "ModelParallelStrategy")):
-        return f"its strategy is not covered ({type(trainer.strategy).__name__})"
+    if deepspeed.is_engine(trainer.model):
+        if why := deepspeed.obstacle(trainer.model):
+            return why
+        if trainer.num_training_batches % trainer.accumulate_grad_batches > 0 and trainer.max_epochs != 1:
+            return ACROSS_EPOCHS
     if not trainer.lightning_module.automatic_optimization:
         return "its optimisation is manual"
     for callback in trainer.callbacks:
@@ -179,7 +180,8 @@ class LightningAdapter:
             self.run.batches.note(batch, trainer.fit_loop._combined_loader.flattened)
 
     def on_before_optimizer_step(self, *_: Any) -> None:
-        self.run.begin_update()
+        if self._closure is not None:
+            self.run.begin_update()
 
     def on_train_batch_end(self, *_: Any) -> None:
         self.run.after_hooks()
@@ -273,13 +275,17 @@ class LightningAdapter:
         if why := _obstacle(trainer):
             raise Refused(why)
         callbacks = ((type(it).__name__, it) for it in trainer.callbacks)
-        return Objects(
+        if _STRATEGIES.isdisjoint(it.__name__ for it in type(trainer.strategy).__mro__):
+            launcher.name_untested(type(trainer.strategy).__name__)
+        wrappers = [("wrapper", trainer.model)] if shards.has_private_shards(trainer.model) else []
+        found = Objects(
             models={"model": module},
             optimizers=trainer.optimizers,
-            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks],
+            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks, *wrappers],
             stateful=[*(it.scheduler for it in trainer.lr_scheduler_configs), trainer.precision_plugin],
             kept_frozen=list(module.parameters()),  # a checkpoint of Lightning has all weights
         )
+        return deepspeed.with_engine(found, trainer.model) if deepspeed.is_engine(trainer.model) else found
 
     def _replace(self, target: Any, name: str, method: Callable[..., Any]) -> None:
         NAMES.wrap(self._stack, target, name, method)
@@ -330,11 +336,12 @@ class LightningAdapter:
             yield getattr(module, name)
 
     def _skeleton(self) -> dict[str, Any]:
-        trainer = self._trainer
+        trainer, module = self._trainer, self._trainer.lightning_module
+        would_gather = any(map(shards.has_private_shards, module.modules()))
         return {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
-            "state_dict": trainer.lightning_module.state_dict(),
+            "state_dict": dict(module.named_parameters()) if would_gather else module.state_dict(),
             "optimizer_states": [it.state_dict() for it in trainer.optimizers],
             "lr_schedulers": [it.scheduler.state_dict() for it in trainer.lr_scheduler_configs],
             "callbacks": {},
@@ -408,6 +415,14 @@ class LightningAdapter:
         stock(*more)
 
     def _update(self, stock: Callable[..., Any], optimizer: Any, closure: Any, *more: Any, **named: Any) -> Any:
+        trainer = self._trainer
+        if deepspeed.is_engine(trainer.model):  # it gets each batch, and counts them by itself
+            accumulates = trainer.fit_loop._should_accumulate()
+            if accumulates and trainer.model.is_gradient_accumulation_boundary():
+                self.run.problem = ACROSS_EPOCHS
+                self.run.release_weights(is_update=True)
+            if accumulates:
+                return stock(optimizer, closure, *more, **named)
         self._closure = closure
         result = stock(optimizer, closure, *more, **named)  # it runs the forward and the backward pass too
         self._closure = None

@@ -1,16 +1,14 @@
 """All names of torchtitan that this folder replaces, and the private ones that it reads.
 
-`manager` is its CheckpointManager, and `trainer` the Trainer that has it.
+`manager` is its CheckpointManager, `trainer` the Trainer that has it, and `config` the configuration of that.
 """
 
 from __future__ import annotations
 
 from rdzv.integrations.private_names import PrivateNames
 
-TESTED = "0.2."  # each minor release moves its classes
-
 NAMES = PrivateNames(
-    major=0,
+    tested=("0.2", "0.3"),
     replaced=(
         "manager.load",  # in its class
         "manager.close",
@@ -24,10 +22,10 @@ NAMES = PrivateNames(
         "manager._create_checkpoint_id",
         "manager._find_load_step",
         "manager._should_save",
-        "trainer.job_config",
+        "config.checkpoint.folder",
+        "config.training.enable_cpu_offload",
         "trainer.model_parts",
         "trainer.ntokens_seen",
-        "trainer.optimizers._optimizer_step_pre_hooks",
         "trainer.parallel_dims",
     ),
 )

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from typing import Any
 
 from rdzv import reporting
-from rdzv.integrations.torchtitan.private import NAMES, TESTED
+from rdzv.integrations.torchtitan.private import NAMES
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun
@@ -23,35 +23,41 @@ _SHAPING = ("model", "optimizer", "lr_scheduler", "training", "parallelism", "de
 def load(stock: Callable[..., bool], manager: Any, step: int = -1) -> bool:
     """Stands for `CheckpointManager.load`, with which `Trainer.train` begins; see rdzv.bare.hooks. That class itself
     may be in the main module."""
-    trainer = getattr(manager, "states", {}).get("train_state")
-    is_training = sys._getframe(2).f_code.co_name == "train"  # above the wrapper of the hook
-    if trainer is None or not is_training or not launcher.is_open():
+    caller = sys._getframe(2)  # above the wrapper of the hook
+    trainer = caller.f_locals.get("self") if caller.f_code.co_name == "train" else None
+    if getattr(trainer, "checkpointer", None) is not manager or not launcher.is_open():
         return stock(manager, step)
     if why := _obstacle(manager, trainer):
         launcher.name_obstacle(why)
         return stock(manager, step)
+    _name_untested(trainer)
     return TitanAdapter(manager, trainer).begin(stock, step)
 
 
 def _obstacle(manager: Any, trainer: Any) -> str:
     version = getattr(sys.modules["torchtitan"], "__version__", "0")
-    if not version.startswith(TESTED):
-        return f"torchtitan {version} is not tested, only {TESTED}x"
-    if why := NAMES.obstacle("torchtitan", version, {"manager": manager, "trainer": trainer}):
+    roots = {"manager": manager, "trainer": trainer, "config": _config_of(trainer)}
+    if why := NAMES.obstacle("torchtitan", version, roots):
         return why
-    sizes, optimizers = trainer.parallel_dims, trainer.optimizers
-    uncovered = {
-        f"the trainer {type(trainer).__name__}": type(trainer).__name__ != "Trainer",
-        "pipeline parallelism": sizes.pp_enabled,
+    if (kind := type(trainer.optimizers).__name__) != "OptimizersContainer":  # it updates at other moments
+        return f"torchtitan with {kind} is not covered"
+    return "" if _stateful_class(trainer.dataloader) else "torchtitan with this data loader is not covered"
+
+
+def _name_untested(trainer: Any) -> None:
+    sizes = trainer.parallel_dims
+    untested = {
+        type(trainer).__name__: type(trainer).__name__ != "Trainer",
         "HSDP": sizes.dp_replicate_enabled and sizes.dp_shard_enabled,
         "context parallelism": sizes.cp_enabled,
-        "a mixture of experts": sizes.ep_enabled or bool(optimizers._optimizer_step_pre_hooks),
-        "a converter of its model": bool(trainer.job_config.model.converters),
-        "offload": trainer.job_config.training.enable_cpu_offload,
-        type(optimizers).__name__: type(optimizers).__name__ != "OptimizersContainer",
-        "this data loader": _stateful_class(trainer.dataloader) is None,
+        "offload": _config_of(trainer).training.enable_cpu_offload,
     }
-    return next((f"torchtitan with {name} is not covered" for name, is_used in uncovered.items() if is_used), "")
+    for name in filter(untested.get, untested):
+        launcher.name_untested(f"torchtitan's {name}")
+
+
+def _config_of(trainer: Any) -> Any:
+    return getattr(trainer, "job_config", None) or getattr(trainer, "config", None)
 
 
 def _stateful_class(loader: Any) -> Any:
@@ -107,10 +113,13 @@ class TitanAdapter:
         )
 
     def identity(self) -> Description:
-        config = self._trainer.job_config
+        config = _config_of(self._trainer)
         found = {name: dataclasses.asdict(getattr(config, name)) for name in _SHAPING if hasattr(config, name)}
-        names = {"the model": f"{config.model.name} {config.model.flavor}", "the data set": config.training.dataset}
-        home = config.job.dump_folder
+        if hasattr(config, "job"):  # version 0.2
+            model, data, home = config.model, config.training, config.job.dump_folder
+        else:
+            model, data, home = config.model_spec, config.dataloader, config.dump_folder
+        names = {"the model": f"{model.name} {model.flavor}", "the data set": str(getattr(data, "dataset", ""))}
         settings = fingerprints.settings_of(found) | names
         return Description(
             model=self._trainer.model_parts[0],

@@ -24,11 +24,13 @@ class _RestOfEpoch:
         return getattr(getattr(vars(self).get("_skipping"), "batch_sampler", None), name)
 
 
-def skip_first_batches(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+def skip_first_batches(stock: Callable[..., Any], whole: Any, *more: Any, **named: Any) -> Any:
     """Stands for Accelerate's function."""
-    place = vars(getattr(loader := stock(*more, **named), "base_dataloader", loader))
+    place = vars(getattr(loader := stock(whole, *more, **named), "base_dataloader", loader))
     if hasattr(place.get("batch_sampler"), "skip_batches"):
         place["batch_sampler"] = _RestOfEpoch(place["batch_sampler"])
+    if hasattr(whole, "iteration"):  # its epoch, which Transformers 4 has set before
+        loader.iteration = whole.iteration
     return loader
 
 

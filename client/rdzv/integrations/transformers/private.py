@@ -6,13 +6,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from rdzv.integrations.private_names import PrivateNames
 
 # Sums for the log. Older versions lack some.
 SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "current_flos")
 
 NAMES = PrivateNames(
-    major=5,
+    tested=("4.52", "5.27"),
     replaced=(
         "trainer.train",  # in its class
         # for the global batch
@@ -40,4 +42,10 @@ NAMES = PrivateNames(
         "training.optimizer._is_overflow",
         *(f"training.{it}" for it in SUMS),
     ),
+)
+
+_SINCE_5_2 = ("trainer._finalize_training", "trainer._init_training_state")
+OLD_NAMES = replace(
+    NAMES,
+    replaced=(*(it for it in NAMES.replaced if it not in _SINCE_5_2), "trainer._load_best_model", "trainer.store_flos"),
 )

@@ -24,14 +24,15 @@ from rdzv.integrations.transformers import RendezvousCallback, callback_of, trai
 from rdzv.integrations.transformers.batch import recording_in
 from rdzv.integrations.transformers.description import describe, saved_embeddings
 from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
-from rdzv.integrations.transformers.private import NAMES, SUMS
+from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
+from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.replay import TrainerRun, start_workers
 from rdzv.rescue.run import outermost
-from rdzv.state import generators, shards, torch_private
+from rdzv.state import generators, torch_private
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
@@ -79,7 +80,8 @@ def _untested(trainer: Any, trial: Any) -> str:
     """Return why nothing of this module may be applied to the trainer. Empty: it may."""
     if trial is not None or trainer.args.auto_find_batch_size:
         return "it searches for its batch size" if trial is None else "it is a trial of a search"
-    return NAMES.obstacle("Transformers", transformers.__version__, {"trainer": trainer})
+    names = OLD_NAMES if is_old(trainer) else NAMES
+    return names.obstacle("Transformers", transformers.__version__, {"trainer": trainer})
 
 
 def _keep_from_hub() -> None:
@@ -91,8 +93,8 @@ def _keep_from_hub() -> None:
 def _obstacle(trainer: Any) -> str:
     if trainer.is_deepspeed_enabled and (why := deepspeed.obstacle(trainer.model_wrapped)):
         return why
-    if trainer.is_fsdp_enabled and not any(map(shards.is_distributed, trainer.model.parameters())):
-        return "FSDP1 is not covered"
+    if is_old(trainer) and running_loop() is None:
+        return f"the loop of {type(trainer).__name__} is not covered"
     return "with ignore_data_skip it would repeat samples" if trainer.args.ignore_data_skip else ""
 
 
@@ -110,6 +112,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._resumes = self._has_evaluated = self._was_skipped = False
         self._fetches, self._of_replay = Fetches(), stack.enter_context(ExitStack())
         self._draws: Draws | None = None  # of a stream that this process reads
+        self._old: OldLoop | None = None
         self._arguments: dict[str, Any] = {}  # at the beginning
         self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
@@ -118,13 +121,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (trainer.callback_handler, "on_optimizer_step", self._after_update),
             (trainer.callback_handler, "on_train_end", self._end),
-            (trainer, "_init_training_state", self._find_position),
             (trainer, "_save_checkpoint", self._save),
-            (trainer, "_finalize_training", self._finish),
             (transformers.trainer, "skip_first_batches", skip_first_batches),
         )
         for target, name, method in stand_ins:
             NAMES.wrap(stack, target, name, method)
+        if not is_old(trainer):
+            NAMES.wrap(stack, trainer, "_init_training_state", self._init_state)
+            NAMES.wrap(stack, trainer, "_finalize_training", self._finalize)
 
     def choose(self, asked: Any) -> Any:
         """Return the value of `resume_from_checkpoint`."""
@@ -160,6 +164,10 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 states = states[-len(callbacks) :] if isinstance(states, list) else [states]
                 for callback, saved in zip(callbacks, states, strict=False):
                     vars(callback).update(saved.get("attributes", {}))
+        if is_old(trainer) and (frame := running_loop()) is not None:
+            self._old = OldLoop(frame, trainer, self._stack, self._finish)
+            self._old.move(self._find_position)
+            self._stack.callback(setattr, self, "_old", None)  # the frame has the model
         run.begin()
         if run.is_armed and trainer.is_deepspeed_enabled:
             deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
@@ -256,6 +264,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
+        self.run.batches.take()  # a stream may end within a step, and a replay begins with the next epoch
         self.run.release_weights()
 
     def identity(self) -> Description:
@@ -276,10 +285,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def position(self) -> dict[str, Any]:
         sums = {name: it for name in SUMS if (it := getattr(self._trainer, name, None)) is not None}
+        sums |= {} if self._old is None else {"_tr_loss": self._old.loss}
         return {"sums": sums, "has_evaluated": self._has_evaluated, "before_prefetch": self._fetches.before_last}
 
     def seek(self, position: dict[str, Any]) -> None:
         self._has_evaluated = position["has_evaluated"]
+        if self._old is not None:
+            self._old.loss.copy_(position["sums"]["_tr_loss"])
         for name, value in position["sums"].items():
             setattr(
                 self._trainer, name, value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
@@ -313,9 +325,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     # ------------------------------------------------------------------------------------ stand-ins for methods
 
-    def _find_position(self, stock: Callable[..., Any], steps: int, in_epoch: int, *more: Any) -> tuple[int, int]:
+    def _init_state(self, stock: Callable[..., Any], steps: int, in_epoch: int, *more: Any) -> tuple[int, int]:
+        epoch, batches = stock(steps, in_epoch, *more)
+        return self._find_position(epoch, batches, in_epoch)
+
+    def _find_position(self, epoch: int, batches: int, in_epoch: int) -> tuple[int, int]:
         """Return the epoch at which the loop begins, and the batches of it that it skips."""
-        (epoch, batches), saved = stock(steps, in_epoch, *more), self.run.resumed
+        saved = self.run.resumed
         accumulated = self._trainer.args.gradient_accumulation_steps
         if saved is not None and (position := saved.shared["position"]) is not None:
             epoch, batches = position[0], position[1] * accumulated
@@ -339,12 +355,15 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         with self.run.saving(os.path.join(args.output_dir, f"checkpoint-{step}"), step, can_resume=can_resume):
             stock(*more, **named)
 
-    def _finish(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        """The trainer loads its best model here, and removes other checkpoints."""
+    def _finalize(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
+        self._finish()
+        return stock(*more, **named)
+
+    def _finish(self) -> None:
+        """The trainer loads its best model next, and removes other checkpoints."""
         self.run.finish()
         if self.run.end is not None:
             self._trainer.state.best_model_checkpoint = None
-        return stock(*more, **named)
 
     def _end(self, hooks: Callable[..., Any], args: Any, state: Any, *more: Any, **named: Any) -> Any:
         if self.run.end is not None:

@@ -100,6 +100,7 @@ RESCUE_HOOKS = (
     "torch.distributed.device_mesh:init_process_group=rdzv.rescuing:init_process_group",
     "transformers.trainer:Trainer.train=rdzv.integrations.transformers.rescue:train",
     "torchtitan.components.checkpoint:CheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
+    "torchtitan.components.checkpointer.base:BaseCheckpointManager.load=rdzv.integrations.torchtitan.rescue:load",
     "lightning.pytorch.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     "pytorch_lightning.trainer.trainer:Trainer.fit=rdzv.integrations.lightning.rescue:fit",
     f"lightning.pytorch.{_SIGNALS_OF_LIGHTNING}=rdzv.page.sigterm:defer_handler",

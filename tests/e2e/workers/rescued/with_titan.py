@@ -1,51 +1,16 @@
 """torchtitan's own Trainer with its debug model. It needs build/packages and the newest torch: make test-packages."""
 
-import json
-import random
-import sys
-import types
-
-import tokenizers
 import torch
 import torchtitan.models.llama3
 import torchtitan.train
-from torch.distributed.fsdp import FSDPModule
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torchtitan.config import ConfigManager
 
 from tests.e2e.workers.rescued.common import digest, rank
 from tests.e2e.workers.rescued.shard_faults import faults_in_shards
+from tests.e2e.workers.titan_on_cpu import use_cpu, write_inputs
 
-CPU = types.SimpleNamespace(
-    set_device=lambda _: None,
-    current_device=lambda: 0,
-    synchronize=lambda: None,
-    empty_cache=lambda: None,
-    reset_peak_memory_stats=lambda: None,
-    memory_stats=lambda _: {},
-    get_device_name=lambda _: "CPU",
-    get_device_properties=lambda _: types.SimpleNamespace(total_memory=1 << 34),
-)
-for name, module in list(sys.modules.items()):
-    if name.startswith("torchtitan."):
-        vars(module).update(
-            {key: it for key, it in (("device_type", "cpu"), ("device_module", CPU)) if key in vars(module)}
-        )
-torchtitan.train.time = types.SimpleNamespace(**vars(torchtitan.train.time) | {"sleep": lambda _: None})
-# gloo has no sum with a factor.
-_divide = FSDPModule.set_gradient_divide_factor
-FSDPModule.set_gradient_divide_factor = lambda it, by: (_divide(it, by), it.set_force_sum_reduction_for_comms(True))
-WORDS = [f"w{it}" for it in range(500)]
-
-
-def write_inputs(folder):
-    (folder / "texts").mkdir(parents=True, exist_ok=True)
-    chance = random.Random(0)
-    rows = ({"text": " ".join(chance.choices(WORDS, k=chance.randint(5, 40)))} for _ in range(60))  # several epochs
-    (folder / "texts/train.jsonl").write_text("".join(json.dumps(it) + "\n" for it in rows))
-    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({it: at for at, it in enumerate(WORDS)}, "w0"))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
-    tokenizer.save(str(folder / "tokenizer.json"))
+use_cpu(torchtitan.train)
 
 
 def train(case):

@@ -12,9 +12,14 @@ from transformers.trainer_utils import get_last_checkpoint
 from tests.e2e.workers.rescued.common import Samples, digest, network, rank
 
 transformers.logging.set_verbosity_error()
-_sort = transformers.trainer_utils.sort_checkpoints
+_sort = getattr(transformers.trainer_utils, "sort_checkpoints", None)  # version 4 does not call it
 # Trainer orders its checkpoints by their time only if they are a second apart, so a pause would change what it keeps.
 transformers.trainer_utils.sort_checkpoints = lambda *it, **named: _sort(*it[:2], **named | {"use_mtime": False})
+if _sort is None:
+    _sorted, _save = transformers.Trainer._sorted_checkpoints, transformers.Trainer.save_model
+    transformers.Trainer._sorted_checkpoints = lambda it, **named: _sorted(it, **named | {"use_mtime": False})
+    # A rank that does not see the new folder yet has no best checkpoint, and misses a barrier at the end.
+    transformers.Trainer.save_model = lambda *it, **named: (_save(*it, **named), torch.distributed.barrier())
 
 
 class Model(torch.nn.Module):

@@ -1,0 +1,23 @@
+"""The layouts that need a GPU end with the same bits after kills of a worker and of a node."""
+
+import pytest
+
+from tests.e2e.layouts import differences
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize(
+    ("kind", "preloaded", "layouts"),
+    [
+        ("trainer", "transformers.trainer", "fsdp1 fsdp1+orig+bf16 zero2+offload zero3+offload"),
+        ("fit", "pytorch_lightning", "fsdp1+orig fsdp1+offload zero2 zero3+offload"),
+        ("loop", "", "fsdp1+orig+offload fsdp2+offload"),
+    ],
+)
+def test_kills_change_no_training_with_fsdp1_or_offload(jobs, stand_ins, kind, preloaded, layouts):
+    jobs.daemon()
+    names = [f"{kind}:{it}" for it in layouts.split()]
+    # NCCL orders the collectives of a communicator across streams, and its stand-in does not.
+    one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+    assert differences(jobs, names, preloaded, env=lambda it: stand_ins(it).env | one_queue) == []

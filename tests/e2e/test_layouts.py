@@ -1,0 +1,50 @@
+"""Each sharding, and each version that recipes pin, ends with the same bits after kills. tests/cuda has more."""
+
+import os
+
+import pytest
+
+from tests.e2e import rescue_plans
+from tests.e2e.harness import ROOT
+from tests.e2e.layouts import differences, run
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+LOOPS = (
+    "fsdp1 fsdp1+orig+bf16+evaluated fsdp1+grad_op+evaluated fsdp2+muon+evaluated fsdp2+factored+bf16 pipeline experts"
+)
+
+
+def use(monkeypatch, *names):
+    folders = [max(ROOT.glob(f"build/{it}"), default=None) for it in names]
+    if None in folders:
+        pytest.skip("needs other versions of the frameworks: make test-packages")
+    monkeypatch.setenv("PYTHONPATH", os.pathsep.join(map(str, (*folders, ROOT))))
+
+
+def test_kills_change_no_loop_with_any_layout(jobs):
+    jobs.daemon()
+    assert differences(jobs, [f"loop:{it}" for it in LOOPS.split()], "") == []
+
+
+def test_an_average_that_stays_gathered_is_named(jobs):
+    jobs.daemon()
+    text = run(jobs, "job", ["loop:fsdp1+stale", "loop:fsdp2+stale"], "", "--rescue")
+    for name in ("state.average", "state.average.head"):
+        assert f"`{name}` computes with gathered weights" in text
+
+
+def test_kills_change_no_pipeline_and_no_experts_of_torchtitan_0_3(jobs, monkeypatch):
+    use(monkeypatch, "torchtitan-0.3", "torch-2.*")
+    jobs.daemon()
+    assert differences(jobs, ["titan:pipeline+saves", "titan:experts"], "") == []
+
+
+@pytest.mark.parametrize("version", ["4.52", "4.57"])
+def test_kills_change_no_training_of_transformers_4(jobs, monkeypatch, version):
+    use(monkeypatch, f"transformers-{version}")
+    jobs.daemon()
+    fixed = {"lora": False, "compile": False, "resumes": False, "precision": "fp32"}
+    with_short_step = {"accumulation": 2, "samples": 88, "best": True, "calls": 2, "stream": False}
+    cases = enumerate((with_short_step, {"stream": True}), 1)
+    plans = [rescue_plans.plan_of(seed, "trainer", (1, 2), **fixed, **it) for seed, it in cases]
+    assert rescue_plans.differences(jobs, plans, "--no-learn-imports") == []
