@@ -22,7 +22,7 @@ NAVIGATION = {
     "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
     "Trouble": "operations alerts rdzvctl",
     "Reference": "rdzvrun daemon cli api metrics upgrading versions ../CHANGELOG ../SECURITY",
-    "Design": "design glossary zygote benchmarks transcripts/README ../CONTRIBUTING ../tests/README",
+    "Design": "design adapters glossary zygote benchmarks transcripts/README ../CONTRIBUTING ../tests/README",
 }
 BELOW = {"docs/integrations/README": "docs/integrations/*.md", "tests/README": "tests/*/README.md"}
 MOVED = "This page is now part of"  # such a page serves old links, and is not in the navigation
