@@ -48,6 +48,7 @@ from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
 from rdzv.state.objects.graph import Part
 
+STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
 TRIAL_STEP = 3  # in which a rescue is put together once, so that an obstacle is named before the first failure
 
@@ -141,9 +142,9 @@ class TrainerRun(Run):
         self._step, self._batch = step, batch
         self._shared, self._steps = shared, self._steps + 1
         self.pause()
-        if self._steps == TRIAL_STEP and self.is_replaying:
+        if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
-        if self._steps == TRIAL_STEP and self.store is not None and self.is_armed and self.sharing is None:
+        if self._steps == STEPS_WITHOUT_UPDATE and self.store is not None and self.is_armed and self.sharing is None:
             self.store.give_up(NO_UPDATE)
         if self.is_armed and is_audit(self._steps):
             with self.reading():
