@@ -10,14 +10,15 @@ MORE_WAITS_MAX = 2  # in a step, beyond those of the script
 
 
 def train(jobs, host, kind, *words, rescue):
-    """Return each rank's digest, the steps of the last round, and the most waits of a rank in a usual step."""
+    """Return each rank's digest, the step that it has resumed from, and the most waits of a rank in a usual step."""
     (folder := jobs.directory / f"run-{len(jobs.launchers)}").mkdir()
     options = ["--nproc-per-node=2", "--shutdown-timeout=2", *["--rescue", "--max-restarts=1"] * rescue]
     node = jobs.run("a", *options, "-m", "tests.cuda.workers.trainers", kind, str(folder), *words, env=host.env)
     assert node.process.wait(280) == 0, node.text()
     found = sorted(re.findall(r"rank (\d): (\w+) after (\d+) steps with (\d+) waits", node.text()))
-    _, digests, steps, waits = zip(*found, strict=True)
-    return digests, int(steps[0]), max(map(int, waits))
+    _, digests, _, waits = zip(*found, strict=True)
+    resumed = re.search(r"resuming from the \w+ of step (\d+)", node.text())
+    return digests, resumed and int(resumed[1]), max(map(int, waits))
 
 
 @pytest.mark.timeout(600)
@@ -28,9 +29,9 @@ def train(jobs, host, kind, *words, rescue):
 def test_a_kill_changes_no_bit_and_a_step_has_at_most_two_more_waits(jobs, stand_ins, training):
     host = stand_ins()
     wanted, _, own_waits = train(jobs, host, *training.split(), rescue=False)
-    digests, steps, waits = train(jobs, host, *training.split(), "kill", rescue=True)
+    digests, step, waits = train(jobs, host, *training.split(), "kill", rescue=True)
     assert digests == wanted
-    assert steps <= 8  # 6 of 12 were finished
+    assert step in (5, 6)  # 6 of 12 were finished
     assert waits <= own_waits + MORE_WAITS_MAX
 
 

@@ -18,11 +18,13 @@ from torch import nn
 
 import rdzv
 from rdzv.rescue.shards import pace
+from rdzv.rescue.speed_probe import SpeedProbe
 from tests.cuda import kernels
 
 KIND, WORDS = sys.argv[1], dict(it.partition("=")[::2] for it in sys.argv[3:])
 RANK, STEPS, WIDTH = int(os.environ["RANK"]), 12, 136
 pace.FREE_S = 60.0  # each step is copied
+SpeedProbe.after_update = lambda _: None  # its product of large matrices takes minutes on the CPU
 kernels.install()
 os.chdir(sys.argv[2])
 torch.manual_seed(0)
