@@ -6,13 +6,14 @@ import dataclasses
 import datetime
 import enum
 import io
+import itertools
 import pickle
 import random
 import sys
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -23,7 +24,7 @@ from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state.changes import checksums
-from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects import codec, decoding, reach, statics
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -78,6 +79,29 @@ def with_aliases(it, x):
     return it.other[0]
 
 
+def own_module():
+    """Return a module of the script, as each process imports it."""
+    module = sys.modules["helpers"] = ModuleType("helpers")
+    module.__file__ = "helpers.py"
+    exec(
+        "total = 0\ndef add(x, last=[0]):\n global total\n total += x\n last[0] += x\n return total * last[0]",
+        vars(module),
+    )
+    statics._of_module.cache_clear()
+    return module.add
+
+
+def with_average(weight, x):
+    weight.average = getattr(weight, "average", torch.zeros(1)) + x
+    return weight.average.item()
+
+
+def with_handle(it, x):
+    it.lock = it.lock or threading.Event()
+    it.noise = torch.distributions.Normal(it.noise.mean + x, 1.0)
+    return it.noise.mean.item()
+
+
 # How to make a value for a model, and a step that changes it and returns a number which depends on its history.
 KINDS = {
     "average": (
@@ -107,6 +131,13 @@ KINDS = {
     "aliases": (lambda _: SimpleNamespace(one=None, other=None), with_aliases),
     "layer": (lambda model: model[1], lambda it, x: setattr(it, "p", it.p * 0.9) or it.p),
     "weight": (lambda model: model[0], lambda it, x: it.bias.data.mul_(0.9).sum().item()),
+    "global": (lambda _: own_module(), lambda it, x: it(x)),
+    "class": (lambda _: type("Own", (), {"n": 0})(), lambda it, x: setattr(type(it), "n", it.n + x) or it.n),
+    "beside items": (lambda _: type("Own", (dict,), {"n": 0})(), lambda it, x: setattr(it, "n", it.n + x) or it.n),
+    "of a weight": (lambda model: model[0].weight, with_average),
+    "order": (lambda _: OrderedDict.fromkeys(range(7)), lambda it, _: it.move_to_end(at := next(iter(it))) or at),
+    "iterators": (lambda _: (itertools.count(), 1), lambda it, _: next(it[0])),
+    "beside a handle": (lambda _: SimpleNamespace(lock=None, noise=torch.distributions.Normal(0.0, 1.0)), with_handle),
     "file": (lambda _: io.BufferedReader(io.BytesIO(bytes(range(99)))), lambda it, _: it.read(1)[0]),
 }
 
@@ -170,6 +201,29 @@ def test_a_late_change_of_a_constant_is_carried(job):
                 scale[0] = 0.5
 
     job.resume(run, ("backward", 11))
+
+
+def test_numbers_that_the_top_of_an_epoch_has_computed_from_the_weights_are_carried(job):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            norm, peak = script.model[0].weight.norm().item(), script.model[0].weight.detach().max()
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * norm + peak)
+
+    job.fail(run, Script(("backward", 8)))
+    job.resume(run, ("backward", 10))
+
+
+def test_only_a_hook_that_outlasts_its_step_is_named(job, caplog):
+    def run(script):
+        for i, batch in rdzv.batches(script.state, script.loader):
+            with script.model[0].register_forward_hook(lambda *_: None):
+                script.learn(batch)
+            if i == 1:
+                script.model[1].register_forward_hook(lambda *_: None)
+
+    job.fail(run, Script(("backward", 5)))
+    assert [it.split("`")[1] for it in caplog.messages] == ["state.model.1"]
 
 
 def test_gradients_that_wait_for_their_update_are_carried(job):

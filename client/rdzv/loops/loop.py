@@ -260,6 +260,7 @@ class ResumableLoop:
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
         run.iterators.epoch = self.place.passes
         with run.reading():
+            self._keep_numbers()
             made = {it.shape for part in Part for it in graph.new_large(part).values()}
             self._inner_names = state.add([("", self._inner.values, Part.OBJECTS)], INNER)
             self._inner.write()
@@ -267,15 +268,22 @@ class ResumableLoop:
             if self._outer is not None:
                 shapes, found = made | {it.shape for it in self.declared.weights}, graph.tensors.all
                 names = [it for it in self._inner_names if it in found]
-                graph.tensors.carry(it for it in names if found[it].shape in shapes)
-            if self.place.reads_model and (node := graph.node_of(self._inner.values)) is not None:
-                node.force()
+                graph.tensors.carry(it for it in names if found[it].shape in shapes or not found[it].ndim)
             graph.tensors.look(is_audit=False)
             self.steps.find_models()
             for loader in state.of_kind(DataLoader).values():
                 if type(loader).__iter__ is not DataLoader.__iter__:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
         self._uncarried = {}
+
+    def _keep_numbers(self) -> None:
+        """Record the numbers that the top of the epoch may have computed from the weights, or put them back."""
+        if self._outer is None:
+            return
+        if (way := self.way_back) is not None and len(self.place.earlier) == len(way.place.earlier):
+            self._inner.values |= {key: it for key, it in way.numbers().items() if key in self._inner.values}
+        found = self._inner.numbers_since(self._outer, (float, int) if self.place.reads_model else (float,))
+        self._earlier = self._earlier | {"numbers": codec.detached(found)}
 
     def _read_small(self, *more: Part, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""

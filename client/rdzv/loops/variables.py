@@ -11,7 +11,7 @@ import functools
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, FrameType
 from typing import Any
 
 from rdzv.state.objects.reach import is_foreign
@@ -54,8 +54,18 @@ class Variables:
         for place, names in modules.values():
             is_innermost = self.frames[0].f_code.co_name == "<module>" and place is self.frames[0].f_globals
             if names is None:
-                names = [name for name, it in list(place.items()) if not issubclass(type(it), ModuleType | type)]
+                names = list(place)
             self._take(place, place, names, "" if is_innermost else f"{place.get('__name__')}.")
+
+    def numbers_since(self, earlier: Variables, kinds: tuple[type, ...]) -> dict[str, Any]:
+        """Return the values of these types that have been assigned since the other ones were read."""
+        old = {
+            (id(earlier._places[key][0]), earlier._places[key][1]): it
+            for key, it in earlier.values.items()
+            if key in earlier._places
+        }
+        found = ((key, it, *self._places[key]) for key, it in self.values.items() if issubclass(type(it), kinds))
+        return {key: it for key, it, owner, name in found if old.get((id(owner), name)) is not it}
 
     def write(self) -> None:
         """Give the script the present `values`."""

@@ -45,6 +45,11 @@ class WayBack:
                     raise Refused("the script passes over its epoch")
             self._put(self._before, variables)
 
+    def numbers(self) -> dict[str, Any]:
+        """Return what the top of the epoch had computed. At another size, it may depend on that."""
+        saved = self.began.get("numbers") if self._saved.size == exchange.size() else None
+        return {} if saved is None else dict(decoding.attached(saved))
+
     def put_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)
         self._put(self.began["ends"][number], variables)

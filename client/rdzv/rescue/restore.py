@@ -11,6 +11,7 @@ tensors  in a file, the large ones. A snapshot has them in its shards, and "copi
 from __future__ import annotations
 
 import io
+import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from rdzv import worker
 from rdzv.rescue import launcher, reading, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
@@ -150,7 +152,10 @@ class Restore:
             if unplaced := sorted(names - self._known - left.large.keys()):
                 raise Refused(f"the script has not made {listed(unplaced)}")
             for name, why in list(left.lost.items())[:3]:
-                launcher.log.warning("rdzv: %s is not restored: %s", spelled(name), why)
+                text = f"{spelled(name)} is not restored: {spelled(why).strip('`')}"
+                if self._saved.size == exchange.size() and os.environ.get(worker.ROUND, "1") != "1":
+                    raise Refused(text)  # only a later job, or another size, may have other objects
+                launcher.log.warning("rdzv: %s", text)
             self._resize()
 
     def _put(self, captures: Mapping[str, Any]) -> None:

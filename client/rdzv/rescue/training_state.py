@@ -17,12 +17,13 @@ from torch.nn import Module, Parameter
 
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
+from rdzv.rescue.new_hooks import NewHooks
 from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
 from rdzv.state import fsdp, generators, modules, shards, tensors, torch_private, values
 from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.objects import codec
+from rdzv.state.objects import codec, statics
 from rdzv.state.objects.graph import ObjectGraph, Part, spelled
 from rdzv.state.objects.reach import Positioned
 
@@ -57,7 +58,7 @@ class TrainingState:
         extra = [it for model in models for it in model.modules() if _has_extra_state(it)]
         self._stateful = [*objects.stateful, *([_ExtraStates(extra)] if extra else [])]
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
-        self.graph = ObjectGraph(follow, hidden=derived)
+        self.graph = ObjectGraph(follow, hidden=derived + statics.of_main() * (objects.declared is not None))
         self._masters = [] if objects.masters is None else objects.masters.tensors()
         self._trained: set[str] = set()
         self._buffers: set[str] = set()
@@ -99,7 +100,7 @@ class TrainingState:
         for group in (group for it in self.optimizers for group in it.param_groups):
             if (node := self.graph.node_of(group)) is not None:
                 node.force()
-        self._parameters = self.of_kind(Parameter)
+        self._parameters, self._hooks = self.of_kind(Parameter), NewHooks(self.of_kind(Module))
         return names
 
     def remove(self, root: object, names: list[str]) -> None:
@@ -201,6 +202,7 @@ class TrainingState:
         self._watched = found, checksums(list(found.values())), list(map(torch_private.version, found.values()))
 
     def before_update(self) -> None:
+        self._hooks.look()
         if self._watched is not None:
             (found, sums, versions), self._watched = self._watched, None
             for (name, it), before, now, version in zip(

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.state import fsdp, shards, tensors, values
-from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects import codec, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
@@ -29,6 +29,7 @@ from rdzv.state.objects.watch import TensorWatch
 from rdzv.state.tensors import CONSTANT
 
 DEPTH = 12  # of objects in objects, below a root or a module
+STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole library
 _REGISTRIES = ("._parameters", "._buffers", "._modules")
 
 
@@ -192,7 +193,7 @@ class ObjectGraph:
         for root in (it for it in self._roots if tag is None or it[2] is not Part.OUTER or id(it[1]) not in self.names):
             queue = deque([_Visit(*root)])
             while queue:
-                for it in self._visit(queue.popleft(), tag):
+                for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
                     if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
                         seen[id(it.value)] = it.value
                         queue.append(it)
@@ -214,11 +215,13 @@ class ObjectGraph:
             fsdp.show_shards(value)
         name = it.name if name is None else name
         if (tensor := reach.as_tensor(value)) is not None:
-            return self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
-        if id(value) in self._declared or _has_hidden_state(value):
+            inner = self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
+            if (members := statics.of_weight(value)) is None:
+                return inner
+        elif id(value) in self._declared or _has_hidden_state(value):
             self._stateful[it.part] |= {name: value} if is_new else {}
             return []
-        if (members := reach.members_of(value)) is None:
+        elif (members := reach.members_of(value)) is None:
             return []
         part = Part.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
         if (node := self.node_of(value)) is None:
@@ -254,22 +257,39 @@ class ObjectGraph:
         if issubclass(kind, set) or (count > LONG and not is_registry and not _is_of_weights(node.place)):
             return []
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
-        is_uniform = issubclass(kind, reach.CONTAINERS) and not is_registry and of.depth > 0
+        is_uniform = node.place is of.value and not is_registry and of.depth > 0
+        handles = node.handles()
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, []
         for at, (key, value) in enumerate(node.pairs()):
-            if type(value) in CONSTANT:
+            if type(value) in CONSTANT or (key in handles and id(value) not in self.names):
                 continue
             name, part = path_of(stem, key, self.names), Part.OBJECTS if of.part is Part.OUTER else of.part
-            if tag is not None and reach.is_iterator(value) and not isinstance(node.place, tuple):
-                if id(value) not in self._followers:
-                    self._followers[id(value)] = self._follow(value, name + tag)
-                value = node.place[key] = self._followers[id(value)]
+            if tag is not None and _has_iterator(value) and not isinstance(node.place, tuple):
+                value = node.place[key] = self._followed(value, name + tag)
                 if is_new:
                     node.first[key] = value
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = Part.MOMENTS
             found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0)))
         return found
+
+    def _followed(self, value: Any, name: str) -> Any:
+        if type(value) is tuple:
+            return tuple(
+                self._followed(it, f"{name}[{at}]") if _has_iterator(it) else it for at, it in enumerate(value)
+            )
+        if id(value) not in self._followers:
+            self._followers[id(value)] = self._follow(value, name)
+        return self._followers[id(value)]
+
+
+def _has_iterator(value: Any) -> bool:
+    return any(map(_has_iterator, value[:SAMPLED])) if type(value) is tuple else reach.is_iterator(value)
+
+
+def _beside(of: _Visit) -> list[_Visit]:
+    found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH else []
+    return [_Visit(name, it, Part.OBJECTS, STATIC_DEPTH) for name, it in found]
 
 
 def spelled(name: str) -> str:

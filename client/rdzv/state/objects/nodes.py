@@ -7,6 +7,7 @@ nodes are as in the last step, and only the others are read.
 from __future__ import annotations
 
 import zlib
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from operator import is_
@@ -51,6 +52,11 @@ class Node:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
         return found if self._counts is None else [it for it in found if self._counts(*it)]
 
+    def handles(self) -> set[Any]:
+        """Return the keys at which steps have put something that the next process does not get, such as a log file."""
+        entries = self.entries if self.is_mapping and self.entries and not self.uncarried else ()
+        return {key for key, it in entries if it is KEPT and type(key) in CONSTANT}
+
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
         self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
@@ -93,6 +99,8 @@ class Node:
             old = map(self.first.get, new) if self.is_mapping else self.first
             self.has_garbage |= not CONSTANT.issuperset(map(type, old))
         self.uncarried = {}
+        if type(self.place) is OrderedDict and not all(map(is_, self.place, self.first)):
+            self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
             self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
             self.entries = [self._entry(encoder, key, path_of(self.name, key, names)) for key in self.dirty] or None
@@ -150,6 +158,9 @@ class Node:
                     self.place.pop(key, None)
                 elif it is not KEPT and key not in spared:
                     self.place[key] = it
+            if type(self.place) is OrderedDict and saved and self.place.keys() <= saved.keys():
+                for key in filter(self.place.__contains__, saved):
+                    self.place.move_to_end(key)
         elif saved is not KEPT and not spared and (saved is not None or self.changed()):
             self.dirty[None] = None
             self.place.clear()

@@ -42,7 +42,7 @@ _OPEN = (
     *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
     *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
     *("transformers.models.", "transformers.optimization", "transformers.data.", "deepspeed.ops.", "rdzv.samples."),
-    "rdzv.state.declared",
+    *("rdzv.state.declared", "torch.distributions."),
 )
 _FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
 _OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn", "base_dataloader"})
@@ -130,13 +130,15 @@ class _Fields(MutableMapping[str, Any]):
 def members_of(value: Any) -> Members | None:
     """Return the members of a value that is no tensor. None: it is opaque."""
     kind: Any = type(value)
+    if kind is Members:
+        return Members(*value)
     if issubclass(kind, (type, types.ModuleType, Enum, Positioned, io.IOBase)) or is_iterator(value):
         return None
     if issubclass(kind, CONTAINERS):  # a library's own kind may compute its members, and import modules for that
         is_lazy = any(type(getattr(kind, it, None)) is types.FunctionType for it in ("items", "values", "__iter__"))
-        return None if is_lazy and _is_installed(kind.__module__) else Members(value, None)
+        return None if is_lazy and is_installed(kind.__module__) else Members(value, None)
     if kind is types.FunctionType:
-        is_open = value.__closure__ and not _is_installed(value.__globals__.get("__name__"))
+        is_open = value.__closure__ and not is_installed(value.__globals__.get("__name__"))
         inner = value.__closure__ if is_open else (vars(value).get("__wrapped__"),)
         return Members(inner, None) if inner[0] is not None else None
     if kind is types.MethodType:
@@ -149,7 +151,7 @@ def members_of(value: Any) -> Members | None:
     with suppress(AttributeError):
         place = object.__getattribute__(value, "__dict__")
         has_handle = any(issubclass(type(it), _HANDLES) for it in list(place.values()))
-        is_service = has_handle and not issubclass(kind, _FOLLOWED) and _is_installed(kind.__module__)
+        is_service = has_handle and not issubclass(kind, _FOLLOWED) and is_installed(kind.__module__)
         if type(place) is dict and not is_service:
             return Members(place, counts)
     return None
@@ -161,7 +163,7 @@ def is_foreign(module: str | None) -> bool:
         module is not None
         and module.partition(".")[0] in _FOREIGN
         and not module.startswith(_OPEN)
-        and (module.startswith("rdzv") or _is_installed(module))
+        and (module.startswith("rdzv") or is_installed(module))
     )
 
 
@@ -196,7 +198,8 @@ def as_tensor(value: Any) -> Tensor | None:
 
 
 @functools.cache
-def _is_installed(module: str | None) -> bool:
+def is_installed(module: str | None) -> bool:
+    """Return whether this module is no part of the script's own code."""
     path = getattr(sys.modules.get(module or ""), "__file__", None)
     if path is None:
         return module != "__main__" and (module or "").partition(".")[0] in _FOREIGN

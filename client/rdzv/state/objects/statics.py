@@ -1,0 +1,91 @@
+"""State beside an object: in its class, in the variables of its module, or in the attributes of a function or a weight.
+
+Only the script's own code is looked at, and only numbers, tensors and containers. The rest there is code, or belongs to
+the process.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+import types
+from collections.abc import Iterator, MutableMapping
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Parameter
+
+from rdzv.state import values
+from rdzv.state.objects import reach
+
+
+class _ClassAttributes(MutableMapping[str, Any]):
+    def __init__(self, kind: type) -> None:
+        self._kind, self._found = kind, vars(kind)
+
+    def __getitem__(self, name: str) -> Any:
+        return self._found[name]
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        type.__setattr__(self._kind, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        type.__delattr__(self._kind, name)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._found)
+
+    def __len__(self) -> int:
+        return len(self._found)
+
+    def values(self) -> Any:
+        return self._found.values()
+
+
+def beside(value: Any, name: str) -> list[tuple[str, Any]]:
+    """Return the further places that the code of this value can change, with their names."""
+    kind = type(value)
+    if kind is types.ModuleType:
+        return _of_module(value.__name__)
+    if kind is types.FunctionType:
+        own = [(f"{name}.attributes", vars(value)), (f"{name}.defaults", value.__defaults__)]
+        return (module := _of_module(value.__globals__.get("__name__"))) and module + own
+    found = _of_class(value if issubclass(kind, type) else kind)
+    has_both = found and issubclass(kind, reach.CONTAINERS) and kind.__dictoffset__
+    return [*found, (f"{name}.attributes", vars(value))] if has_both else found
+
+
+def of_weight(value: object) -> reach.Members | None:
+    """Return the attributes of a parameter, such as its average. Frameworks keep gradients and shards there."""
+
+    def counts(name: str, it: object) -> bool:
+        return type(it) is Tensor and not name.startswith(("_", "ds_")) and "grad" not in name
+
+    return reach.Members(vars(value), counts) if type(value) is Parameter else None
+
+
+def of_main() -> list[object]:
+    """Return the place of the script's global variables."""
+    return [it for _, it in _of_module("__main__")]
+
+
+@functools.cache
+def _of_module(name: str | None) -> list[tuple[str, Any]]:
+    module = sys.modules.get(name or "")
+    is_own = hasattr(module, "__file__") and not reach.is_installed(name)
+    return [(str(name), reach.Members(vars(module), _is_data))] if is_own else []
+
+
+@functools.cache
+def _of_class(kind: type) -> list[tuple[str, Any]]:
+    if not (module := _of_module(getattr(kind, "__module__", None))) or hasattr(kind, "_member_map_"):
+        return []
+    bases = [it for base in kind.__bases__ for it in _of_class(base)]
+    return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_data)), *bases]
+
+
+def _is_data(name: str, value: object) -> bool:
+    kind = type(value)
+    is_plain = value is None or kind in (int, float) or kind.__name__ == "ndarray"
+    is_data = is_plain or issubclass(kind, (Tensor, *reach.CONTAINERS)) or values.generator_functions(value) is not None
+    return is_data and not name.startswith("__")
