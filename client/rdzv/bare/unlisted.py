@@ -51,6 +51,11 @@ class _Entries:
         self.close()
 
 
+def stock_of(value: Any) -> Any:
+    """Return the function that `hide` has replaced by this value, or the value."""
+    return value.__wrapped__ if type(value) is _Listing else value
+
+
 def hide(hidden: str) -> None:
     """Leave entries of this name out from now on."""
     for name in ("listdir", "scandir"):

@@ -27,6 +27,9 @@ class DeclaredTraining:
         for name, it in list(found.items()):
             members = it.items() if type(it) is dict else enumerate(it[:64]) if type(it) in (list, tuple) else ()
             found |= {f"{name}[{key}]": part for key, part in members if values.is_model_or_optimizer(part)}
+        if not any(map(values.is_optimizer, found.values())):  # a wrapper such as LARC has it
+            inner = (part for it in found.values() for part in getattr(it, "__dict__", {}).values())
+            found |= {f"[{at}]": it for at, it in enumerate(filter(values.is_optimizer, inner))}
         self._engines = list(filter(deepspeed.is_engine, found.values()))
         self.engine = next(iter(self._engines), None)
         self.optimizers = list({id(it): it for it in found.values() if values.is_optimizer(it)}.values())

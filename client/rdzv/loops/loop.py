@@ -41,7 +41,7 @@ from rdzv.state import exchange, tensors, torch_private
 from rdzv.state.changes import is_audit
 from rdzv.state.exchange import Exchange
 from rdzv.state.objects import codec
-from rdzv.state.objects.graph import Part
+from rdzv.state.objects.graph import GraphPart
 
 ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
@@ -50,7 +50,7 @@ SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
     "Save at the end of the epoch"
 )
-_SMALL = (Part.OBJECTS, Part.SETTINGS)
+_SMALL = (GraphPart.OBJECTS, GraphPart.SETTINGS)
 
 
 class ResumableLoop:
@@ -108,9 +108,9 @@ class ResumableLoop:
         self._stack.enter_context(outermost())
         self._outer = Variables([self.caller]) if has_epochs else None
         with run.reading():
-            run.state.add([("gradients", steps.gradients, Part.OBJECTS)], OUTER)
+            run.state.add([("gradients", steps.gradients, GraphPart.OBJECTS)], OUTER)
             if self._outer is not None:
-                run.state.add([("", self._outer.values, Part.OUTER)], OUTER)
+                run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER)
                 self._outer.write()
         self._hooks = TorchHooks(self._stack)
         self._hooks.replace(DataLoader, "__iter__", self._iterate)
@@ -174,11 +174,11 @@ class ResumableLoop:
         self.steps.has_used_model = False
         self._outer.read()
         if (way := self.way_back) is not None:
-            way.put_epoch(self._outer, self._read_small(Part.OUTER))
+            way.put_epoch(self._outer, self._read_small(GraphPart.OUTER))
         else:
             self._orders = samplers.Orders()
-        self._earlier = {"epoch": self._read_small(Part.OUTER), "ends": []}
-        self._uncarried = self.run.state.graph.uncarried([*_SMALL, Part.OUTER])
+        self._earlier = {"epoch": self._read_small(GraphPart.OUTER), "ends": []}
+        self._uncarried = self.run.state.graph.uncarried([*_SMALL, GraphPart.OUTER])
 
     def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
@@ -261,8 +261,8 @@ class ResumableLoop:
         run.iterators.epoch = self.place.passes
         with run.reading():
             self._keep_numbers()
-            made = {it.shape for part in Part for it in graph.new_large(part).values()}
-            self._inner_names = state.add([("", self._inner.values, Part.OBJECTS)], INNER)
+            made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
+            self._inner_names = state.add([("", self._inner.values, GraphPart.OBJECTS)], INNER)
             self._inner.write()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
             if self._outer is not None:
@@ -285,7 +285,7 @@ class ResumableLoop:
         found = self._inner.numbers_since(self._outer, (float, int) if self.place.reads_model else (float,))
         self._earlier = self._earlier | {"numbers": codec.detached(found)}
 
-    def _read_small(self, *more: Part, is_audit: bool = True) -> dict[str, Any]:
+    def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""
         small = {}
         with self.run.reading():

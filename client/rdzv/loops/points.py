@@ -37,11 +37,11 @@ from rdzv.state import exchange, nccl, torch_private, values
 from rdzv.state.changes import Probe, Sampler
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
-from rdzv.state.objects.graph import Part
+from rdzv.state.objects.graph import GraphPart
 
 PATIENCE_S = 3.0  # of an update, for ranks that have not reached its point. It then goes on without that point
 APART = "its ranks make different updates. Let all of them skip the same ones"
-PARTS = (Part.OBJECTS, *UPDATED)
+PARTS = (GraphPart.OBJECTS, *UPDATED)
 
 
 @dataclass(kw_only=True)

@@ -16,7 +16,7 @@ from rdzv.rescue.restore import Restore, SavedStep, small_in
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
-from rdzv.state.objects.graph import Part
+from rdzv.state.objects.graph import GraphPart
 from rdzv.state.objects.nodes import Node
 
 
@@ -71,7 +71,7 @@ class WayBack:
 
         def put_meters() -> None:
             """A generator that logs reads what the body has changed. It changes its own members by itself."""
-            self._run.state.graph.put({Part.OBJECTS.value: small["parts"][Part.OBJECTS.value]}, spared)
+            self._run.state.graph.put({GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared)
             variables.write()
 
         def spared(node: Node) -> Iterable[Any]:

@@ -15,7 +15,7 @@ watchdog.py        reports a failed collective of NCCL, for which torch would en
 
 adapter.py         what a framework or a loop tells about its training
 run.py             one training; replay.py has the steps of a trainer
-training_state.py  reads its state
+training_state.py  reads its state; new_hooks.py names hooks that its steps add
 sharing.py         finds which tensors are the same on which ranks
 restore.py         the format of a saved step, and how it is put back; released.py has earlier formats
 record.py          what the next round must know of it
@@ -23,6 +23,10 @@ fingerprints.py    of its settings, data and weights
 recognition.py     which earlier training such a call continues; pure
 choice.py          which state of that training it gets; pure
 resuming.py        finds the facts for both
+
+sentinel.py        refuses an update that is not finite, with numbers.py and own_gradients.py
+replicas.py        finds a replica that differs from the others
+speed_probe.py     times a fixed piece of work
 
 stores/            where the last finished step is kept
 shards/            the copies in the launcher's memory

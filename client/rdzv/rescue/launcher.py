@@ -51,7 +51,7 @@ class _Worker:
         self.is_served = self.is_used = self.has_joined = False
         self.holder: Holding | None = None
         self.steps = 0
-        self.untested: set[str] = set()
+        self.said: set[str] = set()
         self.first_weights: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
 
 
@@ -117,16 +117,20 @@ def report_snapshots(steps: tuple[int, int] | None) -> None:
 
 def name_obstacle(why: str) -> None:
     """Say that a training cannot be rescued, and what a failure repeats instead."""
-    log_on_rank_0(
+    _say_once(
         f"--rescue cannot save this training: {why}. A failure repeats the steps since the script's last checkpoint"
     )
 
 
 def name_untested(what: str) -> None:
     """Say once that a training is followed, although no test has its layout or its version."""
-    if what not in _worker.untested:
-        _worker.untested.add(what)
-        log_on_rank_0(f"--rescue is not tested with {what}. Check that it resumes this training: rdzvrun --rehearse")
+    _say_once(f"--rescue is not tested with {what}. Check that it resumes this training: rdzvrun --rehearse")
+
+
+def _say_once(text: str) -> None:
+    if text not in _worker.said:
+        _worker.said.add(text)
+        log_on_rank_0(text)
 
 
 def has_all_workers(size: int) -> bool:

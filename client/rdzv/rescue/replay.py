@@ -46,7 +46,7 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
-from rdzv.state.objects.graph import Part
+from rdzv.state.objects.graph import GraphPart
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
@@ -322,8 +322,8 @@ class TrainerRun(Run):
         """Raises Refused."""
         if self.problem:
             raise Refused(self.problem)
-        small = self.state.small([Part.OBJECTS], is_audit=is_audit(self._steps))
-        self.state.require_carried(self.state.graph.uncarried([Part.OBJECTS]))
+        small = self.state.small([GraphPart.OBJECTS], is_audit=is_audit(self._steps))
+        self.state.require_carried(self.state.graph.uncarried([GraphPart.OBJECTS]))
         self._own |= packed_row(small) | {"framework": self._adapter.position()}
         if self._steps == TRIAL_STEP:
             reading.check_readable(self._own["framework"])
@@ -345,8 +345,8 @@ class TrainerRun(Run):
             if is_first:
                 update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
                 state.require_carried(state.graph.uncarried(UPDATED))
-            elif state.graph.new_large(Part.OBJECTS):  # a hook may have replaced them
-                state.parts([Part.OBJECTS], is_audit=False)
+            elif state.graph.new_large(GraphPart.OBJECTS):  # a hook may have replaced them
+                state.parts([GraphPart.OBJECTS], is_audit=False)
             self._large, probe = state.settled(keeps_addresses=self.is_copied)
             if not (update.is_saved or update.is_final or self.problem):
                 read = self._reader(update, self._large, self._refreshes)

@@ -31,7 +31,7 @@ from rdzv.state import exchange, fsdp, generators, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
-from rdzv.state.objects.graph import Part, Restoring, spelled
+from rdzv.state.objects.graph import GraphPart, Restoring, spelled
 from rendezvousd.common.text import listed
 
 
@@ -140,8 +140,8 @@ class Restore:
         """`is_last`: all hooks have run that had run before the rescue, so nothing may be missing."""
         graph, left = self._state.graph, self._left
         if not left.loads:  # hooks may have replaced tensors
-            graph.capture(Part.OBJECTS, is_audit=False)
-            left.large |= graph.new_large(Part.OBJECTS)
+            graph.capture(GraphPart.OBJECTS, is_audit=False)
+            left.large |= graph.new_large(GraphPart.OBJECTS)
         names = self._fill(left.large | graph.tensors.all, (WEIGHT, OTHER))
         left.finish()
         left.loads = []

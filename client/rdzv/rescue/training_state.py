@@ -24,10 +24,10 @@ from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, statics
-from rdzv.state.objects.graph import ObjectGraph, Part, spelled
+from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
 from rdzv.state.objects.reach import Positioned
 
-UPDATED = (Part.SETTINGS, Part.MOMENTS)
+UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
 _UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
@@ -90,7 +90,7 @@ class TrainingState:
         self.graph.tensors.look(is_audit=True)
         self.required = set(self.graph.tensors.large)  # each saved step has these, unless the training replaces them
 
-    def add(self, roots: Iterable[tuple[str, Any, Part]], tag: str = "") -> list[str]:
+    def add(self, roots: Iterable[tuple[str, Any, GraphPart]], tag: str = "") -> list[str]:
         """Follow more objects; see `ObjectGraph.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
         names = self.graph.add(roots, [*self._stateful, *declared], tag)
@@ -122,7 +122,7 @@ class TrainingState:
     def per_rank_names(self) -> list[str]:
         return [] if self.objects.declared is None else [f"state.{it}" for it in per_rank_of(self.objects.declared)]
 
-    def small(self, parts: Iterable[Part], *, is_audit: bool) -> dict[str, Any]:
+    def small(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
         """Return a copy of this rank's small state in these parts, as data."""
         self.graph.tensors.follow_shards()
         if is_audit and (stale := self._gathered.first_stale()) is not None:
@@ -153,7 +153,7 @@ class TrainingState:
             if it.requires_grad != bool(learns):
                 it.requires_grad_(bool(learns))
 
-    def parts(self, parts: Iterable[Part], *, is_audit: bool) -> dict[str, Any]:
+    def parts(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
         return {it.value: self.graph.capture(it, is_audit=is_audit) for it in parts}
 
     def require_carried(self, uncarried: Mapping[str, tuple[str, object]]) -> None:
@@ -167,7 +167,7 @@ class TrainingState:
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""
         graph, trained = self.graph, self._trained
-        *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (Part.OBJECTS, *UPDATED))]
+        *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (GraphPart.OBJECTS, *UPDATED))]
         members = list(chain.from_iterable(chain(it, it.values()) for it in sources))
         if len(members) != len(self._members) or not all(map(is_, members, self._members)):
             keyed = {(name, WEIGHT if name in trained else OTHER): it for part in others for name, it in part.items()}
@@ -235,12 +235,12 @@ class TrainingState:
         self._staged[name] = copy.copy_(tensor, non_blocking=True)
         return copy
 
-    def _roots(self) -> list[tuple[str, Any, Part]]:
+    def _roots(self) -> list[tuple[str, Any, GraphPart]]:
         it = self.objects
         inner = [(f"optimizer{at or ''}", modules.innermost(found)) for at, found in enumerate(it.optimizers)]
         updated = [("masters", self._masters), *inner, *((type(found).__name__, found) for found in self._stateful)]
         others = [*([] if it.declared is None else [("state", it.declared)]), *it.others]
-        groups = (it.models.items(), Part.OBJECTS), (updated, Part.SETTINGS), (others, Part.OBJECTS)
+        groups = (it.models.items(), GraphPart.OBJECTS), (updated, GraphPart.SETTINGS), (others, GraphPart.OBJECTS)
         return [(name, value, part) for found, part in groups for name, value in found]
 
     def _declared(self) -> dict[str, Any]:

@@ -25,14 +25,20 @@ _last_of_numpy: dict[bytes, bytes] = {}  # by these bytes
 
 
 def read() -> States:
-    _, words, gauss = random.getstate()
-    states = {"torch": _bytes(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
+    states = of_host()
     if torch.cuda.is_initialized():
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
-    if (numpy := sys.modules.get("numpy.random")) is not None and (state := _of_numpy(numpy)):
-        states["numpy"] = state
     for name, it in torch_private.random_states_of_dtensor().items():
         states[_DTENSOR + name] = _bytes(it.cpu())
+    return states
+
+
+def of_host() -> States:
+    """Return the states that a forked process can read too."""
+    _, words, gauss = random.getstate()
+    states = {"torch": _bytes(torch.get_rng_state()), "python": _PYTHON.pack(*words, gauss is not None, gauss or 0)}
+    if (numpy := sys.modules.get("numpy.random")) is not None and (state := _of_numpy(numpy)):
+        states["numpy"] = state
     return states
 
 

@@ -24,7 +24,7 @@ from rdzv.state import tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.modules import ModuleTensors
-from rdzv.state.objects.graph import Part
+from rdzv.state.objects.graph import GraphPart
 
 NAME = "accelerate"
 
@@ -85,7 +85,7 @@ class OfShardedAccelerator:
 
     def read(self, state: Any, target: Path) -> None:
         self._updated = values.encode(self._state.parts(UPDATED, is_audit=False))
-        self._row = packed_row(self._state.small([Part.OBJECTS], is_audit=False))
+        self._row = packed_row(self._state.small([GraphPart.OBJECTS], is_audit=False))
         self._copied.found, _ = self._state.settled(keeps_addresses=True)
 
     def rank_state(self, with_buffers: bool) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from rdzv import reporting
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.batch_marks import LEAVES
 from rdzv.rescue.data.draws import Draws
+from rdzv.rescue.data.process_draws import ProcessDraws
 from rdzv.state import generators, tensors, torch_private, values
 from rdzv.state.link import is_secondary
 from rdzv.state.objects.reach import Positioned
@@ -68,6 +69,8 @@ class Pass:
         self._previous = self.began["random"]  # before the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._recent: deque[list[weakref.ref[Any]]] = deque(maxlen=3)  # the tensors of the last batches
+        self._processes: ProcessDraws | None = None  # of `_inner`
+        self._drawn: dict[int, generators.States] = {}  # by these, before the position that it resumes at
 
     @property
     def length(self) -> int | None:
@@ -98,7 +101,8 @@ class Pass:
         if self._has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
-        return {"previous": self._previous if self._is_wrapper else {}, "state": state}
+        drawn = {} if self._processes is None else self._processes.before(self.index - self._earlier)
+        return {"previous": self._previous if self._is_wrapper else {}, "state": state, "drawn": drawn}
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
@@ -137,7 +141,7 @@ class Pass:
         """Go to a `position`, except for its random state. `first_at` returns its index for a length of the pass.
         `after_first` is called after the first batch that is read again."""
         samplers.put(self.iterable, began["own"])
-        self.began = dict(began)
+        self.began, self._drawn = dict(began), position.get("drawn", {})
         if self._has_state and position["state"] is not None:
             self.iterable.load_state_dict(values.mapped(position["state"], lambda it: it.clone()))
             self.open()
@@ -163,7 +167,7 @@ class Pass:
         own, length = samplers.length_of(self.iterable), samplers.length_of(loader)
         first = 0 if self._first_at is None else self._first_at(length if own is None else own)
         count = max(0, min(first - self._earlier, first if length is None else length))
-        batches = self._without(loader, begin, count) if count else begin()
+        batches = self._without(loader, begin, count)
         self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
         return batches
 
@@ -178,9 +182,16 @@ class Pass:
 
     def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
         is_wrapped = loader is not self.iterable
+        drawn = self._drawn if count and loader.num_workers else {}
+        if not count or (drawn and count < loader.num_workers):  # some processes have not had their first turn
+            self._processes = ProcessDraws(loader, {}, range(0))
+            deque(itertools.islice(batches := self._processes.begin(begin), 0 if is_wrapped else count), 0)
+            return batches
+        self._processes = ProcessDraws(loader, drawn, range(int(is_wrapped), count))
         sampler = samplers.Skipping(torch_private.index_sampler(loader), int(is_wrapped), count)
+        sampler.wrap = self._processes.with_state
         with torch_private.other_sampler(loader, sampler):
-            batches = begin()
+            batches = self._processes.begin(begin)
         sampler.is_active = False
         if is_wrapped:
             torch_private.repeat_first(batches, count)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import count, islice
 from typing import Any
 
 import torch
@@ -106,6 +106,7 @@ class Skipping:
     def __init__(self, sampler: Iterable[Any], first: int, end: int) -> None:
         self._sampler, self._first, self._end = sampler, first, end
         self.is_active = True
+        self.wrap: Callable[[int, Any], object] = lambda _, it: it  # gets the later batches, with their numbers
 
     def __len__(self) -> int:
         return len(self._sampler)  # type: ignore[arg-type]  # it raises TypeError as the loader would
@@ -115,4 +116,4 @@ class Skipping:
 
     def _rest(self, indexes: Iterator[Any]) -> Iterator[Any]:
         yield from islice(indexes, self._first)
-        yield from islice(indexes, self._end - self._first, None)
+        yield from map(self.wrap, count(self._end), islice(indexes, self._end - self._first, None))

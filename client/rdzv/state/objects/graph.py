@@ -33,7 +33,7 @@ STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole li
 _REGISTRIES = ("._parameters", "._buffers", "._modules")
 
 
-class Part(str, Enum):
+class GraphPart(str, Enum):
     """The parts of a graph that can be captured at different moments. Rescues have these words."""
 
     OBJECTS = "objects"
@@ -45,7 +45,7 @@ class Part(str, Enum):
 class _Visit(NamedTuple):
     name: str
     value: Any
-    part: Part
+    part: GraphPart
     depth: int = 0
     is_sleepy: bool = False
 
@@ -72,22 +72,26 @@ class ObjectGraph:
         self.names: dict[int, str] = {}
         self.tensors = TensorWatch()
         self._follow, self._hidden = follow, {id(it): it for it in hidden}
-        self._sections = {it: Section() for it in Part}
-        self._roots: list[tuple[str, Any, Part]] = []
+        self._sections = {it: Section() for it in GraphPart}
+        self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
-        self._stateful: dict[Part, dict[str, Any]] = {it: {} for it in Part}
-        self._of_stateful: dict[Part, dict[str, Tensor]] = {it: {} for it in Part}  # large tensors in their states
-        self._logs: dict[Part, dict[str, codec.Log]] = {it: {} for it in Part}
+        self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
+        self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {
+            it: {} for it in GraphPart
+        }  # large tensors in their states
+        self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
         self._followers: dict[int, reach.Positioned] = {}  # by the id of the iterator, during a walk
 
-    def add(self, roots: Iterable[tuple[str, Any, Part]], declared: Iterable[object] = (), tag: str = "") -> list[str]:
+    def add(
+        self, roots: Iterable[tuple[str, Any, GraphPart]], declared: Iterable[object] = (), tag: str = ""
+    ) -> list[str]:
         """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
         `declared`: objects whose `state_dict()` has their state."""
         before = set(self.named)
         self._roots += roots
         self._declared |= set(map(id, declared))
         self._walk(tag)
-        self._logs = {it: {} for it in Part}
+        self._logs = {it: {} for it in GraphPart}
         return [it for it in self.named if it not in before]
 
     def remove(self, root: object, names: Collection[str]) -> None:
@@ -99,10 +103,10 @@ class ObjectGraph:
         name = self.names.get(id(value), "")
         return next((it.nodes[name] for it in self._sections.values() if name in it.nodes), None)
 
-    def capture(self, part: Part, *, is_audit: bool) -> dict[str, Any]:
+    def capture(self, part: GraphPart, *, is_audit: bool) -> dict[str, Any]:
         """Return the changes of one part as data. Raises Uncarried, and what a `state_dict()` raises."""
         section = self._sections[part]
-        encoder = Encoder(self.named, self.names, codec.always if part is Part.MOMENTS else codec.is_large)
+        encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
         encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if section.has_garbage():
@@ -114,18 +118,18 @@ class ObjectGraph:
         self._of_stateful[part] = encoder.result.large
         return found
 
-    def new_large(self, part: Part) -> dict[str, Tensor]:
+    def new_large(self, part: GraphPart) -> dict[str, Tensor]:
         """Return the large tensors of the last capture that the training has made."""
         found, more = self._sections[part].large, self._of_stateful[part]
         return found | more if more else found
 
-    def uncarried(self, parts: Iterable[Part]) -> dict[str, tuple[str, object]]:
+    def uncarried(self, parts: Iterable[GraphPart]) -> dict[str, tuple[str, object]]:
         """Return what the last captures lack, by name: what it is, and the value."""
         return {name: it for part in parts for name, it in self._sections[part].uncarried().items()}
 
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
-        nodes = self._sections[Part.OBJECTS].nodes.values()
+        nodes = self._sections[GraphPart.OBJECTS].nodes.values()
         return {
             (it.name, key): it.place.get(key) if it.is_mapping else len(it.place)
             for it in nodes
@@ -142,8 +146,8 @@ class ObjectGraph:
             table.update(calm["table"] | it["table"])
             states.update(it["states"] if spared is None else {})
         follow = self._follow if spared is None else _refuse
-        decoder = Decoder(self.named, table, self._moments() if Part.MOMENTS.value in captures else {}, follow)
-        nodes = {name: it for part in captures for name, it in self._sections[Part(part)].nodes.items()}
+        decoder = Decoder(self.named, table, self._moments() if GraphPart.MOMENTS.value in captures else {}, follow)
+        nodes = {name: it for part in captures for name, it in self._sections[GraphPart(part)].nodes.items()}
         decoded = {}
         for name in (*states, *entries):  # iterators first, because they may change anything on their way
             try:
@@ -170,15 +174,17 @@ class ObjectGraph:
 
     def _moments(self) -> dict[str, Tensor]:
         """An optimizer that has made its state keeps those tensors. They may be in special memory."""
-        self._sections[Part.MOMENTS].capture(Encoder(self.named, self.names, codec.always), self.names, is_audit=True)
-        return self._sections[Part.MOMENTS].large
+        self._sections[GraphPart.MOMENTS].capture(
+            Encoder(self.named, self.names, codec.always), self.names, is_audit=True
+        )
+        return self._sections[GraphPart.MOMENTS].large
 
     def _keep_only(self, names: Collection[str]) -> None:
         for name in self.named.keys() - set(names):
             self._declared.discard(id(self.named[name]))
             del self.names[id(self.named.pop(name))]
         self.tensors.keep_only(self.named)
-        self._logs = {it: {} for it in Part}
+        self._logs = {it: {} for it in GraphPart}
         for part, section in self._sections.items():
             self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
             section.nodes = {name: it for name, it in section.nodes.items() if name in self.named}
@@ -190,7 +196,9 @@ class ObjectGraph:
         """Return the names of all that the roots reach. With a tag, objects that have no name get one."""
         seen, self._followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
         # The variables around an epoch are those of its beginning, so a later walk finds nothing new there.
-        for root in (it for it in self._roots if tag is None or it[2] is not Part.OUTER or id(it[1]) not in self.names):
+        for root in (
+            it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names
+        ):
             queue = deque([_Visit(*root)])
             while queue:
                 for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
@@ -223,17 +231,17 @@ class ObjectGraph:
             return []
         elif (members := reach.members_of(value)) is None:
             return []
-        part = Part.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
+        part = GraphPart.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             node = Node(name, members, is_sleepy=it.is_sleepy)
-        found = [] if part is Part.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
+        found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(_Visit(f"{it.name}.flat", flat, part))
         if is_new and not isinstance(node.place, tuple):
             self._sections[part].nodes[name] = node
-            node.first = {} if part is Part.MOMENTS else node.first  # so a loaded state counts as a new one
+            node.first = {} if part is GraphPart.MOMENTS else node.first  # so a loaded state counts as a new one
         return found
 
     def _visit_tensor(self, it: _Visit, tensor: Tensor, *, is_new: bool) -> list[_Visit]:
@@ -263,13 +271,13 @@ class ObjectGraph:
         for at, (key, value) in enumerate(node.pairs()):
             if type(value) in CONSTANT or (key in handles and id(value) not in self.names):
                 continue
-            name, part = path_of(stem, key, self.names), Part.OBJECTS if of.part is Part.OUTER else of.part
+            name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
             if tag is not None and _has_iterator(value) and not isinstance(node.place, tuple):
                 value = node.place[key] = self._followed(value, name + tag)
                 if is_new:
                     node.first[key] = value
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
-                part = Part.MOMENTS
+                part = GraphPart.MOMENTS
             found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0)))
         return found
 
@@ -289,7 +297,7 @@ def _has_iterator(value: Any) -> bool:
 
 def _beside(of: _Visit) -> list[_Visit]:
     found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH else []
-    return [_Visit(name, it, Part.OBJECTS, STATIC_DEPTH) for name, it in found]
+    return [_Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH) for name, it in found]
 
 
 def spelled(name: str) -> str:

@@ -13,6 +13,7 @@ import os
 import sys
 import types
 
+from ... import unlisted
 from .hooks import lineage, package_of
 from .inputs import PLAIN
 from .journal import ONLY_ONCE
@@ -247,7 +248,7 @@ class HiddenModules:
             if not holds():
                 yield name, f"reads {what}, which the script changes"
         for attributes, attribute, values, source, users in batch.attributes:
-            now = attributes.get(attribute, values[0])
+            now = unlisted.stock_of(attributes.get(attribute, values[0]))
             if now is not values[0] and not any(now is it or (type(now) in PLAIN and now == it) for it in values):
                 yield from ((name, f"reads {source}.{attribute}, which the script changes") for name in users)
         yield from self._other_copies(batch)
