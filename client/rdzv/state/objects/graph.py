@@ -231,6 +231,10 @@ class ObjectGraph:
             return []
         elif (members := reach.members_of(value)) is None:
             return []
+        return self._visit_node(it._replace(name=name), members, tag, is_new=is_new)
+
+    def _visit_node(self, it: _Visit, members: reach.Members, tag: str | None, *, is_new: bool) -> list[_Visit]:
+        name, value = it.name, it.value
         part = GraphPart.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
