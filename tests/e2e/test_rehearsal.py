@@ -62,6 +62,7 @@ def test_the_same_training_passes_and_leaves_only_what_it_names(jobs, project, s
         ("noise", 0, "as with nondeterministic kernels"),
         ("noise average", 1, "the variable state.average, on rank 1"),
         ("raises", 1, "the job broke after the planned restart: rank 1"),
+        ("skips", 1, "rank 1 made fewer updates than the others"),
         ("plain", 1, "--rescue does not follow this training"),
     ],
 )

@@ -95,6 +95,7 @@ def test_a_sum_is_named_and_a_timer_is_not():
     [
         ({"count": lambda step: step - 7}, "loop", 8, "`state.count = count` before the loop, and use state.count"),
         ({"batch": restarted, "reader": lambda it: SimpleNamespace(at=it - 7)}, "loop", 8, "`state.reader = reader`"),
+        ({"batch": restarted, "ema": lambda it: {"w": restarted(it)}}, "loop", 8, "sampler.set_epoch(epoch)"),
         ({"center": restarted}, "point", 8, "add `criterion=criterion` to rdzv.rescue_point()"),
         ({"batch": restarted}, "trainer", 7, "sampler.set_epoch(epoch)"),
         ({"weight": restarted}, "point", 1, "went on with step 1, and not after step 7"),
@@ -112,6 +113,19 @@ def test_a_sketch_notices_each_element_and_its_place(dtype):
     tensors[1][0] = tensors[2][CHUNK] = 1
     assert len({sketch(it).check for it in tensors}) == 3
     assert math.dist(sketch(tensors[0]).numbers, sketch(tensors[2]).numbers) == 1
+
+
+def test_other_inputs_from_loader_processes_have_their_own_cure():
+    (then := take()).has_loader_processes = True
+    assert "num_workers=0" in verdict.differs(difference(batch=restarted), then, 8).lines[-1]
+
+
+def test_the_census_reaches_the_attributes_of_own_classes_and_of_weights():
+    class Shared:
+        weight = torch.nn.Parameter(ROW)
+        weight.average = ROW + 1
+
+    assert census([("Shared", Shared), ("math", math)]).keys() == {"Shared.weight", "Shared.weight.average"}
 
 
 def test_the_census_reaches_helpers_generators_and_closures_and_draws_nothing():

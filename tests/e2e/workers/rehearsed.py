@@ -2,6 +2,7 @@
 
 styles  point, sharded, trainer, lightning, compiled, plain (without rdzv); the default is a loop with DDP
 faults  momentum, buffer, reader, average, counter, random, raises: rank 1 loses this in its first step of round 2
+skips   rank 1 leaves out an update
 noise   the gradients round differently in each run
 """
 
@@ -54,7 +55,8 @@ def loop(model, rows):
         ddp(rows=rows[step * ("reader" not in FAULTS), dist.get_rank()])["loss"].backward()
         state.count += 1
         state.average.lerp_(rows[step, 0, 0], 0.1)
-        optimizer.step()
+        if "skips" not in WORDS or (step, dist.get_rank()) != (8, 1):
+            optimizer.step()
         meter.count, took_ns = meter.count + 1, int(1e9 * (time.time() - began_at))
         if step == 1 and dist.get_rank() == 0:
             torch.save(took_ns, "early.pt")
@@ -95,6 +97,10 @@ def lightning(model, rows):
     fitter.fit(module, torch.utils.data.DataLoader(rows.view(-1, 4), batch_size=4, shuffle=True))
 
 
+if "skips" in WORDS:
+    from rdzv.rescue.rehearsal import recorder
+
+    recorder.WAIT_S = 3.0
 dist.init_process_group("gloo")
 torch.manual_seed(0)
 (trainer if "trainer" in WORDS else lightning if "lightning" in WORDS else loop)(Net(), torch.randn(40, 2, 3, 4))

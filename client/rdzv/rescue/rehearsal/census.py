@@ -75,8 +75,12 @@ def _parts(name: str, value: Any) -> Iterator[tuple[str, object]]:
         found = inspect.getgeneratorlocals(value)
     elif isinstance(value, FunctionType):
         found = dict(zip(value.__code__.co_freevars, (it.cell_contents for it in value.__closure__ or ()), strict=True))
-        found = {} if _is_library(value.__globals__) else found
-    elif not isinstance(value, type | ModuleType | MethodType):
+        found = {} if _is_library(value.__globals__) else found | vars(value)
+    elif isinstance(value, type | ModuleType):
+        module = vars(sys.modules[value.__module__] if isinstance(value, type) else value)
+        is_own = "__file__" in module and not _is_library(module)
+        found = {key: it for key, it in vars(value).items() if is_own and not key.startswith("__")}
+    elif not isinstance(value, MethodType):
         is_own = type(value).__module__.partition(".")[0] not in _MACHINERY
         if is_own or isinstance(value, torch.optim.lr_scheduler.LRScheduler):
             slots = {it: getattr(value, it, None) for it in getattr(type(value), "__slots__", ())}
@@ -96,9 +100,16 @@ def census(roots: Iterable[tuple[str, object]], names: dict[int, str] | None = N
             with suppress(Exception):  # a script may have any kind of object
                 if (it := sketch(value)) is not None:
                     found[name] = it
+                    if type(value) is torch.nn.Parameter:  # a script may keep an average there
+                        queue += ((f"{name}.{key}", part) for key, part in vars(value).items() if _is_state(key, part))
                 elif len(queue) < OBJECTS_MAX:
                     queue += (part for part in _parts(name, value) if part[1] is not None)
     return found
+
+
+def _is_state(key: str, value: object) -> bool:
+    """Return whether this attribute of a weight is the script's. Frameworks keep buffers there too."""
+    return type(value) is Tensor and not key.startswith(("_", "ds_")) and "grad" not in key
 
 
 def variables() -> list[tuple[str, object]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import inspect
 import json
 import os
@@ -17,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch.nn import Module
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.rescue import rehearsal
@@ -149,6 +151,8 @@ class StepRecorder:
         """The script must not go on to save or upload a result, so none of its handlers runs."""
         is_exact = torch.are_deterministic_algorithms_enabled()
         self._take.kernels = "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
+        loaders = (it for it in gc.get_objects() if DataLoader in type(it).__mro__)
+        self._take.has_loader_processes = any(getattr(it, "num_workers", 0) for it in loaders)
         (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(self._take))
         new.rename(self._folder / os.environ["RANK"])
         took_s = time.monotonic() - [*self._take.moments, self._present][0].at

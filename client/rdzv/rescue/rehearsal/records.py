@@ -46,6 +46,7 @@ class Take:
     updates: int = 1  # of a step
     style: str = ""  # "loop", "point" or "trainer"
     kernels: Literal["cpu", "gpu", "deterministic"] = "cpu"
+    has_loader_processes: bool = False
     problem: Literal["", "not followed", "not saved"] = ""
     followed_s: list[float] = field(default_factory=list)  # between updates, without the time to record them
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue

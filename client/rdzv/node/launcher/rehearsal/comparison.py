@@ -52,6 +52,8 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
     for at, part, one, other in _comparable(then, now, rounds_at, suspects):
         for name in _differing(one, other):
             is_plain = name in other and all(len(it.numbers) == 1 for it in (one[name], other[name]))
+            if part == "inputs":  # the batch and all that is computed from it are effects
+                suspects = [it for it in suspects if then.moments[-1].variables[it].kind in ("int", "other")]
             return Difference(
                 moment=at,
                 part=part,

@@ -20,7 +20,7 @@ import msgspec
 
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import orders
-from rdzv.node.agent.model import Assignment
+from rdzv.node.agent.model import Assignment, Cause
 from rdzv.node.cli.options import Options
 from rdzv.node.launcher.launcher import Launcher
 from rdzv.node.launcher.rehearsal import comparison, verdict
@@ -29,13 +29,14 @@ from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.rehearsal.records import PLAN, RELEASE, WRITES, Take
 from rdzv.worker import REHEARSAL
+from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
 
 T = TypeVar("T")
 
 POLL_S = 0.02
 OTHERS_S = 600.0  # for the other nodes to finish the same step
-_NO_RESULT = re.compile(rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|torchinductor_[^/]*|{PREFIX}[^/]*)(/|$)")
+_NO_RESULT = re.compile(rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)")
 
 
 def for_rehearsal(options: Options) -> Options:
@@ -99,18 +100,25 @@ class RehearsalNode(Launcher):
 
     def _without_comparison(self, end: orders.Exit) -> verdict.Verdict:
         if end.has_failed and end.cause is not None:
-            return verdict.broken(end.cause.text, has_restarted=self._has_restarted)
+            return self._broken(end.cause)
         if end.code or self._seat is None:
             return verdict.unfinished(end.text if end.code else "this node was a spare")
         return verdict.ended_early(self._options.rehearse_after, has_restarted=self._has_restarted)
+
+    def _broken(self, cause: Cause | None) -> verdict.Verdict:
+        """A rank stops when its record is complete, so one that has skipped an update seems to hang."""
+        if (seat := self._seat) and cause and cause.failure and cause.failure.kind == HUNG:
+            ranks = range(seat.first_rank, seat.first_rank + seat.slots)
+            if 0 < len(late := [it for it in ranks if not (self._folder / str(it)).exists()]) < len(ranks):
+                return verdict.apart(late)
+        return verdict.broken(cause.text if cause else "its nodes have changed", has_restarted=self._has_restarted)
 
     async def _spawn(self, order: orders.Spawn) -> None:
         seat, first = order.assignment, self._seat or order.assignment
         is_planned = seat.round == 1 + bool(self._before)
         if not is_planned or (seat.first_rank, seat.world_size) != (first.first_rank, first.world_size):
-            cause = self._agent.desired_state and self._agent.desired_state.cause
-            why = cause.text if cause and not is_planned else "its nodes have changed"
-            self._give_up(verdict.broken(why, has_restarted=self._has_restarted))
+            cause = self._agent.desired_state.cause if self._agent.desired_state else None
+            self._give_up(self._broken(None if is_planned else cause))
             return
         self._seat, self._has_restarted, then = seat, bool(self._before), self._before.get(seat.first_rank, Take())
         plan = {"after": self._options.rehearse_after, "resumes": self._has_restarted}

@@ -23,6 +23,10 @@ _PARTS = {
 }
 _SEE_ABOVE = 'a line above that begins with "rdzv:" has the reason'
 _LOOP = "a loop needs `for i, batch in rdzv.batches(state, loader):`"
+_PROCESSES = (
+    "rehearse with `num_workers=0`. If that passes, only the random numbers of the loader's processes differ, as in "
+    "augmentations. For equal bits, seed them from the epoch and the index of each sample"
+)
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,13 @@ def ended_early(after: int, *, has_restarted: bool) -> Verdict:
 
 def broken(cause: str, *, has_restarted: bool) -> Verdict:
     return _failed(f"the job broke {'after' if has_restarted else 'before'} the planned restart: {cause}")
+
+
+def apart(ranks: Sequence[int]) -> Verdict:
+    return _failed(
+        f"{listed([f'rank {it}' for it in ranks], SHOWN)} made fewer updates than the others, which waited in vain",
+        "cure: let all ranks skip the same updates, or --rescue cannot save this training",
+    )
 
 
 def without_rescue(problem: str) -> Verdict:
@@ -92,7 +103,8 @@ def differs(it: Difference, then: Take, first_step: int | None) -> Verdict:
     lines[0] += f", on rank {it.rank} in {step}"
     if others := [name for name in it.suspects if name != it.name]:
         lines.append(f"not restored: {listed(others, SHOWN)}")
-    return _failed("the training differs after a rescue", *lines, f"cure: {_cure(it, then.style)}")
+    cure = _PROCESSES if it.part == "inputs" and then.has_loader_processes else _cure(it, then.style)
+    return _failed("the training differs after a rescue", *lines, f"cure: {cure}")
 
 
 def _cure(it: Difference, style: str) -> str:
