@@ -206,7 +206,7 @@ def test_a_late_change_of_a_constant_is_carried(job):
 def test_numbers_that_the_top_of_an_epoch_has_computed_from_the_weights_are_carried(job):
     def run(script):
         for _ in rdzv.epochs(script.state, range(2)):
-            norm, peak = script.model[0].weight.norm().item(), script.model[0].weight.detach().max()
+            norm, peak = script.model[0].weight.norm().item(), script.model[0].weight.detach().amax(0, keepdim=True)
             for _, batch in rdzv.batches(script.state, script.loader):
                 script.learn(batch * norm + peak)
 
@@ -252,6 +252,20 @@ def test_an_optimizer_is_found_in_its_wrapper(job):
             script.learn(batch)
 
     assert job.resume(run, ("backward", 3)).trained[0] == 3
+
+
+def test_an_undeclared_optimizer_keeps_its_gradients_and_a_late_scheduler_its_place(job):
+    def run(script):
+        scale = torch.ones(1, requires_grad=True)
+        other, late = torch.optim.SGD([scale], 0.1), None
+        for _ in rdzv.epochs(script.state, range(2)):
+            late = late or torch.optim.lr_scheduler.ExponentialLR(other, 0.9)
+            for i, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * scale)
+                if i % 4 == 3:
+                    other.step(), other.zero_grad(), late.step()
+
+    job.resume(run, ("backward", 8))
 
 
 def test_gradients_that_wait_for_their_update_are_carried(job):

@@ -268,7 +268,10 @@ class ResumableLoop:
             if self._outer is not None:
                 shapes, found = made | {it.shape for it in self.declared.weights}, graph.tensors.all
                 names = [it for it in self._inner_names if it in found]
-                graph.tensors.carry(it for it in names if found[it].shape in shapes or not found[it].ndim)
+                shapes.add(torch.Size([sum(it.numel() for it in self.declared.weights)]))
+                graph.tensors.carry(it for it in names if found[it].shape in shapes)
+                own = {graph.names.get(id(it)) for it in self._inner.values.values()}
+                graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
             graph.tensors.look(is_audit=False)
             self.steps.find_models()
             for loader in state.of_kind(DataLoader).values():
@@ -382,6 +385,11 @@ class ResumableLoop:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
         stock(obj, f, *more, **named)
+
+
+def _may_be_result(tensor: torch.Tensor) -> bool:
+    """Indexes and large tables are data, which the top of an epoch must split again at another size."""
+    return bool(tensor.is_floating_point() and tensors.is_small(tensor))
 
 
 def _calls_iter(frame: FrameType) -> bool:

@@ -79,7 +79,7 @@ class StepWatch:
     def read_gradients(self) -> None:
         """An optimizer may collect gradients over several updates of another one, or make its step before the backward
         pass."""
-        optimizers, names = self._declared.optimizers, self._run.state.graph.names
+        optimizers, names = self._run.state.optimizers, self._run.state.graph.names
         self.gradients.clear()
         if self._declared.engine is None and (optimizers[1:] or self._is_forward_last):
             used = set() if self._is_forward_last else set(map(id, modules.optimized(self._stepped)))
