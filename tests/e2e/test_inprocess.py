@@ -61,6 +61,7 @@ def test_survivors_keep_their_processes_and_the_training_its_losses(jobs: JobHar
 
 
 @needs_fsdp2
+@pytest.mark.slow
 def test_a_sharded_model_goes_on_from_its_replicas(jobs: JobHarness) -> None:
     """The worker's description has the moments at which others die."""
     jobs.daemon()

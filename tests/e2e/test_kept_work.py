@@ -60,6 +60,7 @@ def test_a_join_loses_no_step_and_a_failure_that_does_is_reported_everywhere(job
 
 
 @pytest.mark.parametrize("event", ["death", slow("join")])
+@pytest.mark.slow
 def test_the_last_holder_of_the_state_outlasts_the_timeout_while_it_is_busy(jobs, event):
     jobs.daemon()
     options = ["--recovery=inprocess", "--inprocess-timeout=0.2", "--shutdown-timeout=0.5", "--start-method=zygote"]

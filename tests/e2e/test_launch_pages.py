@@ -38,6 +38,7 @@ def run(line: str, jobs: JobHarness) -> str:
     return text
 
 
+@pytest.mark.slow
 def test_torchx_runs_two_nodes_on_this_host(jobs: JobHarness) -> None:
     text = run(command("torchx"), jobs)
     assert sorted(re.findall(r"rank \d of \d$", text, re.MULTILINE)) == [f"rank {rank} of 4" for rank in range(4)]

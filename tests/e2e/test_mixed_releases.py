@@ -83,6 +83,7 @@ def test_callbacks_train_with_those_of_a_compatible_release(jobs, old, kind, old
         *(slow(version, kind) for version in ("0.1", "0.2") for kind in TRAINERS),
     ],
 )
+@pytest.mark.slow
 def test_a_node_whose_callback_meets_an_older_one_leaves_and_uses_no_restart(jobs, old, version, kind):
     endpoint = serve(jobs, *DAEMON)
     first = launch(jobs, "a", endpoint, *script(jobs, kind), env=old)

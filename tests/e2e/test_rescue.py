@@ -211,6 +211,7 @@ dist.destroy_process_group()
 """
 
 
+@SLOW
 def test_ranks_that_make_different_steps_in_a_join_train_on(jobs):
     jobs.daemon()
     (script := jobs.directory / "uneven.py").write_text(UNEVEN.replace("out/", f"{jobs.directory}/out/"))
@@ -258,6 +259,7 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
 
 
+@SLOW
 def test_the_hub_gets_no_rescue(tmp_path):
     import huggingface_hub
 

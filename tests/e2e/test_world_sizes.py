@@ -91,6 +91,7 @@ def test_each_sample_is_trained_as_often_at_any_size(jobs, trainer, first, seeds
 
 
 @pytest.mark.parametrize("options", ["1", slow("4")])
+@pytest.mark.slow
 def test_a_drain_of_lightning_keeps_validations_schedules_and_the_best_model(jobs, options):
     command = [sys.executable, "-m", "tests.e2e.workers.drained_lightning", str(jobs.directory), options]
     driver = jobs.start("driver", *command, env={"OMP_NUM_THREADS": "1"})

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
@@ -194,6 +195,7 @@ async def ask(channel: grpc.aio.Channel, service: str, method: Any, request: Any
             raise
 
 
+@pytest.mark.slow
 def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
     cases = [
         (path, value, kind)

@@ -209,6 +209,7 @@ def test_a_process_group(daemon: StoreDaemon, what: str, world_size: int) -> Non
     run_workers(daemon, what, world_size)
 
 
+@pytest.mark.slow
 def test_forked_children(daemon: StoreDaemon) -> None:
     run_workers(daemon, "fork", 1)
 

@@ -103,6 +103,7 @@ def test_each_of_them_is_tried() -> None:
     assert sorted(name for names in KINDS.values() for name in names) == sorted(STRANGERS)
 
 
+@pytest.mark.slow
 def test_they_do_not_disturb_a_daemon_with_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make_certificates(tmp_path)
     monkeypatch.setenv(credentials.CA, str(tmp_path / "ca.crt"))
