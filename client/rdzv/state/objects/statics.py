@@ -44,7 +44,7 @@ class _ClassAttributes(MutableMapping[str, Any]):
 
 def beside(value: Any, name: str) -> list[tuple[str, Any]]:
     """Return the further places that the code of this value can change, with their names."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind is types.ModuleType:
         return _of_module(value.__name__)
     if kind is types.FunctionType:
