@@ -11,7 +11,7 @@ from typing import Any
 from rdzv.integrations.accelerate.private import NAMES
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.private_names import wrap_method
-from rdzv.rescue import sharing
+from rdzv.rescue import launcher, sharing
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.offer import Offer, packed, unpacked
@@ -52,6 +52,8 @@ class OfShardedAccelerator:
 
     def begin(self, stack: ExitStack, before_update: Callable[[], None]) -> ShardTensors:
         self._state = self._follow()
+        if self._state.graph.tensors.flat:
+            launcher.name_untested("FSDP1 in rdzv.rescue_point()")
         if self._engine is not None:
             deepspeed.around_updates(self._engine, stack, before_update)
         self.read(self._accelerator, Path())
