@@ -268,6 +268,18 @@ def test_an_undeclared_optimizer_keeps_its_gradients_and_a_late_scheduler_its_pl
     job.resume(run, ("backward", 8))
 
 
+def test_a_registry_that_a_step_fills_belongs_to_its_process(job, caplog):
+    def run(script):
+        plugins = type("Plugins", (), {"level": 0, "known": {}})
+        for _, batch in rdzv.batches(script.state, script.loader):
+            if not plugins.level:
+                plugins.level, plugins.known["double"] = 1, lambda it: 2 * it
+            script.learn(plugins.known["double"](batch))
+
+    job.resume(run, ("backward", 3))
+    assert ["resuming" in it for it in caplog.messages] == [True]
+
+
 def test_gradients_that_wait_for_their_update_are_carried(job):
     def run(script):
         for _, batch in rdzv.batches(script.state, script.loader):

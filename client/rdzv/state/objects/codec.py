@@ -56,6 +56,7 @@ class Encoded:
     alive: list[object] = field(default_factory=list)  # so that no id is used again
     places: list[Any] = field(default_factory=list)  # it stays valid while these containers have the same members
     is_volatile: bool = False  # unless this is set
+    has_code: bool = False  # a class, a function, or something of the process
 
 
 @dataclass
@@ -100,6 +101,7 @@ class Encoder:
         result.keys[id(value)], result.table[key] = key, KEPT
         result.alive.append(value)
         result.table[key] = found = self._mutable(value, key)
+        result.has_code |= found is KEPT
         return KEPT if found is KEPT else ("new", key)
 
     def encode_key(self, name: Any, key: str) -> Any:
@@ -146,6 +148,7 @@ class Encoder:
         if kind in (torch.dtype, torch.device):
             return "torch", value.type if kind is torch.device else str(value)
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
+            self.result.has_code = True
             return self._function(value)
         if kind.__module__ == "numpy" and kind.__name__ != "ndarray" and getattr(value, "ndim", 1) == 0:
             return "scalar", value.dtype.str, value.tobytes()

@@ -48,6 +48,7 @@ class _Visit(NamedTuple):
     part: GraphPart
     depth: int = 0
     is_sleepy: bool = False
+    static: object = None
 
 
 @dataclass
@@ -109,6 +110,10 @@ class ObjectGraph:
         encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
         encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
         found = section.capture(encoder, self.names, is_audit=is_audit)
+        if not section.registries.keys() <= self._hidden.keys():  # each process fills these by itself
+            self._hidden |= section.registries
+            self.collect()
+            return self.capture(part, is_audit=is_audit)
         if section.has_garbage():
             self.collect()
         found["states"] = {
@@ -161,7 +166,7 @@ class ObjectGraph:
             except Uncarried as why:
                 left.lost[name] = str(why)
         for name, node in nodes.items():
-            if name not in left.lost:
+            if name not in left.lost and (node.static is None or name in decoded):
                 node.put(decoded.get(name), () if spared is None else spared(node))
         for section in self._sections.values():
             section.wake()
@@ -240,6 +245,7 @@ class ObjectGraph:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             node = Node(name, members, is_sleepy=it.is_sleepy)
+            node.static = it.static
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(_Visit(f"{it.name}.flat", flat, part))
@@ -282,7 +288,7 @@ class ObjectGraph:
                     node.first[key] = value
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
-            found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0)))
+            found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0), of.static))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
@@ -301,7 +307,7 @@ def _has_iterator(value: Any) -> bool:
 
 def _beside(of: _Visit) -> list[_Visit]:
     found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH else []
-    return [_Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH) for name, it in found]
+    return [_Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH, static=it) for name, it in found]
 
 
 def spelled(name: str) -> str:

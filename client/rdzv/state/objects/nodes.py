@@ -40,6 +40,7 @@ class Node:
         self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
         self.encoded = Encoded()
         self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
+        self.static: object = None  # the class or module through which it was found; see statics.py
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
@@ -188,6 +189,7 @@ class Section:
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
+        self.registries: dict[int, object] = {}  # each `Node.static` that has gained code, by id
 
     def wake(self) -> None:
         self._calm = None
@@ -202,6 +204,8 @@ class Section:
             encoder.others |= node.encoded.keys
         for node in stale:
             node.read(encoder, names)
+            if node.static is not None and (node.encoded.has_code or node.uncarried):
+                self.registries[id(node.static)] = node.static
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)

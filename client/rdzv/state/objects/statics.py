@@ -1,7 +1,7 @@
 """State beside an object: in its class, in the variables of its module, or in the attributes of a function or a weight.
 
 Only the script's own code is looked at, and only numbers, tensors and containers. The rest there is code, or belongs to
-the process.
+the process. So does a whole module or class once the training adds code to it, as to a registry of plugins.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import functools
 import sys
 import types
 from collections.abc import Iterator, MutableMapping
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -72,7 +73,7 @@ def of_main() -> list[object]:
 @functools.cache
 def _of_module(name: str | None) -> list[tuple[str, Any]]:
     module = sys.modules.get(name or "")
-    is_own = hasattr(module, "__file__") and not reach.is_installed(name)
+    is_own = hasattr(module, "__file__") and not reach.is_installed(name) and not _is_from_pip(str(name))
     return [(str(name), reach.Members(vars(module), _is_data))] if is_own else []
 
 
@@ -82,6 +83,12 @@ def _of_class(kind: type) -> list[tuple[str, Any]]:
         return []
     bases = [it for base in kind.__bases__ for it in _of_class(base)]
     return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_data)), *bases]
+
+
+def _is_from_pip(name: str) -> bool:
+    """`pip install --target` and `PYTHONPATH` put libraries into any folder."""
+    folders = getattr(sys.modules.get(name.partition(".")[0]), "__path__", ())
+    return any(any(Path(it).parent.glob("*.dist-info")) for it in folders)
 
 
 def _is_data(name: str, value: object) -> bool:
