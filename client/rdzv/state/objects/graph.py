@@ -215,7 +215,7 @@ class ObjectGraph:
             for node in section.nodes.values():
                 node.reread()
                 node.may_drop_names = bool(node.dirty)
-        return {name for at in seen if (name := self.names.get(at)) is not None}
+        return {name for at in seen.keys() - self._hidden if (name := self.names.get(at)) is not None}
 
     def _visit(self, it: _Visit, tag: str | None) -> list[_Visit]:
         """Name a value, and return its members."""
