@@ -139,13 +139,14 @@ test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Pytho
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py
 
+INSTALL_OLD = $(BIN)/python -m pip install --disable-pip-version-check $(PIP_FLAGS) --quiet --no-deps --upgrade --target
 BESIDE_4 = huggingface_hub==0.36.2 peft==0.15.2 kernels==0.9.0 datasets==3.6.0
 $(VENV)/.installed-packages: $(VENV)/.installed
 	$(INSTALL) --quiet --editable '.[packages]'
 	$(INSTALL) --quiet --no-deps --upgrade --target build/packages timm torchtitan==0.2.2
 	$(INSTALL) --quiet --no-deps --upgrade --target build/torchtitan-0.3 torchtitan==0.3.0 torch_checkpointing spmd_types==0.2.3
-	$(INSTALL) --quiet --no-deps --upgrade --target build/transformers-4.52 transformers==4.52.4 tokenizers==0.21.4 accelerate==1.7.0 $(BESIDE_4)
-	$(INSTALL) --quiet --no-deps --upgrade --target build/transformers-4.57 transformers==4.57.6 tokenizers==0.22.2 $(BESIDE_4)
+	$(INSTALL_OLD) build/transformers-4.52 transformers==4.52.4 tokenizers==0.21.4 accelerate==1.7.0 $(BESIDE_4)
+	$(INSTALL_OLD) build/transformers-4.57 transformers==4.57.6 tokenizers==0.22.2 $(BESIDE_4)
 	@touch $@
 
 # timm and torchtitan need torchvision and Triton, which only the newest torch has beside it.

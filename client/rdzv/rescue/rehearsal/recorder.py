@@ -51,6 +51,8 @@ class StepRecorder:
             """torch's global hook gets no keywords, and torch.compile would meet it in each layer."""
             if torch.compiler.is_compiling() or self._thread != (os.getpid(), threading.get_ident()):
                 return stock(module, *args, **named)
+            if Module.__call__ is stock:  # an inner layer, whose class has a wrapper around this function
+                return stock(module, *args, **named)
             self._before_forward(module, {f"argument {at}": it for at, it in enumerate(args, 1)} | named)
             Module.__call__ = stock
             try:
