@@ -22,6 +22,7 @@ _generator_lock = threading.Lock()
 # These only manage memory, or call the runtime.
 _WITHOUT_KERNEL = ("empty", "resize_", "set_", "is_", "record_stream", "_local_scalar", "_pin_", "_efficientzero")
 _WITHOUT_KERNEL += ("_reshape_alias", "_fused_sdp_choice", "_foreach_copy")
+_WITH_HOST_RESULTS = ("equal", "nonzero", "masked_select", "unique", "_unique")  # a value or a shape, so they wait
 _WITH_HOST_ARGUMENTS = ("index", "_index_put", "_foreach_addc")
 
 
@@ -97,6 +98,8 @@ def _launch(operator, /, *arguments, **named):
 
         if error := _process.stand_in_launch(ctypes.c_void_p(torch.cuda.current_stream(gpu).cuda_stream)):
             raise RuntimeError(f"CUDA error: {error}")
+        if operator.__name__.startswith(_WITH_HOST_RESULTS):
+            torch.cuda.current_stream(gpu).synchronize()
         is_random = torch.Tag.nondeterministic_seeded in operator.tags
         with _drawing(gpu, given) if is_random else contextlib.nullcontext():
             result = operator(*tree_map(for_cpu, arguments), **tree_map(for_cpu, named))

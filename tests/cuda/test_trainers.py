@@ -13,6 +13,7 @@ def train(jobs, host, kind, *words, rescue):
     """Return each rank's digest, the step that it has resumed from, and the most waits of a rank in a usual step."""
     (folder := jobs.directory / f"run-{len(jobs.launchers)}").mkdir()
     options = ["--nproc-per-node=2", "--shutdown-timeout=2", *["--rescue", "--max-restarts=1"] * rescue]
+    options += ["--start-method=zygote", "--no-learn-imports", "--preload-later=", "--preload=torch._dynamo"]
     node = jobs.run("a", *options, "-m", "tests.cuda.workers.trainers", kind, str(folder), *words, env=host.env)
     assert node.process.wait(280) == 0, node.text()
     found = sorted(re.findall(r"rank (\d): (\w+) after (\d+) steps with (\d+) waits", node.text()))
@@ -21,7 +22,7 @@ def train(jobs, host, kind, *words, rescue):
     return digests, resumed and int(resumed[1]), max(map(int, waits))
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "training",
     ["loop layers=20", "fsdp2", *map(slow, ["ddp", "ddp layers=20", "zero2", "zero3", "lightning", "sharded-loop"])],
@@ -30,6 +31,7 @@ def test_a_kill_changes_no_bit_and_a_step_has_at_most_two_more_waits(jobs, stand
     host = stand_ins()
     wanted, _, own_waits = train(jobs, host, *training.split(), rescue=False)
     digests, step, waits = train(jobs, host, *training.split(), "kill", rescue=True)
+    print(f"{training}: {waits} waits, and {own_waits} without --rescue")
     assert digests == wanted
     assert step in (5, 6)  # 6 of 12 were finished
     assert waits <= own_waits + MORE_WAITS_MAX

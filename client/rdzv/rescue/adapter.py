@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -31,8 +31,9 @@ class Masters(Protocol):
 
     def tensors(self) -> list[Tensor]: ...
 
-    def check(self) -> None:
-        """Raise Refused if the weights are not those of the masters."""
+    def begin_check(self) -> Callable[[], None]:
+        """Return a function that raises Refused if the present weights are not those of the masters. Only that function
+        waits for a GPU."""
 
     def refresh(self) -> None:
         """Make the weights from the masters. All ranks call this."""

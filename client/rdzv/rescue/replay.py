@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import torch
@@ -79,6 +80,7 @@ class TrainerRun(Run):
     def __init__(self, adapter: Adapter, put_shared: Callable[[Any], object] = id) -> None:
         """`put_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
         super().__init__(adapter)
+        self._ranks.waits_before_steps = False  # `_read_row` does
         self.batches = BatchMarks()  # the framework notes each batch of the training there
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self._stage, self._put_shared = _Stage.STEPPING, put_shared
@@ -160,9 +162,13 @@ class TrainerRun(Run):
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.put_rank_state()
-        self._rows, self._own = None, {"batch": self.batches.take()}
+        self._rows, self._own = None, {}
         if self.store is not None:
-            self._rows = self.store.begin_update(self._read_row, lambda: self._needs_comparison(self.state.large()))
+            with tensors.fetching(self._ranks.collectives.wait) as fetch:
+                read = partial(self._read_row, fetch)
+                self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large()))
+        if "batch" not in self._own:
+            self.batches.take()
 
     def end_update(self, step: int) -> None:
         """`step`: the number of finished steps."""
@@ -318,13 +324,19 @@ class TrainerRun(Run):
             self.record.add_batch(self._saves, marks)
         self._earlier_batch, self._saves = [], []
 
-    def _read_row(self, with_buffers: bool) -> dict[str, Any]:
+    def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> dict[str, Any]:
         """Raises Refused."""
         if self.problem:
             raise Refused(self.problem)
-        small = self.state.small([GraphPart.OBJECTS], is_audit=is_audit(self._steps))
+        position = self._adapter.position()
+        others = position, self.batches.leaves
+        small = self.state.small(
+            [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, others))
+        )
+        if "batch" not in self._own:  # a table that is too large is read again
+            self._own["batch"] = self.batches.take()
         self.state.require_carried(self.state.graph.uncarried([GraphPart.OBJECTS]))
-        self._own |= packed_row(small) | {"framework": self._adapter.position()}
+        self._own |= packed_row(small) | {"framework": position}
         if self._steps == TRIAL_STEP:
             reading.check_readable(self._own["framework"])
             try:

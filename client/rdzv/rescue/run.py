@@ -146,6 +146,7 @@ class Run:
                 raise Refused("its nodes cannot write beside its output folder. Give --rescue-dir")
             self.state = TrainingState(objects, self.iterators.follow)
             self._copied.found = self.state.large()
+            self._copied.verify = lambda: self.state.check_masters()
         if (search := self._chosen.search) is not None:
             self._start = search.start(resumes=self.resumed is not None and self.resumed.snapshot is not None)
         try:
@@ -222,7 +223,7 @@ class Run:
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
-        self._copied.found = {}
+        self._copied.found, self._copied.verify = {}, bool
 
     def _keep(self) -> bool:
         """Later checkpoints are not recorded, so the next round takes this step."""

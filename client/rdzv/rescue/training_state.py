@@ -60,6 +60,7 @@ class TrainingState:
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
         self.graph = ObjectGraph(follow, hidden=derived + statics.of_main() * (objects.declared is not None))
         self._masters = [] if objects.masters is None else objects.masters.tensors()
+        self.check_masters: Callable[[], object] = bool  # of the last `settled`. On a GPU, the copy's thread calls it
         self._trained: set[str] = set()
         self._buffers: set[str] = set()
         self._early: set[str] = set()  # these change before the update
@@ -122,8 +123,10 @@ class TrainingState:
     def per_rank_names(self) -> list[str]:
         return [] if self.objects.declared is None else [f"state.{it}" for it in per_rank_of(self.objects.declared)]
 
-    def small(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
-        """Return a copy of this rank's small state in these parts, as data."""
+    def small(
+        self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
+    ) -> dict[str, Any]:
+        """Return a copy of this rank's small state in these parts, as data. `fetch`: see `tensors.fetching`."""
         self.graph.tensors.follow_shards()
         if is_audit and (stale := self._gathered.first_stale()) is not None:
             self._gathered = fsdp.GatheredWeights({})
@@ -131,8 +134,12 @@ class TrainingState:
                 f"{spelled(stale)} computes with gathered weights that differ from its shards, and a restart keeps "
                 "only the shards. Reshard it after each forward pass"
             )
-        found = self.parts(parts, is_audit=is_audit)
-        self.graph.tensors.look(is_audit=is_audit)
+        found, watch = self.parts(parts, is_audit=is_audit), self.graph.tensors
+        copy, count = self._with_tensors(found), len(watch.small)
+        watch.look(is_audit=is_audit, fetch=lambda samples: fetch((samples, copy)))
+        return copy if count == len(watch.small) else self._with_tensors(found)
+
+    def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:
         small = self.graph.tensors.small.items()
         resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
         return {
@@ -178,7 +185,9 @@ class TrainingState:
         """Return the large tensors or their staged copies, and a probe of them. `keeps_addresses`: also stage those
         that steps replace. Raises Refused."""
         if self.objects.masters is not None:
-            self.objects.masters.check()
+            self.check_masters = self.objects.masters.begin_check()
+            if not (keeps_addresses and torch.cuda.is_initialized()):
+                self.check_masters()
         found = large = self.large()
         staged = self._early | self._moving(found) if keeps_addresses else self._early
         if odd := staged | self._overwritten:

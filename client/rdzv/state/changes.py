@@ -13,6 +13,7 @@ from __future__ import annotations
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
+from functools import cached_property
 from itertools import compress
 from operator import attrgetter
 from typing import Any, TypeAlias
@@ -61,12 +62,16 @@ class Samples:
             for views in others
         ]
 
+    @cached_property
+    def joined(self) -> list[Tensor]:
+        """The bytes of the copies on each device."""
+        devices = dict.fromkeys(it.device for it in self._copies)
+        return [torch.cat([it.view(torch.uint8) for it in self._copies if it.device == at]) for at in devices]
+
     def digest(self) -> int:
         """Return a checksum of the copies. The first call waits for a GPU once."""
         if self._digest is None:
-            devices = dict.fromkeys(it.device for it in self._copies)
-            joined = (torch.cat([it.view(torch.uint8) for it in self._copies if it.device == at]) for at in devices)
-            self._digest = zlib.crc32(b"".join([self._of_host, *map(bytes_of, joined)]))
+            self._digest = zlib.crc32(b"".join([self._of_host, *map(bytes_of, self.joined)]))
         return self._digest
 
     def are_those_of(self, tensors: Sequence[Tensor]) -> bool:

@@ -21,7 +21,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from rdzv.publishing import wait_for_gpu
 from rdzv.state import nccl, tensors, values
 from rdzv.state.errors import Refused
 from rendezvousd.common.releases import RESCUE_WIRE
@@ -60,34 +59,39 @@ class Gather:
     """
 
     def __init__(self, device: torch.device, confirm: Callable[[], None], *, is_direct: bool = False) -> None:
-        """`confirm` returns when all collectives so far are complete."""
+        """`confirm` returns when all collectives and copies so far are complete."""
         self.device = device
         self._confirm, self._is_direct = confirm, is_direct
         self._width = UNIT_BYTES
 
     def __call__(self, message: bytes) -> list[bytes]:
         while True:
-            table = self.attempt(message).cpu()
-            lengths = [it for (it,) in struct.iter_unpack("<Q", heads_of(table, LENGTH_BYTES))]
+            table, heads = self.attempt(message, LENGTH_BYTES)
+            lengths = [it for (it,) in struct.iter_unpack("<Q", heads)]
             if not self.grow(max(lengths)):
-                return [message_in(row, length) for row, length in zip(table, lengths, strict=True)]
+                return [message_in(row, length) for row, length in zip(table.cpu(), lengths, strict=True)]
 
-    def attempt(self, message: bytes) -> torch.Tensor:
-        """Return one row of each rank, on the device. A long message is cut short."""
+    def attempt(self, message: bytes, head_bytes: int) -> tuple[torch.Tensor, bytes]:
+        """Return one row of each rank, and their first bytes. A long message is cut short. A large table stays on the
+        device. This waits for a GPU once."""
         row = bytearray(len(message).to_bytes(LENGTH_BYTES, "little") + message[: self._width - LENGTH_BYTES])
         row += bytes(self._width - len(row))
-        return self._send(row).view(-1, self._width)
+        table = self._send(row).view(-1, self._width)
+        is_small = table.nbytes <= WHOLE_BYTES
+        is_awaited = table.is_cuda and table.get_device() == torch.cuda.current_device()
+        near = (table if is_small else table[:, :head_bytes].contiguous()).to("cpu", non_blocking=is_awaited)
+        self._confirm()
+        return near if is_small else table, tensors.bytes_of(near[:, :head_bytes])
 
     def _send(self, row: bytearray) -> torch.Tensor:
         if self._is_direct:
             sent = torch.frombuffer(row * dist.get_world_size(), dtype=torch.uint8)
             dist.all_to_all_single(table := torch.empty_like(sent), sent)
         else:
-            sent = torch.frombuffer(row, dtype=torch.uint8).to(self.device)
+            sent = torch.frombuffer(row, dtype=torch.uint8).to(self.device, non_blocking=self.device.type == "cuda")
             table = sent.new_empty(dist.get_world_size() * self._width)
             # It has the second name until torch 2.12. The list form is one broadcast for each rank in torch 2.16.
             (getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor)(table, sent)
-        self._confirm()
         return table
 
     def grow(self, longest: int) -> bool:
@@ -95,12 +99,6 @@ class Gather:
         if is_cut := (needed := longest + LENGTH_BYTES) > self._width:
             self._width = needed // UNIT_BYTES * UNIT_BYTES + UNIT_BYTES
         return is_cut
-
-
-def heads_of(table: torch.Tensor, count: int) -> bytes:
-    """Return the first bytes of each row."""
-    heads = table[:, :count]
-    return tensors.bytes_of(heads if table.nbytes <= WHOLE_BYTES else heads.contiguous())
 
 
 def message_in(row: torch.Tensor, length: int) -> bytes:
@@ -114,6 +112,7 @@ class RankStates:
     def __init__(self, message_of: Callable[[int], bytes | memoryview], count: int) -> None:
         self._message_of, self._count = message_of, count
         self.is_flagged = False  # by any rank
+        self.greatest: list[int] = []  # of the numbers of all ranks
 
     @classmethod
     def of(cls, messages: Sequence[bytes | memoryview]) -> RankStates:
@@ -140,18 +139,21 @@ class Exchange:
 
     def __init__(self) -> None:
         self.has_optional = True  # until the table has become too large for it
+        self.waits_before_steps = True  # for the GPU, before the `read` of `gather`
         self.collectives = nccl.Collectives()
         self._gathers: dict[bool, Gather] = {}  # that of each step keeps its own width
 
-    def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
+    def gather(
+        self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool, more: Sequence[int] = ()
+    ) -> RankStates:
         """Return the values that `read` returns on all ranks, for one step. Its argument is `has_optional`.
-        `is_flagged` is called after it.
+        `is_flagged` is called after it. `more`: a few numbers, which saves a call of `greatest`.
 
         Raises Refused on all ranks if `read` has raised on any, so that all of them stop exchanging at the same step.
         """
         while True:
             limit = TABLE_BYTES if self.has_optional else TABLE_BYTES_MAX
-            if (states := self._exchange(lambda: read(self.has_optional), limit, is_flagged)) is not None:
+            if (states := self._exchange(lambda: read(self.has_optional), limit, is_flagged, more)) is not None:
                 return states
             if not self.has_optional:
                 raise Refused(f"the small state of its {size()} ranks has more than {limit >> 20} MB")
@@ -178,26 +180,27 @@ class Exchange:
         return list(found.tolist())
 
     def _exchange(
-        self, read: Callable[[], Any], limit: int, is_flagged: Callable[[], bool] | None
+        self, read: Callable[[], Any], limit: int, is_flagged: Callable[[], bool] | None, more: Sequence[int] = ()
     ) -> RankStates | None:
         """None: the table would have more than `limit` bytes. `is_flagged` is None outside of the steps."""
-        wait_for_gpu()
-        self.collectives.confirm()
+        if is_flagged is None or self.waits_before_steps:
+            self.collectives.wait()
         kind, data = _encoded(read)
+        self.collectives.confirm()  # after an abort of another group, the peers may never come
         kind = _Kind.FLAGGED if kind is _Kind.VALUE and is_flagged is not None and is_flagged() else kind
         if self.size() == 1:
             if kind is _Kind.PROBLEM:
                 raise Refused(pickle.loads(data))
             states = RankStates.of([data])
-            states.is_flagged = kind is _Kind.FLAGGED
+            states.is_flagged, states.greatest = kind is _Kind.FLAGGED, list(more)
             return states
         gather = self._gather(is_step=is_flagged is not None)
+        head, packed = struct.Struct(f"{_HEAD.format}{len(more)}q"), struct.pack(f"<{len(more)}q", *more)
         while True:
             number = self._next_number()
-            table = gather.attempt(_HEADER.pack(RESCUE_WIRE, kind, number, zlib.crc32(data)) + data)
-            lengths, versions, kinds, numbers, checksums = zip(
-                *_HEAD.iter_unpack(heads_of(table, _HEAD.size)), strict=True
-            )
+            header = _HEADER.pack(RESCUE_WIRE, kind, number, zlib.crc32(data))
+            table, heads = gather.attempt(header + packed + data, head.size)
+            lengths, versions, kinds, numbers, checksums, *columns = zip(*head.iter_unpack(heads), strict=True)
             if set(numbers) != {number}:
                 raise dist.DistBackendError(nccl.ABORTED)
             if set(versions) != {RESCUE_WIRE}:
@@ -206,7 +209,8 @@ class Exchange:
                 return None
             if not gather.grow(max(lengths)):
                 break
-        states = _states_in(table, lengths, checksums)
+        states = _states_in(table, lengths, checksums, head.size - LENGTH_BYTES, data)
+        states.greatest = list(map(max, columns))
         if _Kind.PROBLEM in kinds:
             raise Refused(states[kinds.index(_Kind.PROBLEM)])
         states.is_flagged = _Kind.FLAGGED in kinds
@@ -222,7 +226,7 @@ class Exchange:
         device = group_device()
         if is_step not in self._gathers or self._gathers[is_step].device != device:
             is_direct = device.type == "cpu" and size() <= DIRECT_RANKS and "gloo" in dist.get_backend_config()
-            self._gathers[is_step] = Gather(device, self.collectives.confirm, is_direct=is_direct)
+            self._gathers[is_step] = Gather(device, self.collectives.wait, is_direct=is_direct)
         return self._gathers[is_step]
 
 
@@ -236,9 +240,13 @@ def _encoded(read: Callable[[], Any]) -> tuple[_Kind, bytes]:
     return _Kind.PROBLEM, values.encode(why)
 
 
-def _states_in(table: torch.Tensor, lengths: Sequence[int], checksums: Sequence[int]) -> RankStates:
+def _states_in(
+    table: torch.Tensor, lengths: Sequence[int], checksums: Sequence[int], begin: int, own: bytes
+) -> RankStates:
+    own_rank = rank() if table.is_cuda else None  # each row from a GPU is a wait
+
     def message_of(of_rank: int) -> bytes:
-        data = message_in(table[of_rank], lengths[of_rank])[_HEADER.size :]
+        data = own if of_rank == own_rank else message_in(table[of_rank], lengths[of_rank])[begin:]
         if zlib.crc32(data) != checksums[of_rank]:
             raise Refused(f"the state of rank {of_rank} has not arrived whole")
         return data

@@ -79,6 +79,11 @@ class Collectives:
     def __init__(self) -> None:
         self._confirmed, self._size = 0, 1
 
+    def wait(self) -> None:
+        """Wait for the GPU in any case, and `confirm`."""
+        self._confirmed = -1
+        self.confirm()
+
     def confirm(self) -> None:
         """Return when all collectives so far are complete. It waits for the GPU only if there are new ones.
 

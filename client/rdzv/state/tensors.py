@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import threading
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
 
+from rdzv.publishing import wait_for_gpu
 from rdzv.state import torch_private
 from rdzv.state.errors import Refused
 
@@ -120,8 +123,42 @@ def _span(tensor: Tensor) -> int:
     return 1 + sum(int((size - 1) * stride) for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
 
 
+class _Fetched(threading.local):
+    def __init__(self) -> None:
+        self.copies: dict[int, tuple[Tensor, Tensor]] = {}  # by the id of the first, which is on a GPU
+
+
+_fetched = _Fetched()
+
+
+@contextmanager
+def fetching(wait: Callable[[], object]) -> Iterator[Callable[[object], None]]:
+    """Yield a function that brings all tensors of a value to the host, with one `wait` for the GPU. Until the end of
+    the block, `on_cpu` and `bytes_of` in this thread use these copies."""
+
+    def fetch(value: object) -> None:
+        if torch.cuda.is_initialized():
+            gpu = torch.cuda.current_device()
+            for it in (it for it in leaves(value) if is_plain(it) and it.get_device() == gpu):
+                _fetched.copies[id(it)] = it, it.detach().to("cpu", non_blocking=True)
+            wait()
+
+    try:
+        yield fetch
+    finally:
+        _fetched.copies.clear()
+
+
+def await_pinned(found: Iterable[Tensor]) -> None:
+    """Call this before a script's tensors are read. A copy with `non_blocking=True` may still be filling one."""
+    if torch.cuda.is_initialized() and any(it.is_cpu and it.is_pinned() for it in found):
+        wait_for_gpu()
+
+
 def on_cpu(tensor: Tensor) -> Tensor:
     """Return the values of a tensor in host memory. For one with gaps, `cpu()` would run a kernel."""
+    if tensor.is_cuda and (ready := _fetched.copies.get(id(tensor))) is not None:
+        return ready[1]
     tensor = tensor.detach()
     if not tensor.is_cuda or tensor.layout is not torch.strided or tensor.is_contiguous():
         return tensor.cpu()
@@ -177,6 +214,7 @@ def is_finite(tensor: Tensor) -> bool:
 
 def pack(tensors: Mapping[str, Tensor]) -> Packed:
     """Return copies of many small tensors in a few flat ones. One copy for each would take a millisecond."""
+    await_pinned(tensors.values())
     groups: dict[tuple[torch.dtype, torch.device], dict[str, Tensor]] = {}
     for name, it in tensors.items():
         groups.setdefault((it.dtype, it.device), {})[name] = it

@@ -385,3 +385,19 @@ def reset_wrapper(wrapper: Any) -> None:
     wrapper._static_graph_delay_allreduce_enqueued = False
     for hook, state in wrapper._comm_hooks:
         dist._register_comm_hook(wrapper.reducer, state, hook)
+
+
+def scaler_state(scaler: Any) -> dict[str, Any]:
+    """Return the `state_dict()` of a GradScaler without a wait for its GPU. Two of its numbers may then be tensors."""
+    scale, tracker = vars(scaler).get("_scale"), vars(scaler).get("_growth_tracker")
+    if scale is None or tracker is None or scale.is_cpu:
+        return dict(scaler.state_dict())
+    twin = object.__new__(type(scaler))
+    vars(twin).update(vars(scaler), get_scale=scale.clone, _get_growth_tracker=tracker.clone)
+    return dict(twin.state_dict())
+
+
+def load_scaler_state(scaler: Any, state: dict[str, Any]) -> None:
+    """Load a result of `scaler_state`."""
+    lazy = (name for name in ("scale", "_growth_tracker") if torch.is_tensor(state.get(name)))
+    scaler.load_state_dict(state | {name: state[name].item() for name in lazy})

@@ -8,7 +8,6 @@ import hashlib
 import itertools
 import os
 import signal
-import statistics
 import sys
 import time
 
@@ -37,6 +36,7 @@ class Model(nn.Module):
         layers = [nn.Linear(WIDTH, WIDTH) for _ in range(int(WORDS.get("layers", 2)))]
         norms = [] if KIND.startswith("zero") else [nn.BatchNorm1d(WIDTH) for _ in layers]
         self.body = nn.Sequential(*layers, *norms, nn.Dropout(0.2))
+        layers[0].bias.requires_grad_(False)
 
     def forward(self, inputs):
         waits.append(kernels.waits() if "STAND_IN_HOST" in os.environ else 0)
@@ -113,7 +113,8 @@ for trained in (with_loop if KIND.endswith("loop") else with_lightning if KIND =
         own = own.detach().cpu().double()
         assert own.isfinite().all()
         digest.update(own.numpy().tobytes())
-usual = statistics.median_low(after - before for before, after in itertools.pairwise(waits))
+# Steps 1, 2, 4 and 8 of a round have checks that later ones seldom make.
+usual = min(after - before for before, after in itertools.pairwise(waits))
 print(f"rank {RANK}: {digest.hexdigest()[:16]} after {len(waits)} steps with {usual} waits\n", end="", flush=True)
 if dist.is_initialized():
     dist.destroy_process_group()

@@ -37,10 +37,17 @@ class _Zero(ABC):
     def tensors(self) -> list[Tensor]:
         return [master for master, _ in self._partitions()]
 
-    def check(self) -> None:
-        for master, low in self._partitions():
-            if not tensors.same_bits(tensors.sample(master, COMPARED).to(low), tensors.sample(low, COMPARED).clone()):
+    def begin_check(self) -> Callable[[], None]:
+        pairs = [
+            (tensors.sample(master, COMPARED).to(low, copy=True), tensors.sample(low, COMPARED).clone())
+            for master, low in self._partitions()
+        ]
+
+        def check() -> None:
+            if not all(tensors.same_bits(*it) for it in pairs):
                 raise Refused("a hook changes the weights, and not their masters in the optimizer")
+
+        return check
 
 
 class _Stage2(_Zero):

@@ -44,7 +44,7 @@ class BatchMarks:
 
     def __init__(self) -> None:
         self._indexes = _last_indexes()
-        self._leaves: list[Any] = []
+        self.leaves: list[Any] = []
         self._asked: list[Any] = []
         self._draws = ""
         self._before_fetch: generators.States | None = None
@@ -60,7 +60,7 @@ class BatchMarks:
 
     def note(self, batch: Any, loaders: Iterable[Any]) -> None:
         """The script may change the batch later, so this copies some elements. It does not wait for a GPU."""
-        self._leaves += islice(_leaves(batch), LEAVES)
+        self.leaves += islice(_leaves(batch), LEAVES)
         loaders = list(loaders)
         self._asked = [self._indexes.get(id(getattr(it, "dataset", None))) for it in loaders]
         if any(getattr(it, "num_workers", 0) for it in loaders):
@@ -72,8 +72,8 @@ class BatchMarks:
         """Return the mark of the batches since the last call."""
         if self._stop_watching is not None:
             self._stop_watching()
-        leaves, draws = self._leaves, self._draws
-        self._leaves, self._draws, self._before_fetch, self._stop_watching = [], "", None, None
+        leaves, draws = self.leaves, self._draws
+        self.leaves, self._draws, self._before_fetch, self._stop_watching = [], "", None, None
         is_known = bool(self._asked) and all(_are_indexes(it) for it in self._asked)
         return zlib.crc32(_bytes(leaves)), zlib.crc32(repr(self._asked).encode()) if is_known else None, draws
 

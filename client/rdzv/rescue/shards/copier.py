@@ -154,6 +154,7 @@ class Copier:
         with self.slots.lock, self._beside_training(mark), torch.no_grad():
             if self.slots.have_given_way:
                 return None
+            self._parts.verify()
             mapped = self.slots.get(slot, layout, label.end, pins=self._stream is not None)
             mapped.bytes[label.table_at : label.end] = layout.encoded + small
             if not (all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.holds()):

@@ -120,10 +120,10 @@ class SlotKeeper:
         if (copy := self._copy) is not None:
             wait([copy[1]], seconds)
 
-    def before_update(self) -> None:
-        """Raises Refused on all ranks."""
+    def before_update(self, greatest: Callable[[Sequence[int]], list[int]] | None = None) -> None:
+        """`greatest` stands for that of the exchange. Raises Refused on all ranks."""
         self.wait()
-        was_writing, status = self._written is not None, self._agree()
+        was_writing, status = self._written is not None, self._agree(greatest)
         if status.is_changed and not status.is_short:
             self._note_change()
         self._set_interval(status)
@@ -243,7 +243,7 @@ class SlotKeeper:
 
     # --------------------------------------------------------------------------------------------- the agreement
 
-    def _agree(self) -> _Status:
+    def _agree(self, greatest: Callable[[Sequence[int]], list[int]] | None = None) -> _Status:
         """The copy must have ended. Raises Refused on all ranks."""
         copy, self._copy = self._copy, None
         error = None if copy is None else copy[1].exception()
@@ -260,8 +260,9 @@ class SlotKeeper:
             step_us=int(1e6 * step_s),
             copy_us=int(1e6 * copy_s),
         )
-        self._ranks.collectives.confirm()  # after an abort of another group, the peers may never come
-        status = _Status(*self._ranks.greatest(mine))
+        if greatest is None:
+            self._ranks.collectives.confirm()  # after an abort of another group, the peers may never come
+        status = _Status(*(greatest or self._ranks.greatest)(mine))
         if status.has_error:
             why = self._first(reason(error) if isinstance(error, Exception) else "")
             raise Refused(f"its shards cannot be copied ({why})")

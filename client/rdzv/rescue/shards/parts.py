@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -27,6 +27,7 @@ class ShardTensors:
     is_portable: bool = False  # another number of ranks can load the shards
     is_on_each_node: bool = False  # each node has a whole snapshot
     may_grow: bool = False  # the first step has overflowed, and made no moments
+    verify: Callable[[], object] = bool  # the copy's thread calls it when the GPU has finished the step
 
     def expected_bytes(self) -> int:
         return (COPIES if self.may_grow else 1) * sum(int(it.nbytes) for it in locals_of(self.found.values()))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -27,9 +27,19 @@ class EachStep(StepStore):
         launcher.send("sharded")
 
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
-        self.agree()
+        """The agreement travels with the small state, because each collective makes a step wait for the GPU."""
+        found: list[RankStates] = []
+
+        def greatest(numbers: Sequence[int]) -> list[int]:
+            found.append(self._gather(read, is_flagged, numbers))
+            return found[0].greatest
+
+        if self._has_agreed:
+            greatest(())
+        else:
+            self.keeper.before_update(greatest)
         self._is_marked = self._has_agreed = False
-        return super().gather(read, is_flagged)
+        return found[0]
 
     def agree(self) -> None:
         """Wait for the copy, and find out whether all ranks have theirs. Raises Refused on all ranks."""

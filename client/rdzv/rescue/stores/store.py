@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -47,7 +47,10 @@ class StepStore(ABC):
     def gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool] = bool) -> RankStates:
         """Return what `read` returns on all ranks. Its argument is False if it must leave out the buffers of its rank.
         Raises Refused on all ranks."""
-        had_buffers, ranks = self._ranks.has_optional, self._ranks.gather(read, is_flagged)
+        return self._gather(read, is_flagged, ())
+
+    def _gather(self, read: Callable[[bool], Any], is_flagged: Callable[[], bool], more: Sequence[int]) -> RankStates:
+        had_buffers, ranks = self._ranks.has_optional, self._ranks.gather(read, is_flagged, more)
         if had_buffers and not self._ranks.has_optional:
             launcher.log_on_rank_0(
                 f"the small state of {len(ranks)} ranks has more than {exchange.TABLE_BYTES >> 20} MB, so a rescue "

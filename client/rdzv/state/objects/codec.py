@@ -231,6 +231,7 @@ class Encoder:
             self.result.large[key] = plain.detach() if plain.grad_fn is not None else plain
         self.result.is_volatile |= not is_large
         form = str(value.dtype), list(value.shape), tensors.dense_strides(plain), value.device.type
+        tensors.await_pinned(() if is_large else [plain])
         content = None if is_large else plain.detach().clone()
         return "tensor", *form, isinstance(value, Parameter), value.requires_grad and value.is_leaf, content
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from rdzv.state import fsdp, shards, tensors, values
+from rdzv.state import fsdp, shards, tensors, torch_private, values
 from rdzv.state.objects import codec, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
@@ -61,6 +61,9 @@ class Restoring:
 
     def finish(self) -> None:
         for value, content in self.loads:
+            if isinstance(value, torch.amp.GradScaler):
+                torch_private.load_scaler_state(value, content)
+                continue
             value.seek(content) if reach.is_input_file(value) else values.fill_content(value, content)
 
 
@@ -339,4 +342,4 @@ def _has_hidden_state(value: object) -> bool:
 def _state_of(value: Any) -> Any:
     if hasattr(value, "seek") and hasattr(value, "closed"):
         return 0 if value.closed else value.tell()
-    return values.read_content(value)
+    return torch_private.scaler_state(value) if isinstance(value, torch.amp.GradScaler) else values.read_content(value)

@@ -6,7 +6,7 @@ idle tensors, and an audit compares all elements.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 
 from torch import Tensor
@@ -67,10 +67,13 @@ class TensorWatch:
         """Return the checksums of the weights that are not carried."""
         return {name: it.checksum for name, it in self._idle.items() if name in self._weights}
 
-    def look(self, *, is_audit: bool) -> None:
-        """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once."""
+    def look(self, *, is_audit: bool, fetch: Callable[[object], object] = id) -> None:
+        """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once, in `fetch` if
+        that is the one of `tensors.fetching`."""
         has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake.tensors)
-        if has_stamps and self._samples.digest() == self._awake.take().digest():
+        now = self._awake.take() if has_stamps else None
+        fetch(now and now.joined)
+        if now is not None and self._samples.digest() == now.digest():
             return
         found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
         changed = []
