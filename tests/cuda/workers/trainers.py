@@ -5,7 +5,6 @@ Each rank prints a digest of its final state, and how often its training thread 
 
 import copy
 import hashlib
-import itertools
 import os
 import signal
 import sys
@@ -113,8 +112,7 @@ for trained in (with_loop if KIND.endswith("loop") else with_lightning if KIND =
         own = own.detach().cpu().double()
         assert own.isfinite().all()
         digest.update(own.numpy().tobytes())
-# Steps 1, 2, 4 and 8 of a round have checks that later ones seldom make.
-usual = min(after - before for before, after in itertools.pairwise(waits))
+usual = waits[5] - waits[4]  # the first four steps of a round have more checks, and its last may load no batch
 print(f"rank {RANK}: {digest.hexdigest()[:16]} after {len(waits)} steps with {usual} waits\n", end="", flush=True)
 if dist.is_initialized():
     dist.destroy_process_group()
