@@ -48,6 +48,17 @@ def test_a_job_removes_only_dead_rescues_that_it_replaces_or_that_have_expired(l
     assert (any(folder.stem.parent.glob("other*")), own.state_bytes()) == (stays, 200_000)
 
 
+@pytest.mark.parametrize(
+    ("field", "details", "stays"), [("layers", {}, True), ("weights", {"seeds": "42"}, True), ("weights", {}, False)]
+)
+def test_the_same_command_with_another_model_replaces_nothing(left_by, field, details, stays):
+    (other, _), (own, claim) = left_by("other"), left_by("own")
+    for it in (other, own):
+        it.write(identity={field: it.stem.name, "details": details})
+    leftovers.sweep(claim, has_succeeded=True)
+    assert bool(other.state_bytes()) is stays
+
+
 def test_a_job_that_has_saved_nothing_replaces_nothing(left_by):
     (folder, _), (_, claim) = left_by("other"), left_by("own", ending=".batch")
     leftovers.sweep(claim, has_succeeded=False)

@@ -100,7 +100,8 @@ def sweep(claim: JobClaim, *, has_succeeded: bool) -> list[str]:
 def _course(folder: Folder) -> object:
     """Return what shapes a training. One command may run different ones, by its environment."""
     identity = folder.read().get("identity", {})
-    return [identity.get(it) for it in ("shapes", "order", "settings", "details")]
+    is_seeded = "seeds" in identity.get("details", ())  # otherwise each job begins with other weights
+    return [identity.get(it) for it in ("shapes", "layers", "order", "settings", "details", *["weights"] * is_seeded)]
 
 
 def _folders(trainings: Sequence[str]) -> list[Folder]:
