@@ -80,7 +80,7 @@ def shards(_repeat, shardings=SHARDINGS, *, is_small=False):
 
 def snapshots(repeat, *, is_small=False):
     """Run a sharded loop on one worker, so that a core is spare, and end it with SIGTERM."""
-    cases, sizes = [], ("2", "256", "10") if is_small else ("32", "2048", "30")
+    cases, sizes = [], ("2", "256", "10") if is_small else ("12", "2048", "30")
     title = f"snapshots of {int(sizes[0]) * 12.6:.0f} MB"
     steps = new_case(cases, f"{title}: a step", "ms", peer="without a copy")
     written = new_case(cases, f"{title}: written in an hour, at the interval that the job has chosen", "GB")
