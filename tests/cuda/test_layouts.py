@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.layouts import differences
+from tests.e2e.layouts import differences, verdict
 
 
 @pytest.mark.slow
@@ -21,3 +21,11 @@ def test_kills_change_no_training_with_fsdp1_or_offload(jobs, stand_ins, kind, p
     # NCCL orders the collectives of a communicator across streams, and its stand-in does not.
     one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
     assert differences(jobs, names, preloaded, env=lambda it: stand_ins(it).env | one_queue) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["trainer:fsdp1", "fit:fsdp1+offload", "fit:zero2"])
+def test_they_pass_their_rehearsal(jobs, stand_ins, layout):
+    preloaded = "pytorch_lightning" if layout.startswith("fit") else "transformers.trainer"
+    one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}
+    assert "rehearsal passed" in verdict(jobs, layout, preloaded, env=lambda it: stand_ins(it).env | one_queue)

@@ -35,6 +35,15 @@ def run(jobs, name, layouts, faults, *options, env=lambda _: {}):
     return "".join(it.read_text() for it in jobs.directory.glob(f"{name}-*.log"))
 
 
+def verdict(jobs, layout, preloaded, env=lambda _: {}):
+    """Return the console of a rehearsal."""
+    preload = f"--preload=torch._dynamo,torch.distributed.fsdp,{preloaded}".rstrip(",")
+    options = ("--rehearse", "--rehearse-after=4", "--nproc-per-node=2", "--no-learn-imports", preload)
+    worker = ("-m", "tests.e2e.workers.layouts", str(jobs.directory / "out"), "", layout)
+    (node := jobs.run("a", "--standalone", *options, *worker, env={"OMP_NUM_THREADS": "1"} | env("a"))).ends()
+    return node.text()
+
+
 def differences(jobs, layouts, preloaded, faults="worker-4,node-8", **more):
     """Return what the faults have changed, where too many steps were repeated, and all lines but those of a resume."""
     preload = f"--preload=torch._dynamo,torch.distributed.fsdp,{preloaded}".rstrip(",")

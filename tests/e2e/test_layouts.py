@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e import rescue_plans
 from tests.e2e.harness import ROOT
-from tests.e2e.layouts import differences, run
+from tests.e2e.layouts import differences, run, verdict
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 LOOPS = (
@@ -24,6 +24,11 @@ def use(monkeypatch, *names):
 def test_kills_change_no_loop_with_any_layout(jobs):
     jobs.daemon()
     assert differences(jobs, [f"loop:{it}" for it in LOOPS.split()], "") == []
+
+
+@pytest.mark.parametrize("layout", LOOPS.split())
+def test_each_layout_passes_its_rehearsal(jobs, layout):
+    assert "rehearsal passed" in verdict(jobs, f"loop:{layout}", "")
 
 
 def test_an_average_that_stays_gathered_is_named(jobs):
