@@ -15,6 +15,7 @@ from rdzv.rescue import last_weights, launcher, numbers, speed_probe
 from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.shards.parts import WEIGHT
+from rdzv.state import tensors
 from rdzv.state.changes import checksums
 from rdzv.state.guard import StepGuard
 
@@ -73,9 +74,19 @@ def test_a_bad_update_does_not_reach_the_weights(guarded, how, bad):
     assert it.sent[-1] == ("refused", {"rank": 0, "step": 7, "is_origin": how != "of a peer", "batch": ""})
 
 
-@pytest.mark.parametrize("fused", [False, True])
-def test_an_overflow_that_a_scaler_skips_is_left_alone(guarded, fused):
-    it, scaler = guarded(fused=fused), torch.amp.GradScaler("cpu", init_scale=4.0)
+class TakesScaler(torch.optim.SGD):
+    _step_supports_amp_scaling = True
+
+    def step(self, grad_scaler=None):
+        grad_scaler.unscale_(self)
+
+    step.__module__ = "apex.optimizers"
+
+
+@pytest.mark.filterwarnings("ignore:GradScaler is going to stop")
+@pytest.mark.parametrize("options", [{}, {"fused": True}, {"kind": TakesScaler}])
+def test_an_overflow_that_a_scaler_skips_is_left_alone(guarded, options):
+    it, scaler = guarded(**options), torch.amp.GradScaler("cpu", init_scale=4.0)
     scaler.scale(it.loss(math.inf)).backward()
     scaler.step(it.optimizer)
     scaler.update()
@@ -171,3 +182,10 @@ def test_only_a_minority_in_a_weight_that_all_train_is_outvoted(monkeypatch, his
         ranks = SimpleNamespace(values=lambda own, marks=marks: [own if it == marks[0] else it for it in marks])
         vote.count({("w", WEIGHT): marks[0]}, marks if len(set(marks)) == 1 else (), {}, ranks)
     assert vote.odd == odd
+
+
+@pytest.mark.parametrize(("value", "is_sound"), [(-math.inf, True), (math.inf, False), (math.nan, False)])
+def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
+    weight = torch.tensor([1.0, -math.inf, value])
+    assert tensors.is_finite(weight) == numbers.are_finite([weight], may_mask=True) == is_sound
+    assert not numbers.are_finite([weight])

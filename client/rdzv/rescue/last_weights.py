@@ -37,7 +37,7 @@ class _LastWeights:
         from rdzv.rescue import numbers
 
         weights, self.weights = self.weights, []
-        if weights and not numbers.is_capturing() and not numbers.are_finite(weights):
+        if weights and not numbers.is_capturing() and not numbers.are_finite(weights, may_mask=True):
             self._alert(WEIGHTS, "a training has ended with weights that are not finite")
 
 

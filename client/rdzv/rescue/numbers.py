@@ -17,12 +17,17 @@ def is_capturing() -> bool:
     return bool(torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing())
 
 
-def are_finite(given: Iterable[Tensor]) -> bool:
-    """Return whether this worker's elements of these tensors are finite. It reads one number from each GPU."""
+def are_finite(given: Iterable[Tensor], *, may_mask: bool = False) -> bool:
+    """Return whether this worker's elements of these tensors are finite. It reads one number from each GPU.
+    `may_mask`: -inf counts as finite."""
+
+    def is_finite(it: Tensor) -> bool:
+        return bool(it.max() < torch.inf if may_mask and it.is_floating_point() else it.isfinite().all())
+
     with torch.no_grad():
         for found in _by_device(given):
             # Finite elements may have a sum that overflows.
-            if not cmath.isfinite(_total(found).item()) and not all(it.isfinite().all() for it in found):
+            if not cmath.isfinite(_total(found).item()) and not all(map(is_finite, found)):
                 return False
     return True
 

@@ -97,14 +97,15 @@ class Sentinel:
             self._undo.append(optimizer.register_step_post_hook(torch.compiler.disable(self._after)).remove)
 
     def _before(self, optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> updates.Arguments | None:
-        return updates.before_step(partial(self._check, optimizer), optimizer, args, options)
+        return updates.before_step(partial(self._check, optimizer, options), optimizer, args, options)
 
-    def _check(self, optimizer: Optimizer) -> None:
+    def _check(self, optimizer: Optimizer, options: dict[str, Any]) -> None:
         step, self._is_doubtful = self._guarded.step(), False
         if numbers.is_capturing():
             return
-        # A GradScaler lets a fused optimizer skip the update itself.
-        if step is not None and self.retries and getattr(optimizer, "found_inf", None) is None:
+        # A GradScaler lets a fused optimizer skip the update itself. Those of Apex get the scaler as an argument.
+        is_scaled = getattr(optimizer, "found_inf", None) is not None or options.get("grad_scaler") is not None
+        if step is not None and self.retries and not is_scaled:
             found, early = _gradients(optimizer), self._early.pop(optimizer, None)
             self._is_doubtful = not (early is not None and early.proves_finite(found)) and not numbers.are_finite(found)
             if self._is_doubtful and type(optimizer).step.__module__.partition(".")[0] in _APPLY_ALL:
