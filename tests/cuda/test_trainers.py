@@ -34,8 +34,6 @@ def test_a_kill_changes_no_bit_and_a_step_has_at_most_two_more_waits(jobs, stand
     print(f"{training}: {waits} waits, and {own_waits} without --rescue")
     assert digests == wanted
     assert step in (5, 6)  # 6 of 12 were finished
-    if training.startswith("zero") and MORE_WAITS_MAX < waits - own_waits <= MORE_WAITS_MAX + 2:
-        pytest.xfail("under DeepSpeed, the check of the gradients waits once for each of the two parameter groups")
     assert waits <= own_waits + MORE_WAITS_MAX
 
 

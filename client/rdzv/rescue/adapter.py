@@ -31,6 +31,9 @@ class Masters(Protocol):
 
     def tensors(self) -> list[Tensor]: ...
 
+    def skips_bad_updates(self) -> bool:
+        """Return whether the framework itself makes no update with gradients that are not finite."""
+
     def begin_check(self) -> Callable[[], None]:
         """Return a function that raises Refused if the present weights are not those of the masters. Only that function
         waits for a GPU."""

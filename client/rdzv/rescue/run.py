@@ -171,7 +171,9 @@ class Run:
 
     def sentinel(self, step: Callable[[], int | None], batch: Callable[[], str]) -> Sentinel:
         """Guard the updates after `begin`, until the result is closed. The arguments are fields of `Guarded`."""
+        masters = self.state.objects.masters if self.is_armed else None
         guarded = Guarded(
+            is_checked=masters is not None and masters.skips_bad_updates(),
             model=self._model,
             optimizers=self.state.objects.optimizers if self.is_armed else (),
             step=step,

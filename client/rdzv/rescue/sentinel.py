@@ -42,6 +42,7 @@ class Guarded:
 
     model: Module | None  # the optimizers of its weights are followed; None: all optimizers
     optimizers: Iterable[object] = ()  # so are these, which may have copies of the weights
+    is_checked: bool = False  # its framework skips bad updates, so a second check would only wait for the GPU
     step: Callable[[], int | None]  # the number of the step in progress; None: it is replayed
     batch: Callable[[], str] = str  # of that step, for people
     store: Callable[[], StepStore | None]
@@ -105,7 +106,7 @@ class Sentinel:
             return
         # A GradScaler lets a fused optimizer skip the update itself. Those of Apex get the scaler as an argument.
         is_scaled = getattr(optimizer, "found_inf", None) is not None or options.get("grad_scaler") is not None
-        if step is not None and self.retries and not is_scaled:
+        if step is not None and self.retries and not (is_scaled or self._guarded.is_checked):
             found, early = _gradients(optimizer), self._early.pop(optimizer, None)
             self._is_doubtful = not (early is not None and early.proves_finite(found)) and not numbers.are_finite(found)
             if self._is_doubtful and type(optimizer).step.__module__.partition(".")[0] in _APPLY_ALL:

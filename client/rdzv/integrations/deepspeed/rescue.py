@@ -37,6 +37,10 @@ class _Zero(ABC):
     def tensors(self) -> list[Tensor]:
         return [master for master, _ in self._partitions()]
 
+    def skips_bad_updates(self) -> bool:
+        zero = self._zero
+        return bool(getattr(zero, "check_grad_overflow", getattr(zero, "dtype", None) is torch.float16))
+
     def begin_check(self) -> Callable[[], None]:
         pairs = [
             (tensors.sample(master, COMPARED).to(low, copy=True), tensors.sample(low, COMPARED).clone())
@@ -63,6 +67,10 @@ class _Stage2(_Zero):
 
 
 class _Stage3(_Zero):
+    def skips_bad_updates(self) -> bool:
+        """Newer versions also check the norm of the gradients, with any type."""
+        return super().skips_bad_updates() or hasattr(sys.modules[type(self._zero).__module__], "is_invalid_grad_norm")
+
     def refresh(self) -> None:
         self._zero.checkpoint_event_prologue()  # drops the gathered copies of persistent parameters
         for master, low in self._partitions():

@@ -76,7 +76,7 @@ def sweep(claim: JobClaim, *, has_succeeded: bool) -> list[str]:
     `claim` must just have been renewed, because the time of its file stands for the clock of the file server.
     """
     own, lines = _folders(claim.trainings), []
-    replaced = [_course(it) for it in own if has_succeeded or it.state_bytes()]
+    replaced = [_course(it) for it in own if "identity" in it.read() and (has_succeeded or it.state_bytes())]
     for place, mine in {it.stem.parent: it for it in own}.items():
         left = removed = 0
         stems = {str(it.with_suffix("")) for it in place.glob("*.json")}.difference(claim.trainings)
