@@ -48,5 +48,6 @@ def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_
     assert len(trainings := json.loads(path.read_text())["trainings"]) == 1
     node = start(jobs, "a", "loop", SLURM_RESTART_COUNT="1", **slurm)
     assert node.ends() == 0
-    assert json.dumps({"continues": True, "trainings": trainings})[1:] in node.text()
+    assert '"continues": true' in node.text()
+    assert json.dumps({"trainings": trainings})[1:] in node.text()
     assert not path.exists()

@@ -4,6 +4,7 @@ Two cores need seconds for a step of this model, which would hide a millisecond.
 for the memory and the optimizer's state. In the others only the last layer norm has a gradient.
 """
 
+import array
 import itertools
 import json
 import os
@@ -52,7 +53,7 @@ class Saves(transformers.TrainerCallback):
             costs["flushed_s"].append(time.perf_counter() - began)
 
 
-ends, costs = [], {"save_s": [], "flushed_s": []}
+ends, costs = array.array("d"), {"save_s": [], "flushed_s": []}
 arguments = transformers.TrainingArguments(
     FOLDER / "out",
     max_steps=STEPS + SAVES,
