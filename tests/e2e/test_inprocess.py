@@ -404,6 +404,7 @@ def test_a_slow_rank_is_replaced_with_its_own_values(jobs: JobHarness) -> None:
 
 
 @pytest.mark.torch(False)
+@pytest.mark.slow
 def test_workers_outside_of_rounds_are_started_again(jobs: JobHarness) -> None:
     jobs.daemon()
     node = jobs.launch("a", nproc=2, restarts=1, options=IN_PROCESS)

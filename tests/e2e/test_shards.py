@@ -69,6 +69,7 @@ def run_loop(jobs, name, size, *words, options=("--rescue",), script="sharded_lo
 
 
 @pytest.mark.parametrize(("size", "sharding"), [(2, "fsdp2"), slow(4, "hsdp")])
+@SLOW
 def test_kills_change_no_sharded_loop(jobs, size, sharding):
     jobs.daemon()
     result, _ = run_loop(jobs, "plain", size, sharding, options=())

@@ -395,7 +395,9 @@ class TrainerRun(Run):
 
 def _are_finite(weights: Iterable[Tensor]) -> bool:
     with torch.no_grad():
-        return all(bool(it.sum().isfinite() or it.real.max() < torch.inf) for it in filter(tensors.is_readable, weights))
+        return all(
+            bool(it.sum().isfinite() or it.real.max() < torch.inf) for it in filter(tensors.is_readable, weights)
+        )
 
 
 def start_workers(loaders: Iterable[Any]) -> None:
