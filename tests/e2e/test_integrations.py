@@ -42,7 +42,7 @@ for directory in directories:
 """
 
 
-@pytest.mark.parametrize("package", PACKAGES)
+@pytest.mark.parametrize("package", [pytest.param("pytorch_lightning", marks=pytest.mark.slow), "transformers"])
 def test_a_trainer_reports_its_progress_and_stops_at_the_agreed_step(package, tmp_path_factory):
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed")

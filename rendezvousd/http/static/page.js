@@ -72,8 +72,9 @@ function showJob({ job, progress, nodes: rows, spent, events, health, timeline, 
   $("job-state").textContent = job.phase;
   $("job-state").className = `state ${tone(job.phase)}`;
   if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
-  $("alerts").hidden = !job.alerts.length;
-  if (isNew("alerts", job.alerts)) $("alerts").replaceChildren(...job.alerts.map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad")));
+  const alerts = job.alerts ?? [];  // an open page may reach a daemon of an earlier release
+  $("alerts").hidden = !alerts.length;
+  if (isNew("alerts", alerts)) $("alerts").replaceChildren(...alerts.map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad")));
   showFacts({
     Nodes: nodeCount(job, rows), Ranks: job.ranks || "none", Round: job.round || "none",
     "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
