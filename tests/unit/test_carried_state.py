@@ -280,6 +280,18 @@ def test_a_registry_that_a_step_fills_belongs_to_its_process(job, caplog):
     assert ["resuming" in it for it in caplog.messages] == [True]
 
 
+@pytest.mark.parametrize("kind", [tuple, list])
+def test_a_setting_that_only_one_round_shares_with_the_defaults_is_restored(job, kind):
+    def run(script, *, has_loaded=False):
+        pair = script.optimizer.defaults["pair"] = kind([0.9, 0.99])
+        script.optimizer.param_groups[0]["pair"] = kind([*pair]) if has_loaded else pair
+        for _, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch)
+
+    job.fail(lambda it: run(it, has_loaded=True), Script(("backward", 2)))
+    job.resume(run, ("backward", 4))
+
+
 def test_gradients_that_wait_for_their_update_are_carried(job):
     def run(script):
         for _, batch in rdzv.batches(script.state, script.loader):

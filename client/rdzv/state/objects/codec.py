@@ -88,7 +88,9 @@ class Encoder:
         kind, result = type(value), self.result
         if kind in CONSTANT:
             return value
-        if (name := self._names.get(id(value))) is not None:
+        # Which names share such a tuple depends on whether the process has loaded a checkpoint.
+        is_constant = kind is tuple and len(value) <= CHUNK and CONSTANT.issuperset(map(type, value))
+        if (name := self._names.get(id(value))) is not None and not is_constant:
             return "named", name
         if (known := result.keys.get(id(value)) or self.others.get(id(value))) is not None:
             result.is_volatile |= id(value) not in result.keys

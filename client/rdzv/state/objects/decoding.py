@@ -53,6 +53,9 @@ class Decoder:
             case _:
                 return self._immutable(data)
 
+    def knows(self, name: str) -> bool:
+        return name in self._named
+
     def items(self, found: list[Any]) -> list[Any]:
         if CONSTANT.issuperset(map(type, found)):
             return found

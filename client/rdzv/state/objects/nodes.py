@@ -142,11 +142,17 @@ class Node:
             return (
                 KEPT if how == "kept" else [self.first[at] for at in items] if how == "order" else decoder.items(items)
             )
+        entries = [(key, KEPT if self._is_shared_here(key, it, decoder) else it) for key, it in entries]
         found = {decoder.decode(key): _mark(it) or decoder.decode(it) for key, it in entries}
         if any(it is KEPT and self.place.get(key) is None for key, it in found.items()):
             # A flag may say that a log file is open, which this process has yet to open.
             found |= {key: KEPT for key, it in found.items() if type(it) is bool and key != "training"}
         return found
+
+    def _is_shared_here(self, key: Any, data: Any, decoder: Decoder) -> bool:
+        """Return whether a member was never replaced, and this process has found it under another name first."""
+        name = f"{self.name}.{key}"
+        return data == ("named", name) and not decoder.knows(name) and type(self.first.get(key)) not in CONSTANT
 
     def put(self, saved: Any, spared: Iterable[Any] = ()) -> None:
         """Set the members of `decode`, and undo all other changes. None: nothing had changed."""
