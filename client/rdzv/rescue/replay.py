@@ -33,6 +33,7 @@ from rdzv.rescue import launcher, reading, resuming, room
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.data.batch_marks import BatchMarks
+from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import Restore, packed_row
@@ -227,10 +228,12 @@ class TrainerRun(Run):
         yield
         if can_resume and self.store is not None:
             self.store.note_checkpoint(time.monotonic() - began_at)
-        is_finite = all(self._ranks.values(_are_finite(self.state.trained()))) if self.is_copied else None
+        is_finite = all(self._ranks.values(are_finite(self.state.trained(), may_mask=True))) if self.is_copied else None
         if can_resume and self.is_shared and self.record.is_kept:
             trained = (it for it in self._model.parameters() if it.requires_grad)
-            self.record.add_checkpoint(path, is_finite=_are_finite(trained) if is_finite is None else is_finite)
+            self.record.add_checkpoint(
+                path, is_finite=are_finite(trained, may_mask=True) if is_finite is None else is_finite
+            )
             self._saves = [*self._saves, path] if self.is_armed else []
 
     def finish(self) -> None:
@@ -391,13 +394,6 @@ class TrainerRun(Run):
             return self._contents(fields | more, lambda rank: update.own | update.rows[rank], large)
 
         return read
-
-
-def _are_finite(weights: Iterable[Tensor]) -> bool:
-    with torch.no_grad():
-        return all(
-            bool(it.sum().isfinite() or it.real.max() < torch.inf) for it in filter(tensors.is_readable, weights)
-        )
 
 
 def start_workers(loaders: Iterable[Any]) -> None:
