@@ -12,6 +12,5 @@ points.py     its `Run`: agrees on each point with the other ranks, and stores i
 channel.py    that thread, and its own process group
 variables.py  the variables of the script that a later line reads
 declared.py   the models and optimizers of its `rdzv.State`
-hooks.py      replaces methods of torch's classes while the loop runs
 released.py   resumes from a rescue of release 0.5
 """

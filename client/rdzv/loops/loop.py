@@ -24,7 +24,6 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.loops.declared import DeclaredTraining
-from rdzv.loops.hooks import TorchHooks
 from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.released import ReleasedWayBack
@@ -37,6 +36,7 @@ from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass, fetching
 from rdzv.rescue.run import outermost
+from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import exchange, tensors, torch_private
 from rdzv.state.changes import is_audit
 from rdzv.state.exchange import Exchange

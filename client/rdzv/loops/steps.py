@@ -17,8 +17,8 @@ from rdzv import reporting
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.loops.declared import DeclaredTraining
-from rdzv.loops.hooks import TorchHooks
 from rdzv.loops.points import LoopRun
+from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private
 
 

@@ -18,6 +18,7 @@ run.py             one training; replay.py has the steps of a trainer
 training_state.py  reads its state; new_hooks.py names hooks that its steps add
 sharing.py         finds which tensors are the same on which ranks
 restore.py         the format of a saved step, and how it is put back; released.py has earlier formats
+torch_hooks.py     replaces methods of torch's classes while it runs
 record.py          what the next round must know of it
 fingerprints.py    of its settings, data and weights
 recognition.py     which earlier training such a call continues; pure
