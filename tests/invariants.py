@@ -153,7 +153,7 @@ class InvariantChecker(ReportRecords):
         self._evidence(before, Evidence(False, now, CauseKind.WORKER_HUNG, cause.uid, hopeless))
 
     def _measured(self, before: Job, after: Job, now: float) -> None:
-        """Check that a round without a failure is broken for a node only if its checksum or its probe stands out."""
+        """Check that a round without a failure is broken for a node only if its checksum, probe or faults stand out."""
         cause = after.round.cause if after.round is not None and after.round.broken_at == now else None
         if cause is None or cause.kind is not CauseKind.HARDWARE or self.record is None or self.record.causes:
             return
@@ -162,7 +162,8 @@ class InvariantChecker(ReportRecords):
         is_odd = {it.value for it in own.sums} - {it.value for other in vitals.values() for it in other.sums}
         probes = [it.probe_ns for other in vitals.values() for it in other.speeds]
         is_slow = any(it.probe_ns > min(probes) for it in own.speeds) and self._ready_strangers(self.record.uid)
-        assert is_odd or is_slow
+        has_erred = after.vitals.faults.count(cause.name) > 1 and self._ready_strangers(self.record.uid)
+        assert is_odd or is_slow or has_erred
         self._evidence(before, Evidence(False, now, CauseKind.HARDWARE, cause.uid))
 
     def _broke(self, before: Job, event: Event, now: float) -> None:
@@ -259,13 +260,14 @@ class InvariantChecker(ReportRecords):
     def _members_first(self, before: Job, last: RoundRecord, round_: Round, now: float) -> None:
         seated = {s.uid for s in round_.seats}
         assert last.broken_at is not None
+        retry = before.vitals.retry
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
             if excused or uid in self.cut_off or self._is_unfit(uid):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
                 continue
-            if self.words[uid].name in (*before.vitals.avoided, *before.vitals.faults):
+            if self.words[uid].name in (*before.vitals.avoided, *before.vitals.faults, retry and retry.suspect):
                 continue
             assert before.spec.unit > 1 or before.work.node_counts, f"live member {uid} lost its seat"
             rivals = seated - last.members

@@ -9,7 +9,7 @@ from rendezvousd.common.vitals import Alert, Quiet, RankSpeed, RefusedUpdate, Re
 
 
 class Repair(Struct, frozen=True):
-    """Why the workers of a round should stop between two steps: a node is slow, or its replica is odd."""
+    """Why the workers of a round should stop between two steps: a node is slow, or has computed bad numbers."""
 
     uid: str  # of the node
     text: str  # for people
@@ -37,6 +37,7 @@ class Retry(Struct, frozen=True, kw_only=True):
     step: int
     origins: tuple[RefusedUpdate, ...]
     where: str  # their ranks and nodes, for people
+    suspect: str  # the name of the only node among them; empty: there is none
     attempts: int
     is_passed: bool = False  # workers have reported a later step since
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from rendezvousd.common.model import NOT_FINITE, Outcome, Progress
 from rendezvousd.common.vitals import NO_EXIT, NO_FIRST_STEP, Alert, Quiet, RefusedUpdate
 from rendezvousd.core.history import what_happened
 from rendezvousd.core.progress import straggler
 from rendezvousd.core.rules import alerts
+from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import Work
 from tests.job_sim import JobSim, failure
 from tests.vitals import let_go, measures, members, refuse, sums, window
@@ -108,7 +110,29 @@ def test_retry_a_node_that_does_it_again_gives_its_seat_to_a_spare(second, roste
     refuse(sim, 7, {1})
     sim.wait(86400)
     refuse(sim, 9000, second)
-    assert sim.roster() == list(roster)
+    assert (sim.roster(), standing(sim)) == (list("abc"), ["gradients", "healed"])  # it may be the data
+    window(sim)
+    sums(sim, 9003, 1, 1, 1)
+    let_go(sim)
+    assert (sim.roster(), "bad-node" in standing(sim)) == (list(roster), roster == "asc")
+
+
+def test_retry_on_a_spare_blames_the_node_only_if_it_passes():
+    sim = running(spare=True)
+    refuse(sim, 7, {1})
+    refuse(sim, 7, {1})
+    assert (sim.roster(), standing(sim)) == (list("asc"), ["gradients"])
+    sums(sim, 10, 1, 1, 1)
+    assert texts(sim)[-1] == "node b has computed bad numbers again"
+
+
+@pytest.mark.parametrize(("step", "ends"), [(7, True), (70, False)])
+def test_retry_is_not_begun_again_by_a_new_leader(step, ends):
+    sim = running(spare=True)
+    refuse(sim, 7, {1})
+    sim.job_or_none = replace(sim.job, vitals=JobVitals())
+    refuse(sim, step, {1})
+    assert (sim.job.ending is not None) == ends
 
 
 def test_retry_ends_also_if_each_round_repeats_a_longer_training_first():

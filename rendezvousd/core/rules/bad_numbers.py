@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.model import DIVERGED, NOT_FINITE
+from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
 from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, RefusedUpdate, ReplicaSum
 from rendezvousd.core.model import Cause, Job, Node, Round
 from rendezvousd.core.rules import alerts, health
@@ -22,7 +22,8 @@ def settle(job: Job) -> Job:
     """Return the job with the verdict on a refused update, once the end of every member is known.
 
     Rule "Retry": A step whose gradients are not finite is tried again, which uses no restart. If that fails too, the
-    job ends, unless one node was the origin both times and a spare can try. A node with two faults counts as degraded.
+    job ends, unless one node was the origin both times and a spare can try. A fault counts for its node only
+    when a retry has passed, and a node with two faults gives its seat to a spare.
     Why: A fault of the hardware rarely returns at the same step, and one of the data or the model always does.
     Checked in tests/unit/test_rules_vitals.py.
     """
@@ -48,23 +49,28 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     job = _passed(job, step)
     last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
-    # The later step may have been one of an earlier training, which each round repeats.
-    attempts = 1 if last is None or (last.is_passed and last.step != step) else last.attempts + 1
-    node = _only_node(job, round_, (it.rank for it in origins))
+    node, what = _only_node(job, round_, (it.rank for it in origins)), f"step {step} has gradients that are not finite"
+    if last is None:  # a new leader knows only the cause of the round before
+        attempts = 2 if job.last_cause is not None and job.last_cause.text.startswith(what) else 1
+    else:  # a later step may have been one of an earlier training, which each round repeats
+        attempts = 1 if last.is_passed and last.step != step else last.attempts + 1
     if last is not None and last.step == step and not origins:
         origins, where = last.origins, last.where
-    is_repeated = node is not None and node.name in job.vitals.faults
-    goes_on = attempts == 1 or (attempts == 2 and node is not None and is_repeated and health.has_spare_for(job, node))
-    text, shown = f"step {step} has gradients that are not finite{where}", (origins or refused)[0]
-    if goes_on:
-        job = _count_fault(alerts.add(job, GRADIENTS, f"{text}; its update was refused, and the job tries again"), node)
+    is_repeated = attempts == 2 and node is not None and last is not None and last.suspect == node.name
+    goes_on, text, shown = True, what + where, (origins or refused)[0]
+    if attempts == 1:
+        job = alerts.add(job, GRADIENTS, f"{text}; its update was refused, and the job tries again")
+    elif is_repeated and node is not None and health.has_spare_for(job, node):
+        job = alerts.add(health.avoid(job, node.name), GRADIENTS, f"{text}, in attempt 2 too; a spare tries it")
     else:
+        goes_on = False
         text += f", in attempt {attempts} too" + f"; rank {shown.rank} had {shown.batch}" * bool(shown.batch)
         job = alerts.add(job, GRADIENTS, f"{text}; check the data and the learning rate, or give --bad-numbers=warn")
     assert cause.failure is not None
     failure = replace(cause.failure, kind=NOT_FINITE if goes_on else DIVERGED, likely_secondary=False)
     causes = (replace(cause, text=text, failure=failure), *(it for it in round_.causes if it is not cause))
-    retry = Retry(round=round_.number, step=step, origins=origins, where=where, attempts=attempts)
+    suspect = "" if node is None else node.name
+    retry = Retry(round=round_.number, step=step, suspect=suspect, origins=origins, where=where, attempts=attempts)
     return alerts.remember(replace(job, round=replace(round_, causes=causes)), retry=retry)
 
 
@@ -74,7 +80,8 @@ def _passed(job: Job, step: int) -> Job:
     if retry is None or retry.is_passed or step <= retry.step:
         return job
     text = f"step {retry.step} is finite in attempt {retry.attempts + 1}, so the fault{retry.where} has left no trace"
-    return alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=replace(retry, is_passed=True)), HEALED, text)
+    job = alerts.add(alerts.remember(alerts.end(job, GRADIENTS), retry=replace(retry, is_passed=True)), HEALED, text)
+    return _count_faults(job, retry.suspect, retry.attempts) if retry.suspect else job
 
 
 def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
@@ -82,14 +89,22 @@ def _only_node(job: Job, round_: Round, ranks: Iterable[int]) -> Node | None:
     return job.nodes.get(uids.pop()) if len(uids) == 1 else None
 
 
-def _count_fault(job: Job, node: Node | None) -> Job:
-    if node is None:
+def _count_faults(job: Job, name: str, count: int) -> Job:
+    """Return the job in which this node is known to have computed bad numbers `count` more times."""
+    job = alerts.remember(job, faults=(*job.vitals.faults, *[name] * count)[-FAULTS_KEPT:])
+    if job.vitals.faults.count(name) < 2:
         return job
-    if node.name in job.vitals.faults:
-        then = "a spare takes its seat" if health.has_spare_for(job, node) else "no spare is ready to take its seat"
-        job = alerts.add(job, BAD_NODE, f"node {node.name} has computed bad numbers again, and {then}")
-        job = health.avoid(job, node.name)
-    return alerts.remember(job, faults=(*job.vitals.faults, node.name)[-FAULTS_KEPT:])
+    text, then = f"node {name} has computed bad numbers again", ""
+    node = next((it for it in job.nodes.values() if it.member and it.name == name), None)
+    if node is not None and job.round is not None and not job.round.done:
+        # Without a rescue, a swap would cost all steps since the last checkpoint.
+        is_cheap = job.running is None or (node.work is not None and node.work.rescue.state is RescueState.ARMED)
+        if is_cheap and health.has_spare_for(job, node):
+            job = alerts.measured(job, repair=Repair(node.uid, text, needs_spare=True))
+            then = ", so a spare takes its seat"
+        else:
+            then = ", so later rounds prefer a spare"
+    return alerts.add(health.avoid(job, name), BAD_NODE, text + then)
 
 
 def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...]) -> Job:
@@ -119,7 +134,7 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
     if not heals or job.vitals.faults.count(seat.name) >= HEALINGS_MAX:
         return alerts.add(job, REPLICA, text)
     job = alerts.add(job, REPLICA, f"{text}; the job continues with the weights of the majority")
-    job = _count_fault(job, job.nodes.get(seat.uid))
+    job = _count_faults(job, seat.name, 1)
     return alerts.measured(job, repair=Repair(seat.uid, text))
 
 
