@@ -14,7 +14,7 @@ import faulthandler
 import os
 import signal
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from rdzv.page.layout import SOCKET, STACK, Word
@@ -42,6 +42,13 @@ def prepare(page: Page) -> None:
             _kept.append(file)
     with contextlib.suppress(OSError, AttributeError, RuntimeError, TypeError):  # another version of torch
         _serve_recorder(page.path + SOCKET)
+
+
+def prepare_loader(set_handlers: Callable[[], None]) -> None:
+    """Let a process of a DataLoader print its stack if it crashes. torch's own handlers would replace faulthandler."""
+    faulthandler.disable()
+    set_handlers()
+    faulthandler.enable(2, all_threads=False)
 
 
 def _serve_recorder(path: str) -> None:

@@ -6,6 +6,7 @@ import re
 import signal
 
 from rdzv.node.agent.facts import Alerted, WorkerEnded
+from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import headline
 from rendezvousd.common.vitals import CHECKPOINT, LOADER, SHARED_MEMORY
 
@@ -16,6 +17,7 @@ _NO_SHM = re.compile(r"by signal: Bus error|(?:/dev/shm/|</torch_|shared memory)
 _LOADER = re.compile(
     r"DataLoader worker \(pid(?:\(s\))? ([\d, ]+)\) (?:is killed by signal: ([\w ]+)|exited unexpectedly)"
 )
+_CRASHED_AT = re.compile(r'File "(.*)", line (\d+) in (.*)')  # as faulthandler writes it
 _NO_CHECKPOINT = re.compile(r"find a valid checkpoint at (\S+)|FileNotFoundError.*'(.*(?:checkpoint|ckpt).*)'")
 
 
@@ -36,7 +38,7 @@ def of_failure(
     if found := _LOADER.search(it.text):
         how = f"was ended by a signal ({found[2]})" if found[2] else "has exited"
         how = "was killed for lack of memory: lower num_workers or prefetch_factor" if had_oom else how
-        return Alerted(LOADER, f"the loader process {found[1]} of {who} {how}")
+        return Alerted(LOADER, f"the loader process {found[1]} of {who} {how}{_place(it.preceding)}")
     if not is_first_node and (found := _NO_CHECKPOINT.search(headline(it.text))):
         return Alerted(
             CHECKPOINT,
@@ -44,3 +46,9 @@ def of_failure(
             "folder that all nodes share",
         )
     return None
+
+
+def _place(output: str) -> str:
+    """Return the innermost line of the user's own code in the stack of a crash. Empty: the output has none."""
+    own = (it for it in _CRASHED_AT.findall(output) if not any(path in it[0] for path in LIBRARIES))
+    return next((f" at {name} ({path.rpartition('/')[2]}:{line})" for path, line, name in own), "")

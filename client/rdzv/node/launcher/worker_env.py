@@ -94,6 +94,7 @@ RESCUE_HOOKS = (
     "before=rdzv.rescue.launcher:note_first_update",
     "step=rdzv.rescue.launcher:note_optimizer_step",
     "end=rdzv.rescue.launcher:script_ends",
+    "torch.utils.data._utils.signal_handling:_set_worker_signal_handlers=rdzv.page.evidence:prepare_loader",
     "torch.distributed.algorithms.join:Join.__enter__=rdzv.rescue.launcher:enter_join",
     "torch.distributed.distributed_c10d:_new_process_group_helper=rdzv.rescue.watchdog:make_group",
     "torch.distributed:init_process_group=rdzv.rescuing:init_process_group",

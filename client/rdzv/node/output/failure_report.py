@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from rdzv.secondary import ESCAPE, RANK_PREFIX, looks_like_victim
+from rendezvousd.common.model import LIBRARIES
 from rendezvousd.common.text import TRACEBACK, cut, exception_at
 
 # A worker may write a file of any size. Files up to this size are parsed as a whole. Of larger files, both ends are
@@ -149,11 +150,17 @@ def last_output(tail: bytes) -> str:
 
 
 def preceding_output(tail: bytes) -> str:
-    """Return the last lines before the last traceback of a worker's stderr. Empty: it has no traceback."""
+    """Return the last lines before the last traceback of a worker's stderr, or the innermost frames of a child
+    that has crashed. Empty: it has no traceback."""
     lines, start = _lines(tail)
     if not any(TRACEBACK in line for line in lines):
         return ""
-    return cut("\n".join(lines[:start][-_PRECEDING_LINES:]).strip(), MESSAGE_BYTES_MAX)
+    shown = lines[:start][-_PRECEDING_LINES:]
+    if crashes := [at for at, line in enumerate(lines[:start]) if "Fatal Python error: " in line]:
+        frames = [line for line in lines[crashes[-1] : start] if line.startswith('  File "')]
+        own = next((at for at, line in enumerate(frames) if not any(path in line for path in LIBRARIES)), 0)
+        shown = [lines[crashes[-1]], *frames[: min(own, 2)], *frames[own : own + 2]]
+    return cut("\n".join(shown).strip(), MESSAGE_BYTES_MAX)
 
 
 def _lines(tail: bytes) -> tuple[list[str], int]:
