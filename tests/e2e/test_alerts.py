@@ -72,12 +72,13 @@ for step, _ in enumerate(torch.utils.data.DataLoader(range(20), num_workers=2, c
     ("fault", "line"),
     [
         ("time.sleep(999)", r"gets no batch from decode \(train.py:5\) in its loader process"),
+        ("__import__('ctypes').string_at(0)", r"by a signal \(Segmentation fault\) at decode \(train.py:5\)"),
         ("os.kill(os.getpid(), 9)", r"the loader process \d+ of rank 0 on a was ended by a signal"),
     ],
 )
 def test_a_loader_process_is_named(jobs, fault, line):
     jobs.daemon()
-    jobs.launch("a", options=("--hang-timeout=8",), worker=script(jobs, LOADS.format(fault))).prints(line)
+    jobs.launch("a", options=("--hang-timeout=8", "--rescue"), worker=script(jobs, LOADS.format(fault))).prints(line)
 
 
 @SLOW
@@ -95,7 +96,7 @@ def test_a_nan_that_does_not_return_changes_no_bit(jobs, kind):
     assert jobs.launchers[-1].printed("step 7 is finite in attempt 2, so the fault from rank 1")
 
 
-@pytest.mark.parametrize("words", ["loop", slow("loop fsdp"), slow("trainer")])
+@pytest.mark.parametrize("words", ["loop", slow("loop fsdp"), slow("loop fsdp1"), slow("trainer")])
 def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, words):
     jobs.daemon()
     node = launch(jobs, "a", f"{words} nan=7 always")
@@ -108,6 +109,20 @@ def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, words):
 
 
 @SLOW
+@pytest.mark.parametrize("words", ["loop nan=7,20", "loop fsdp nan=7,7"])
+def test_a_node_that_computes_a_nan_again_gives_its_seat_to_a_spare(jobs, words):
+    jobs.daemon()
+    a, _ = (launch(jobs, it, f"{words} steps=70 slow=none", "2", 1) for it in "ab")
+    a.prints("round 1")
+    spare = launch(jobs, "c", f"{words} steps=70 slow=none", "2", 1)
+    assert a.ends() == 0
+    assert a.printed("node [ab] has computed bad numbers again")
+    assert spare.printed(r"round [34]: ")
+    assert len(steps(jobs)) <= 72
+    assert [it.split()[1] for it in weights(jobs)] == ["True"]
+
+
+@SLOW
 @pytest.mark.parametrize(("words", "options"), [("plain", ()), ("loop fsdp", ("--bad-numbers=warn",))])
 def test_a_success_names_weights_that_are_not_finite(jobs, words, options):
     jobs.daemon()
@@ -117,12 +132,13 @@ def test_a_success_names_weights_that_are_not_finite(jobs, words, options):
 
 
 @SLOW
-@pytest.mark.parametrize("words", ["loop", "trainer"])
+@pytest.mark.parametrize("words", ["loop", "trainer", "point", "loop hsdp=2", "point hsdp=1"])
 def test_an_odd_replica_gets_the_weights_of_the_majority(jobs, words):
     jobs.daemon()
-    node = launch(jobs, "a", f"{words} flip=11 steps=60 slow=none", nproc=3)
+    node = launch(jobs, "a", f"{words} flip=11 steps=60 slow=none", nproc=6 if "hsdp=2" in words else 3)
     assert node.ends() == 0
     assert node.printed("the weights of rank 0 on a differ from those of the other replicas")
+    assert len(steps(jobs)) <= 61
     assert [it.split()[1] for it in weights(jobs)] == ["True"]
 
 
@@ -151,9 +167,10 @@ def test_a_slow_rank_is_named_and_only_a_slow_node_is_swapped(jobs, words, why):
 
 @SLOW
 @pytest.mark.timeout(600)
-def test_a_healthy_training_raises_no_alert(jobs):
+@pytest.mark.parametrize("words", ["loop", "loop hsdp=1"])
+def test_a_healthy_training_raises_no_alert(jobs, words):
     jobs.daemon()
-    node = launch(jobs, "a", "loop healthy steps=520", nproc=3)
+    node = launch(jobs, "a", f"{words} healthy steps=520", nproc=3)
     jobs.until((jobs.directory / "run" / "steps").exists, "the first step")
     assert node.ends() == 0
     assert [it for it in node.lines() if "warning" in it and "--max-restarts" not in it] == []

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import gc
 import math
+import os
+import pickle
+import shutil
+from contextlib import ExitStack
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -12,6 +17,7 @@ import torch
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import last_weights, launcher, numbers, speed_probe
+from rdzv.rescue.late_checks import LateChecks
 from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.shards.parts import WEIGHT
@@ -25,6 +31,8 @@ class Halted(Exception):
 
 
 class Store:
+    is_armed = False
+
     def __init__(self):
         self.guard = StepGuard()
         self.guard.begin_update()
@@ -44,7 +52,8 @@ def guarded(monkeypatch, request):
         it.optimizer = kind(it.model.parameters(), 0.01, **options)
         it.loss = lambda factor=1.0: it.model(torch.ones(2)).sum() * factor
         before(it)
-        parts = {"step": lambda: it.step, "store": Store, "checksum": int}
+        store = Store()
+        parts = {"step": lambda: it.step, "store": lambda: store}
         it.sentinel = Sentinel(Guarded(model=it.model, **parts))
         request.addfinalizer(it.sentinel.close)
         return it
@@ -189,3 +198,46 @@ def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
     weight = torch.tensor([1.0, -math.inf, value])
     assert tensors.is_finite(weight) == numbers.are_finite([weight], may_mask=True) == is_sound
     assert not numbers.are_finite([weight])
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda path: torch.save({}, path),
+        lambda path: path.write_text(""),
+        lambda path: open(path, mode="wb").close(),
+        lambda path: os.remove(path),
+        lambda path: shutil.rmtree(path.parent),
+        lambda _: torch.nn.ReLU().state_dict(),
+    ],
+)
+def test_a_late_check_is_read_before_a_checkpoint_is_touched(tmp_path, save):
+    (path := tmp_path / "checkpoint").write_text("good")
+    check, stock = Mock(is_finite=Mock(side_effect=[False, True])), open
+    with ExitStack() as stack:
+        LateChecks(stack).add(check, Mock(side_effect=Halted))
+        with pytest.raises(Halted):
+            save(path)
+        assert path.read_text() == "good"
+        assert pickle.loads(pickle.dumps([open, os.remove])) == [open, os.remove]
+    assert (open, check.is_finite.call_count) == (stock, 2)
+
+
+@pytest.mark.parametrize(
+    ("history", "odd"),
+    [
+        (["aaa", "bcc"], {0}),
+        (["abb", "cdd"], set()),
+        (["aaa", "bcd"], set()),
+        (["aa", "bc"], set()),
+        (["aaa", "Bbb"], set()),
+    ],
+    ids=["odd", "never equal", "no majority", "two", "only an average differs"],
+)
+def test_only_a_minority_in_trained_shards_is_outvoted(history, odd):
+    vote = ReplicaVote()
+    for row in history:
+        ranks = SimpleNamespace(values=lambda own, row=row: [(own[0], (it.lower(), it), True) for it in row])
+        vote.count_shards({}, (), ranks)
+    assert (vote.odd_shards, vote.shards == "c") == (odd, bool(odd))
+    assert vote.sound_first([0, 1]) == ((1, 0) if odd else (0, 1))

@@ -25,7 +25,7 @@ recognition.py     which earlier training such a call continues; pure
 choice.py          which state of that training it gets; pure
 resuming.py        finds the facts for both
 
-sentinel.py        refuses an update that is not finite, with numbers.py and own_gradients.py
+sentinel.py        refuses an update that is not finite, with numbers.py, late_checks.py and own_gradients.py
 replicas.py        finds a replica that differs from the others
 speed_probe.py     times a fixed piece of work
 

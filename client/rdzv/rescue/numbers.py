@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from rdzv.state import shards, tensors, torch_private
+from rdzv.state import shards, tensors
 
 
 def is_capturing() -> bool:
@@ -26,37 +26,39 @@ def are_finite(given: Iterable[Tensor], *, may_mask: bool = False) -> bool:
 
     with torch.no_grad():
         for found in _by_device(given):
-            # Finite elements may have a sum that overflows.
-            if not cmath.isfinite(_total(found).item()) and not all(map(is_finite, found)):
+            # On a CPU, sums are quickest. But finite elements may have a sum that overflows.
+            total = sum(it.sum().item() for it in found) if found[0].is_cpu else _greatest(found).item()
+            if not cmath.isfinite(total) and not all(map(is_finite, found)):
                 return False
     return True
 
 
-class EarlyCheck:
-    """Begins a check on a GPU. Its result arrives during a wait that the caller has anyway."""
+class GpuCheck:
+    """Begins a check of tensors on GPUs. Its result arrives during a wait that the caller has anyway."""
 
     def __init__(self, given: list[Tensor]) -> None:
-        self._stamps: set[tuple[int, int]] = set()
         with torch.no_grad():
-            groups = list(_by_device(given))
-            if len(groups) == 1 and groups[0][0].is_cuda:
-                self._total = _total(groups[0]).to("cpu", non_blocking=True)
-                self._event = torch.cuda.current_stream(groups[0][0].device).record_event()
-                self._stamps = _stamps(given)
+            self._results = [
+                (_greatest(it).to("cpu", non_blocking=True), torch.cuda.current_stream(it[0].device).record_event())
+                for it in _by_device(given)
+            ]
 
-    def proves_finite(self, given: list[Tensor]) -> bool:
-        """Return whether these tensors were finite, and have not changed since. It does not wait."""
-        is_known = bool(self._stamps) and _stamps(given) <= self._stamps and self._event.query()
-        return is_known and cmath.isfinite(self._total.item())
-
-
-def _stamps(given: list[Tensor]) -> set[tuple[int, int]]:
-    return {(id(it), torch_private.version(it)) for it in given}
+    def is_finite(self) -> bool:
+        """Return the result. This waits only if a GPU has not reached the check."""
+        for _, event in self._results:
+            if not event.query():
+                event.synchronize()
+        return all(cmath.isfinite(it.item()) for it, _ in self._results)
 
 
-def _total(found: list[Tensor]) -> Tensor:
-    is_fused = found[0].is_cuda and not any(it.is_complex() for it in found)
-    return torch.stack(torch._foreach_norm(found) if is_fused else [it.sum() for it in found]).sum()
+def are_on_gpus(given: list[Tensor]) -> bool:
+    return bool(given) and all(it.is_cuda for it in given)
+
+
+def _greatest(found: list[Tensor]) -> Tensor:
+    """Unlike a sum, the greatest magnitude cannot overflow. A NaN counts as the greatest."""
+    inexact = [it for it in found if it.is_floating_point() or it.is_complex()]
+    return torch.stack(torch._foreach_norm(inexact, torch.inf)).max() if inexact else found[0].new_zeros(())
 
 
 def _by_device(given: Iterable[Tensor]) -> Iterable[list[Tensor]]:

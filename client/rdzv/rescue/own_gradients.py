@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import torch
 from torch import Tensor
 from torch.nn import Module
-from torch.utils.hooks import RemovableHandle, unserializable_hook
+from torch.utils.hooks import unserializable_hook
 
-from rdzv.rescue import numbers
-from rdzv.state import shards, tensors, torch_private
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import fsdp, shards, tensors, torch_private
 
 FIRST_WEIGHTS = 4  # the smallest of these keeps its hook
 SUMS_MAX = 4096
@@ -26,15 +26,16 @@ SUMS_MAX = 4096
 class OwnGradients:
     """Its sums stay on their device, and are read only after a refused update."""
 
-    def __init__(self, model: Module, step: Callable[[], int | None]) -> None:
-        """`step` returns the number of the step in progress."""
+    def __init__(self, model: Module | None, step: Callable[[], int | None]) -> None:
+        """`step` returns the number of the step in progress. Without a `model`, all layers of FSDP2 count."""
         self._model, self._step = model, step
         self._sums: deque[Tensor] = deque(maxlen=SUMS_MAX)
         self._of_step: int | None = None
-        self._hooks: list[RemovableHandle] = []
+        self._hooks = ExitStack()
 
-    def watch(self, *, all_weights: bool) -> None:
-        """Replace the hooks. FSDP2 has the weights for them only after its first forward pass."""
+    def watch(self, *, all_weights: bool, is_first: bool = False) -> None:
+        """Replace the hooks. FSDP2 has the weights for them only after its first forward pass, and FSDP1 computes
+        with flat ones."""
 
         def note(gradient: Tensor | None) -> None:
             if gradient is not None and not torch.compiler.is_compiling() and tensors.is_plain(gradient):
@@ -45,15 +46,20 @@ class OwnGradients:
 
         self.close()
         with suppress(Exception):  # a script may have any kind of tensor; the origin is then unknown
-            gathered = torch_private.gathered_weights(self._model)
-            weights = [gathered.get(id(it), it) for it in self._model.parameters() if it.requires_grad]
-            weights = [it for it in weights if not shards.is_distributed(it)]
+            model = torch_private.sharded_layers() if self._model is None else self._model
+            gathered = torch_private.gathered_weights(model) | fsdp.lenders(model.modules())
+            weights = [gathered.get(id(it), it) for it in model.parameters() if it.requires_grad]
+            if is_first and any(map(shards.is_distributed, weights)):
+                TorchHooks(self._hooks).before(
+                    torch.autograd, "backward", lambda *_, **__: self.watch(all_weights=True)
+                )
+            weights = [it for it in dict.fromkeys(weights) if not shards.is_distributed(it)]
             for it in weights if all_weights else [min(weights[:FIRST_WEIGHTS], key=Tensor.numel)]:
-                self._hooks.append(it.register_hook(unserializable_hook(note)))
+                self._hooks.enter_context(it.register_hook(unserializable_hook(note)))
 
-    def were_finite(self) -> bool:
-        return numbers.are_finite(self._sums)
+    def sums(self) -> list[Tensor]:
+        """Return the sums of this worker's own gradients in the last step that had any."""
+        return list(self._sums)
 
     def close(self) -> None:
-        while self._hooks:
-            self._hooks.pop().remove()
+        self._hooks.close()

@@ -179,7 +179,6 @@ class Run:
             step=step,
             batch=batch,
             store=lambda: self.store,
-            checksum=lambda: None if self.is_armed else 0,
         )
         return Sentinel(guarded)
 
@@ -286,6 +285,7 @@ class Run:
         self._compared, copied = (set(large), self._is_apart), self._copied
         copied.replicas, copied.shard_count = found.replicas, found.shard_count
         copied.is_portable = found.is_portable and self.is_shared and self.state.objects.is_portable
+        copied.is_odd = exchange.rank() in self._vote.odd_shards
         copied.is_on_each_node = found.is_uniform
         copied.may_grow = all(kind != MOMENT for _, kind in large)
         self._layout = {

@@ -46,7 +46,7 @@ def compare(
 ) -> Sharing:
     """All ranks call this. `per_rank`: beginnings of the names of tensors that may differ later. `is_apart`: no other
     rank has the small state of this one. Ranks that lose the `vote` copy none of the common tensors, so a restore gives
-    them those of the majority. Raises Refused."""
+    them those of the majority. One with odd shards stays a replica of the majority. Raises Refused."""
     rank, size = exchange.rank(), exchange.size()
     sums = checksums(locals_of(found.values())) if size > 1 else [0] * len(found)
     marks = {
@@ -62,19 +62,23 @@ def compare(
         common = {it for key, it in marks.items() if key[1] == OTHER and it in common}
     common |= {marks[it] for it in vote.outvoted}
     own = tuple(key for key, it in marks.items() if it not in common or shards.is_distributed(found[key]))
-    identity = fingerprints.digest((sorted(marks[it] for it in own), is_apart and rank, rank in vote.odd))
+    voted = {it: marks[it] for it in own if _is_chunk(found[it], size)}
+    rest = sorted(marks[it] for it in own if it not in voted), is_apart and rank, rank in vote.odd
+    vote.count_shards(voted, rest, ranks)
+    identity = fingerprints.digest((vote.shards, rest))
     is_portable = all(key[1] == OTHER or _is_chunk(found[key], size) for key in own)
     seat = [int(os.environ.get(name, "1")) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]
     rows = ranks.values((identity, *seat, is_portable, bool(own) or is_apart))
     sizes = {key: found[key].nbytes for key in found.keys() - own if found[key].ndim}
-    width = min(row[2] for row in rows) if sizes else 1
+    width = min(row[2] for row in rows) if sizes and not vote.odd_shards else 1
     kinds = [(row[0], row[1] % width) for row in rows]
-    firsts = sorted({kind: at for at, kind in reversed(list(enumerate(kinds)))}.values())
+    order = vote.sound_first(range(size))
+    firsts = sorted({kinds[at]: at for at in reversed(order)}.values())
     sound = [it for it in firsts if it not in vote.odd]
     return Sharing(
         own=own,
         copiers=dict.fromkeys([*vote.outvoted, *sizes] if vote.odd else (), sound[0]) | divide(sizes, sound),
-        replicas=tuple(at for at, kind in enumerate(kinds) if kind == kinds[rank]),
+        replicas=tuple(at for at in order if kinds[at] == kinds[rank]),
         shard_count=len(firsts),
         is_uniform=not any(row[4] for row in rows),
         is_portable=all(row[3] for row in rows),

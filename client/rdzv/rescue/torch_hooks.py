@@ -10,6 +10,7 @@ import os
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -41,6 +42,8 @@ class TorchHooks:
             if vars(owner).get(name) is method:  # otherwise another library has wrapped ours
                 setattr(owner, name, stock) if is_own else delattr(owner, name)
 
+        if isinstance(owner, ModuleType):
+            method.__module__ = owner.__name__  # or it could not be pickled
         setattr(owner, name, method)
         self._stack.callback(put_back)
 

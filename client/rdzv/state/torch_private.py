@@ -98,6 +98,13 @@ def buffers(modules: Sequence[torch.nn.Module]) -> list[tuple[torch.nn.Module, s
     return [(module, name, it) for module in modules if module._buffers for name, it in module._buffers.items()]
 
 
+def sharded_layers() -> torch.nn.Module:
+    """Return a module with all layers of this process that FSDP2 shards."""
+    from torch.distributed._composable_state import _module_state_mapping
+
+    return torch.nn.ModuleList(list(_module_state_mapping))
+
+
 def gathered_weights(model: torch.nn.Module) -> dict[int, torch.Tensor]:
     """Return the weights with which FSDP2 computes, by the id of their shards. The first forward pass makes them."""
     states = [it._get_fsdp_state() for it in model.modules() if hasattr(type(it), "_get_fsdp_state")]

@@ -19,10 +19,11 @@ from rdzv.page.layout import RESCUE
 from rdzv.rescue import last_weights, launcher, rehearsal, run
 from rdzv.rescue.points import offer
 from rdzv.rescue.points.continuation import PointCounters
+from rdzv.rescue.replicas import COMPARED_STEPS, ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.stores.store import StepStore
-from rdzv.state import exchange, tensors, torch_private
-from rdzv.state.changes import checksums
+from rdzv.state import exchange, torch_private
+from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 
 MEET_S = 30.0  # for all ranks to reach their first rescue point
@@ -45,8 +46,9 @@ class ScriptCheckpoint(Protocol):
     def before_step(self, optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """A hook before the step of any optimizer."""
 
-    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
-        """Give the store the state of this moment, if there was an update. `stops`: `save` follows."""
+    def offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
+        """Give the store the state of this moment, if there was an update. `stops`: `save` follows. With a `vote`,
+        compare the replicas too."""
 
     def save(self, target: Path, position: PointCounters) -> None:
         """Save that state for a drain."""
@@ -58,6 +60,7 @@ class PointDriver:
     def __init__(self, kind: ScriptCheckpoint, target: Path, position: PointCounters, *, follows: bool) -> None:
         self.kind, self._stack, self._stop_calls = kind, ExitStack(), 0
         self._store: StepStore | None = None
+        self._vote, self._steps = ReplicaVote(), 0
         try:
             if launcher.has_joined() or not all_ranks_come():
                 offer.withdraw()
@@ -70,25 +73,19 @@ class PointDriver:
             launcher.name_obstacle(str(why))
             return
 
-        def before_step(*args: Any) -> Any:
-            return kind.before_step(*args)
+        def before_step(optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
+            if kind.replica is not None and len(args) == 1 and not options:  # a closure would make other gradients
+                sentinel.look_ahead()
+            return kind.before_step(optimizer, args, options)
 
         vars(before_step)["_torchdynamo_disable"] = True
         self._stack.callback(register_optimizer_step_pre_hook(before_step).remove)
         self._stack.callback(self._store.close)
         self._step = position.step or 0  # the last finished one
-        guarded = Guarded(
-            model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store, checksum=self._sum
-        )
-        sentinel = Sentinel(guarded)
+        sentinel = Sentinel(Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store))
         self._stack.callback(sentinel.close)
         if sentinel.retries and not follows and last_weights.has_first_update_failed():  # as in a retry
             sentinel.refuse(self._step, is_untouched=False)
-
-    def _sum(self) -> int:
-        weights = () if self.kind.replica is None else self.kind.replica.parameters()
-        sums: list[int] = checksums([it for it in weights if it.requires_grad and tensors.is_readable(it)])
-        return sum(sums) % (1 << 32)
 
     def reach(self, target: Path, position: PointCounters) -> None:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
@@ -97,9 +94,14 @@ class PointDriver:
         if store is not None:
             self._step = self._step + 1 if position.step is None else position.step
         stops = is_step and self._is_asked_to_stop()
+        self._steps += is_step
+        is_due = is_step and (is_audit(self._steps) or self._steps % COMPARED_STEPS == 0)
+        vote = self._vote if is_due else None
         try:
             if store is not None:
-                self.kind.offer(target, position, stops=stops or bool(rehearsal.listeners))
+                self.kind.offer(target, position, vote, stops=stops or bool(rehearsal.listeners))
+            if vote is not None:
+                vote.report(self._step)
         except Refused as why:
             assert store is not None
             store.give_up(str(why))

@@ -14,11 +14,12 @@ from typing import Any, Protocol
 from torch.nn import Module
 
 from rdzv.publishing import flush
-from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resuming
+from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resuming, sharing
 from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.points import continuation, offer
 from rdzv.rescue.points.checkpoint import LOOK_S
 from rdzv.rescue.points.continuation import PointCounters
+from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.finding import Search
@@ -67,7 +68,7 @@ class ShardedCheckpoint:
 
     def __init__(self, kind: ShardedFormat) -> None:
         self.kind, self._ranks = kind, Exchange()
-        self.has_updated = False
+        self.has_updated = self._has_odd = False
         self.replica: Module | None = None
         self._number = 0  # of points after an update, in all rounds
         self._checked_at = -LOOK_S
@@ -86,15 +87,16 @@ class ShardedCheckpoint:
             # `get_state_dict()` makes a step at a rate of 0 with plain SGD, which ends no accumulation.
             self._before_update(counts=any(it.get("lr", 1) != 0 for it in optimizer.param_groups))
 
-    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
+    def offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
         has_updated, self.has_updated = self.has_updated, False
         if has_updated:
             self._number += 1
             self._look(target)
-            self._offer(target, position, stops=stops)
+            self._offer(target, position, vote, stops=stops)
 
     def save(self, target: Path, position: PointCounters) -> None:
-        if self._store.save_now() and self._save(target, self._state, position):
+        # An odd replica would write a part of the script's checkpoint.
+        if self._store.save_now() and not self._has_odd and self._save(target, self._state, position):
             self._search.void()
 
     def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
@@ -112,6 +114,7 @@ class ShardedCheckpoint:
         if len(set(paths)) > 1:
             raise Refused("its ranks give different paths to rdzv.rescue_point()")
         self.kind.compare(self._ranks)
+        self._parts = parts
         folder = self._folder = self._agree_on_folder(target)
         launcher.send("uses", text=str(folder.stem))
         search = self._search = offered.search if offered is not None else Search(str(folder.stem), self._ranks)
@@ -152,7 +155,7 @@ class ShardedCheckpoint:
         self.has_updated |= counts
         self._store.release_weights(is_update=True)
 
-    def _offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
+    def _offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
         point = {"kind": self.kind.name, "path": str(target), "number": self._number, **vars(position)}
         point |= {"files": self.kind.files, "is_numbered": target != self._first_target}
         is_due = stops or self._keeper.is_due
@@ -170,6 +173,8 @@ class ShardedCheckpoint:
 
         if (ranks := self._store.begin_update(rank_state)) is None:
             return
+        if vote is not None:
+            self._count(vote)
         last, self._last_step = self._last_step, position.step
         point["stride"] = None if last is None or position.step is None else max(1, position.step - last)
         step = self._number if position.step is None else position.step
@@ -180,6 +185,14 @@ class ShardedCheckpoint:
         self._store.end_update(
             FinishedStep(step=step, target=target, probe=Probe((), ()), read=contents), is_settled=True
         )
+
+    def _count(self, vote: ReplicaVote) -> None:
+        """Compare the shards of HSDP. A rank without replicas has values that no other one could give it."""
+        parts = self._parts
+        found = {key: it for key, it in parts.found.items() if shards.is_chunk(it)}
+        sharing.compare(found, self._ranks, per_rank=(), is_apart=len(parts.replicas) == 1, vote=vote)
+        self._has_odd = bool(vote.odd_shards)
+        parts.replicas, parts.is_odd = vote.sound_first(parts.replicas), exchange.rank() in vote.odd_shards
 
     def _look(self, target: Path) -> None:
         """Record that the script has written its checkpoint again, so that no older snapshot stands for it."""

@@ -12,18 +12,19 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import fingerprints, launcher, places
+from rdzv.rescue import fingerprints, launcher, places, sharing
 from rdzv.rescue.folder import NOT_SHARED, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.points.checkpoint import LoopFile
 from rdzv.rescue.points.checks import EarlyChecks, obstacle_of
 from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.formats import Format
-from rdzv.rescue.shards.parts import COPIES
+from rdzv.rescue.replicas import ReplicaVote
+from rdzv.rescue.shards.parts import COPIES, WEIGHT
 from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.store import FinishedStep, StepStore
 from rdzv.rescue.writer import Contents
-from rdzv.state import modules, updates
+from rdzv.state import exchange, modules, tensors, updates
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 
@@ -33,7 +34,7 @@ class WholeCheckpoint:
 
     def __init__(self, kind: Format) -> None:
         self._ranks, self.kind = Exchange(), kind
-        self.has_updated = False
+        self.has_updated = self._has_odd = False
         self.replica: Module | None = kind.model.module
         self._steps = 0
         self._position: object = None  # at the last of the first two points
@@ -85,7 +86,7 @@ class WholeCheckpoint:
             self._table = store.begin_update(self.kind.rank_state)
         self.has_updated = self._table is not None
 
-    def offer(self, target: Path, position: PointCounters, *, stops: bool) -> None:
+    def offer(self, target: Path, position: PointCounters, vote: ReplicaVote | None, *, stops: bool) -> None:
         store, table, self._table, self.has_updated = self._store, self._table, None, False
         if table is None or not store.is_armed:
             if self._checks.is_early and store.last is not None and not store.last.probe.holds():
@@ -104,9 +105,15 @@ class WholeCheckpoint:
                 target=target,
                 probe=probe,
                 read=partial(self._checked, target, contents, facts),
-                why_not=partial(self._file.why_not_replace, target, position),
+                # An odd replica may have written the script's checkpoint of this step.
+                why_not=str if self._has_odd else partial(self._file.why_not_replace, target, position),
             )
             store.end_update(rescue if self._knows_its_step(position.step) else None)
+        if vote is not None:
+            found = {(name, WEIGHT): it for name, it in self.kind.model.parameters.items() if it.requires_grad}
+            readable = {key: it for key, it in found.items() if tensors.is_readable(it)}
+            sharing.compare(readable, self._ranks, per_rank=(), is_apart=False, vote=vote)
+            store.is_odd, self._has_odd = exchange.rank() in vote.odd, bool(vote.odd)
 
     def _knows_its_step(self, step: int | None) -> bool:
         """A script that knows only its epoch would leave out the rest of it. The second point shows that, and raises

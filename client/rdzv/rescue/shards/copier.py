@@ -159,7 +159,8 @@ class Copier:
             mapped.bytes[label.table_at : label.end] = layout.encoded + small
             if not (all(map(self._copies, mapped.chunks)) and mapped.samples.have(mark.samples) and mark.holds()):
                 return None
-            slot.commit(label)
+            if not self._parts.is_odd:
+                slot.commit(label)
         return label
 
     def release(self, slots: Sequence[Slot] = ()) -> None:

@@ -26,6 +26,7 @@ class ShardTensors:
     shard_count: int = 1
     is_portable: bool = False  # another number of ranks can load the shards
     is_on_each_node: bool = False  # each node has a whole snapshot
+    is_odd: bool = False  # they differ from those of its replicas, so no round may find their copy
     may_grow: bool = False  # the first step has overflowed, and made no moments
     verify: Callable[[], object] = bool  # the copy's thread calls it when the GPU has finished the step
 

@@ -22,6 +22,7 @@ class EachStep(StepStore):
 
     def __init__(self, folder: Folder, ranks: Exchange, keeper: SlotKeeper) -> None:
         self.keeper = keeper
+        self.before_copy: Callable[[], object] = bool  # it never returns if the last update must not count
         self._is_marked = self._has_agreed = False
         super().__init__(folder, ranks)
         launcher.send("sharded")
@@ -39,6 +40,7 @@ class EachStep(StepStore):
         else:
             self.keeper.before_update(greatest)
         self._is_marked = self._has_agreed = False
+        self.before_copy()
         return found[0]
 
     def agree(self) -> None:
@@ -86,6 +88,7 @@ class EachStep(StepStore):
         self.keeper.mark()
 
     def _marked(self, step: FinishedStep) -> Callable[[], dict[str, Any]]:
+        self.before_copy()
         if not self._is_marked:
             self.mark()
         return lambda: dict(step.read().files[""])
