@@ -52,7 +52,9 @@ def plan_of(seed: int, kind: str = "", shape: tuple[int, int] | None = None, **f
     plan["lora"] &= find_spec("peft") is not None
     plan["samples"] = 4 * nodes * per_node * (5 * plan["accumulation"] + chance.choice((0, 1)))
     plan["persistent"] = bool(plan["loaders"]) and chance.random() < 0.5
-    plan["noisy"] = not plan["loaders"] and chance.random() < 0.7  # loader processes draw new numbers in each round
+    plan["noisy"] = (
+        kind != "loop" if plan["loaders"] else chance.random() < 0.7
+    )  # a loop's own resume lacks their draws
     plan["resumes"] = plan["calls"] == 1 and chance.random() < 0.5
     plan["faults"] = sorted((_fault(chance, plan | fixed) for _ in range(4)), key=lambda it: (it["call"], it["step"]))
     plan["stream"] = chance.random() < 0.2 and not plan["resumes"]  # Trainer's own checkpoints lose its position

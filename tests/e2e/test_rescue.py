@@ -1,6 +1,7 @@
 """`rdzvrun --rescue` with the real trainers: a failure costs one step, and changes nothing."""
 
 import importlib
+import itertools
 import json
 import signal
 from itertools import groupby, pairwise
@@ -35,6 +36,18 @@ def test_seeded_faults_change_no_training(jobs):
         {"kind": "kill", "call": 1, "step": 1, "place": "after", "rank": 0},
     ]
     assert differences(jobs, plans) == []
+
+
+@SLOW
+def test_the_loader_processes_of_a_trainer_draw_the_same_numbers_again(jobs):
+    jobs.daemon()
+    fixed = {"loaders": 2, "noisy": True, "calls": 1, "accumulation": 2, "samples": 88, "precision": "fp32"}
+    fixed |= dict.fromkeys(("stream", "compile", "early", "lora", "resumes"), False)
+    fixed["faults"] = [
+        {"kind": "kill", "call": 0, "step": at, "place": "begin", "rank": at % 2} for at in (3, 7, 8, 11)
+    ]
+    cases = enumerate(itertools.product(("trainer", "lightning"), (False, True)))
+    assert differences(jobs, [plan_of(seed, kind, (1, 2), persistent=it, **fixed) for seed, (kind, it) in cases]) == []
 
 
 def test_seeded_faults_change_no_loop_with_batches(jobs):

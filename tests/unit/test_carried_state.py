@@ -226,24 +226,6 @@ def test_only_a_hook_that_outlasts_its_step_is_named(job, caplog):
     assert [it.split("`")[1] for it in caplog.messages] == ["state.model.1"]
 
 
-@pytest.mark.parametrize(
-    "wrap", [lambda it: it, pytest.param(lambda it: (batch for batch in [0] for batch in it), marks=pytest.mark.slow)]
-)
-def test_loader_processes_draw_the_same_numbers_again(job, caplog, wrap):
-    def noisy(rows):
-        return torch.stack(rows) + torch.rand(1) + random.random() + np.random.rand()
-
-    def run(script):
-        loader = torch.utils.data.DataLoader(torch.rand(18, 4), 2, shuffle=True, num_workers=2, collate_fn=noisy)
-        for _, batch in rdzv.batches(script.state, wrap(loader)):
-            script.learn(batch)
-
-    for step in (1, 5):
-        job.fail(run, Script(("backward", step)))
-    job.resume(run, ("backward", 6))
-    assert len(caplog.messages) == 3
-
-
 def test_an_optimizer_is_found_in_its_wrapper(job):
     def run(script):
         state = rdzv.State(model=script.model, optimizer=SimpleNamespace(optim=script.optimizer, step=None))

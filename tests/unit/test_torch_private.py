@@ -39,6 +39,19 @@ NAMES = {
     "batches._num_yielded": (2, 4),
     "batches._sampler_iter": (2, 4),
     "batches._index_sampler": (2, 4),
+    "batches._num_workers": (2, 4),
+    "batches._base_seed": (2, 4),
+    "batches._persistent_workers": (2, 4),
+    "batches._workers": (2, 4),
+    "batches._shutdown": (2, 4),
+    "batches._prefetch_factor": (2, 4),
+    "batches._send_idx": (2, 4),
+    "batches._rcvd_idx": (2, 4),
+    "batches._worker_queue_idx_cycle": (2, 4),
+    "batches._workers_status": (2, 4),
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter": (2, 4),
+    "torch.utils.data._utils.fetch:_MapDatasetFetcher.fetch": (2, 4),
+    "torch.utils.data._utils.fetch:_IterableDatasetFetcher.fetch": (2, 4),
     "loader._index_sampler": (2, 4),
     "loader._iterator": (2, 4),
     "torch.distributed:_compute_bucket_assignment_by_size": (2, 4),
@@ -88,7 +101,7 @@ def made():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     spec = WorkerSpec("role", 1, StaticTCPRendezvous("localhost", 1, 0, 1, "job", 1), entrypoint="true")
     found = {
-        "batches": iter(torch.utils.data.DataLoader([1])),
+        "batches": iter(torch.utils.data.DataLoader([1], num_workers=1)),
         "loader": torch.utils.data.DataLoader([1]),
         "tensor": torch.ones(1),
         "module": torch.nn.Linear(1, 1),
@@ -118,9 +131,12 @@ def test_the_installed_torch_has_every_private_name(made):
     assert missing == []
 
 
-def test_the_list_has_every_private_name_of_torch_private():
-    tree = ast.parse((Path(rdzv.__file__).parent / "state/torch_private.py").read_text())
-    used = {node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute)}
+@pytest.mark.parametrize("module", ["torch_private", "loader_private"])
+def test_the_list_has_every_private_name_of_a_module(module):
+    tree = ast.parse((Path(rdzv.__file__).parent / f"state/{module}.py").read_text())
+    used = {
+        node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self"
+    }
     listed = {part for name in NAMES for part in name.replace(":", ".").split(".")}
     listed.add("_save_process")  # only a running helper has it, as in tests/e2e/test_same_training.py
     listed |= {"_fsdp_param_group", "_unsharded_param"}  # only a model that has run, as in tests/e2e/test_alerts.py

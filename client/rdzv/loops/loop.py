@@ -37,7 +37,7 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass, fetching
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import exchange, tensors, torch_private
+from rdzv.state import exchange, loader_private, tensors
 from rdzv.state.changes import is_audit
 from rdzv.state.exchange import Exchange
 from rdzv.state.objects import codec
@@ -229,6 +229,8 @@ class ResumableLoop:
         if before is not None:
             after = run.state.graph.changes()
             self._fetched |= {(key[0], str(key[1])) for key, it in after.items() if before.get(key, END) is not it}
+        if self.way_back is None:
+            run.after_fetch(is_point=is_point)
         steps.begin_body()
         self._note_input("batch", batch, is_first=is_point)
         if is_point and self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
@@ -358,13 +360,13 @@ class ResumableLoop:
     def _iterate(self, stock: Callable[..., Any], loader: Any) -> Any:
         if not fetching and _calls_iter(sys._getframe(2)):
             return self.run.iterators.follow(loader, "")
-        begin, starts = functools.partial(stock, loader), torch_private.starts_for_good(loader)
+        begin, starts = functools.partial(stock, loader), loader_private.starts_for_good(loader)
         had_started = starts and self._processes.note_start(loader)
         # Before a pass, `islice(loader, 100)` begins an iteration.
         is_of_pass = self.present in fetching if fetching else self.present is None
         is_first = is_of_pass and self._orders.begin(loader, starts=starts and not had_started)
         if had_started and not is_first and (is_of_pass or not fetching or fetching[-1].loaders):
-            begin = functools.partial(samplers.begin_twice, loader, begin)
+            samplers.start_processes(loader, begin)
         return fetching[-1].iterate(loader, begin) if fetching else begin()
 
     def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:

@@ -57,6 +57,7 @@ class Point:
     probe: Probe = field(default_factory=lambda: Probe((), ()))
     position: dict[str, Any] = field(default_factory=dict)
     began: dict[str, Any] = field(default_factory=dict)  # the part of that which all points of a pass have in common
+    drawn: bytes = b""  # by the processes of loaders
     on_gpu: Any = None
     has_met: threading.Event = field(default_factory=threading.Event)
     is_read: threading.Event = field(default_factory=threading.Event)  # or its copy has begun
@@ -79,6 +80,7 @@ class LoopRun(run.Run):
         """Read the state at a point. `place` ends with the index of the batch."""
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         point = self.taken = Point(step=step, places=places, is_audit=is_audit)
+        self._draws.mark()
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
@@ -88,6 +90,12 @@ class LoopRun(run.Run):
             point.small = small
             if is_audit or self._needs_comparison(point.large):
                 self.state.watch_until_update()
+
+    def after_fetch(self, *, is_point: bool) -> None:
+        """The loop has the batch of an iteration."""
+        self._draws.arrive()
+        if is_point and self.taken is not None:
+            self.taken.drawn = self._draws.position()
 
     def submit(self) -> None:
         """Let the side thread store the point that was taken, if there is one."""
@@ -137,11 +145,13 @@ class LoopRun(run.Run):
         """The script has loaded a later state by itself."""
         launcher.not_resumed(f"{why}, so the rescue is not used after all")
         self.resumed = None
+        self._draws.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
 
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last point stays in the slots until another training needs them."""
         self.taken = None
+        self._draws.close()
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():
             wait([self._submitted[1]], PATIENCE_S)
@@ -250,7 +260,7 @@ class LoopRun(run.Run):
             if point.problem:
                 raise Refused(point.problem)
             if (small := point.small) is not None:
-                own.update(packed_row(small), framework=values.encode(point.position))
+                own.update(packed_row(small), framework=values.encode(point.position), drawn=point.drawn)
             own["began"] = values.encode(point.began) if is_new_pass else self._began[1]
             return self._row({name: it for name, it in own.items() if is_new_pass or name != "began"}, with_buffers)
 

@@ -7,11 +7,12 @@ NAME.json     which round trains; for a trainer, also what rdzv.rescue.record li
 NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
+NAME.unfit    the job and the step of a rescue that a round could not restore
 NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
-NAME.draws-*  see rdzv.rescue.data.draws
+NAME.draws-*  see rdzv.rescue.data.draws and rdzv.loops.epoch_top
 NAME.*.tmp    a rescue that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.
@@ -40,7 +41,7 @@ HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NOT_SHARED = "its output folder is not one that all nodes share and can write to"
 _OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
-_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".batch", ".shards", ".job")
+_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".batch", ".shards", ".job")
 
 Stamp: TypeAlias = list[int]
 
@@ -90,7 +91,7 @@ class Folder:
     def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
         """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
         written_ns, size = _written_ns(written or path), (written or path).stat().st_size
-        self.write(".wrote", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
+        self.write(".wrote", ".unfit", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
 
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""

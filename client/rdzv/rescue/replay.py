@@ -25,13 +25,14 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
 from rdzv.rescue import launcher, reading, resuming, room
 from rdzv.rescue.adapter import Adapter
-from rdzv.rescue.data import batch_marks
+from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.batch_marks import BatchMarks
 from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
@@ -42,7 +43,7 @@ from rdzv.rescue.shards.parts import Key
 from rdzv.rescue.stores.store import FinishedStep
 from rdzv.rescue.training_state import UPDATED
 from rdzv.rescue.writer import Contents
-from rdzv.state import exchange, tensors, torch_private, values
+from rdzv.state import exchange, loader_private, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates
@@ -116,7 +117,7 @@ class TrainerRun(Run):
             self._earlier_batch = self.record.batch_after(os.path.abspath(checkpoint))
         if saved is not None or checkpoint is not None:
             self.batches.watch_draws()
-            self._guards.enter_context(self._skipping).callback(torch_private.before_each_fetch(reporting.note_skip))
+            self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
         if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return checkpoint
@@ -163,7 +164,9 @@ class TrainerRun(Run):
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.put_rank_state()
-        self._rows, self._own = None, {}
+        self._draws.arrive()
+        self._rows, self._own = None, {"drawn": self._draws.position()}
+        self._draws.mark()
         if self.store is not None:
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
@@ -397,8 +400,10 @@ class TrainerRun(Run):
 
 
 def start_workers(loaders: Iterable[Any]) -> None:
-    """Start persistent loader processes before the replayed step restores the random state. Their start draws a
-    number."""
-    for loader in loaders:
+    """Start the persistent loader processes that had been running. Their start would draw a number."""
+    for loader in (getattr(it, "base_dataloader", it) for it in loaders):
         if getattr(loader, "persistent_workers", False):
-            iter(getattr(loader, "base_dataloader", loader))
+            if type(loader).__iter__ is DataLoader.__iter__:
+                samplers.start_processes(loader, loader.__iter__)
+            else:
+                iter(loader)

@@ -1,7 +1,8 @@
 """The format of a saved step, and how it is put into the objects of a new round. No other module knows its keys.
 
 step, job, is_final, place   see rdzv.rescue.resuming
-ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch"
+ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch";
+         what its loader processes have "drawn"
 updated  packed captures of the optimizers, if "state" does not have them
 more     what the adapter knows for all ranks
 settled  how often hooks had run since the update
@@ -82,6 +83,16 @@ class SavedStep:
         return self.row["framework"]
 
     @property
+    def drawn(self) -> bytes | None:
+        """The result of `ProcessDraws.position` on this rank. At another size, the batches are other ones."""
+        return self.row.get("drawn") if self.size == exchange.size() else None
+
+    @property
+    def is_of_last_round(self) -> bool:
+        """Whether the script must make the same objects again. A later job, or another size, may have other ones."""
+        return self.size == exchange.size() and os.environ.get(worker.ROUND, "1") != "1"
+
+    @property
     def shared(self) -> Any:
         """What the adapter has given to `begin_step`."""
         return self.fields["more"]
@@ -153,8 +164,8 @@ class Restore:
                 raise Refused(f"the script has not made {listed(unplaced)}")
             for name, why in list(left.lost.items())[:3]:
                 text = f"{spelled(name)} is not restored: {spelled(why).strip('`')}"
-                if self._saved.size == exchange.size() and os.environ.get(worker.ROUND, "1") != "1":
-                    raise Refused(text)  # only a later job, or another size, may have other objects
+                if self._saved.is_of_last_round:
+                    raise Refused(text)
                 launcher.log.warning("rdzv: %s", text)
             self._resize()
 

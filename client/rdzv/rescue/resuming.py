@@ -182,6 +182,8 @@ def _decide(
     asked = replace(found.asked, is_origin=found.asked.path == origin)
     rescues = [*_rescue(folder, owner), *([] if snapshot is None else _snapshot(snapshot, owner, old))]
     rescues = sorted(rescues, key=lambda it: (it.is_of_this_job, it.step))[-1:]  # a training may change its store
+    is_unfit = _take_unfit(folder, rescues)
+    rescues = [] if is_unfit else rescues
     snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
     chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
     if chosen is not None and chosen.is_rescue and not _is_whole(folder):
@@ -201,8 +203,26 @@ def _decide(
     if chosen is not None and chosen.is_rescue:
         is_exact = is_own or not found.match.difference
         return Chosen(folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, is_exact=is_exact)
-    is_void = (unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job
+    is_void = is_unfit or ((unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job)
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
+
+
+def mark_unfit(folder: Folder, step: int) -> bool:
+    """Tell the job's next round that the rescue of this step does not fit its script. Return whether that is done."""
+    with suppress(OSError):
+        return bool(folder.file(".unfit").write_text(f"{job.present().uid} {step}"))
+    return False
+
+
+def _take_unfit(folder: Folder, rescues: Sequence[Saved]) -> bool:
+    with suppress(OSError, ValueError):
+        marked = folder.file(".unfit").read_text()
+        folder.file(".unfit").unlink()
+        for it in (it for it in rescues if marked == f"{job.present().uid} {it.step}"):
+            launcher.not_resumed(f"the rescue of step {it.step} did not fit in the last round, so it is not used")
+            folder.drop()
+            return True
+    return False
 
 
 def _explain(

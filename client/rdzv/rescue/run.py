@@ -20,6 +20,7 @@ from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
+from rdzv.rescue.data.process_draws import ProcessDraws
 from rdzv.rescue.folder import HIDDEN, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
@@ -79,6 +80,7 @@ class Run:
         self._layout: dict[str, Any] = {}
         self._is_apart = False
         self._vote = ReplicaVote()
+        self._draws = ProcessDraws()
         self._stop_calls = stopping.calls()
 
     @property
@@ -134,6 +136,7 @@ class Run:
             self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
         elif chosen.has_rescue:
             self.resumed = SavedStep(reading.load(path := self.folder.file(".pt")), None, path)
+        self._draws.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
     def begin(self) -> None:
@@ -158,6 +161,7 @@ class Run:
                 with self.restoring():
                     raise
             launcher.name_obstacle(str(why))
+            self._draws.close()
             return
         if not self.is_shared and self.resumed is None:
             launcher.log_on_rank_0(
@@ -197,8 +201,11 @@ class Run:
         try:
             yield
         except Refused as why:
-            path = self.folder.stem if self.resumed is None else self.resumed.path
-            raise RuntimeError(f"rdzv: cannot resume from {path}: {why}. Remove it to go on without it") from None
+            saved, advice = self.resumed, "Remove it to go on without it"
+            if saved is not None and saved.is_of_last_round and resuming.mark_unfit(self.folder, saved.step):
+                advice = "The next round goes on without it"
+            path = self.folder.stem if saved is None else saved.path
+            raise RuntimeError(f"rdzv: cannot resume from {path}: {why}. {advice}") from None
 
     def pause(self) -> None:
         """Stop here if the round has broken."""
@@ -221,6 +228,7 @@ class Run:
         rehearsal.after_step(step, self._keep)
 
     def close(self) -> None:
+        self._draws.close()
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None

@@ -1,13 +1,12 @@
-"""Every private name of torch that a recovery uses. tests/unit/test_torch_private.py resolves them."""
+"""The private names of torch that a recovery uses, but for loaders. tests/unit/test_torch_private.py resolves them."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
-from functools import cache
-from itertools import chain, islice, repeat
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
@@ -111,75 +110,6 @@ def gathered_weights(model: torch.nn.Module) -> dict[int, torch.Tensor]:
     groups = [group for it in states for group in getattr(it, "_fsdp_param_groups", None) or [it._fsdp_param_group]]
     weights = [it for group in groups if group is not None for it in group.fsdp_params]
     return {id(it.sharded_param): it._unsharded_param for it in weights if hasattr(it, "_unsharded_param")}
-
-
-def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
-    """Call a function with the data set and the indexes of each batch that any DataLoader asks for, in its main
-    process. Return a function that ends this."""
-    calls = _fetch_calls()
-    calls.append(call)
-    return lambda: calls.remove(call)
-
-
-@cache
-def _fetch_calls() -> list[Callable[[Any, Any], object]]:
-    kind, calls = torch.utils.data.dataloader._BaseDataLoaderIter, list[Callable[[Any, Any], object]]()
-    stock = kind._next_index
-
-    def next_index(batches: Any) -> Any:
-        indexes = stock(batches)
-        for call in calls:
-            call(batches._dataset, indexes)
-        return indexes
-
-    kind._next_index = next_index
-    return calls
-
-
-def index_sampler(loader: Any) -> Any:
-    """Return the sampler from which a DataLoader takes the indexes of each batch."""
-    return loader._index_sampler
-
-
-@contextmanager
-def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
-    """Give this `index_sampler` to the iterations that begin in the block. Persistent processes keep it."""
-    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    own, vars(loader)[name] = vars(loader)[name], sampler  # a loader refuses an assignment
-    if loader._iterator is not None:
-        loader._iterator._index_sampler = sampler
-    try:
-        yield
-    finally:
-        vars(loader)[name] = own
-
-
-def starts_for_good(loader: Any) -> bool:
-    """Return whether the next iteration of a DataLoader starts persistent processes."""
-    return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
-
-
-def yielded(batches: Any) -> int:
-    """Return how many batches the iterator of a DataLoader has returned."""
-    return int(batches._num_yielded)
-
-
-def pass_over(batches: Any, count: int) -> None:
-    """Count batches that the sampler of this iterator leaves out, and let the sampler draw its order now."""
-    batches._num_yielded += count
-    batches._sampler_iter = chain(list(islice(batches._sampler_iter, 1)), batches._sampler_iter)
-
-
-def repeat_first(batches: Any, count: int) -> None:
-    """Let the iterator of a DataLoader return its first batch `count` times."""
-
-    def first() -> Iterator[Any]:
-        batch = type(batches)._next_data(batches)
-        yield from repeat(batch, count - 1)
-        del batches._next_data
-        yield batch
-
-    batches._next_data = first().__next__
 
 
 def collectives() -> int:

@@ -32,7 +32,7 @@ from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.replay import TrainerRun, start_workers
 from rdzv.rescue.run import outermost
-from rdzv.state import generators, torch_private
+from rdzv.state import generators, loader_private
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
 from rdzv.stopping import has_stopped, leave
@@ -195,7 +195,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 draws.after_batch(is_replayed=run.is_replaying)
                 return batch
 
-            self._stack.callback(torch_private.before_each_fetch(before))
+            self._stack.callback(loader_private.before_each_fetch(before))
             NAMES.wrap(self._stack, loader, "collate_fn", collate)
         elif is_read_here:
             self._fetches.resumed = own.get("before_prefetch")

@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor
 
-from rdzv.state import generators, tensors, torch_private
+from rdzv.state import generators, loader_private, tensors
 from rendezvousd.common.text import listed
 
 # A checksum of the values, one of the indexes that its loaders have asked for last, and who draws random numbers.
@@ -35,7 +35,7 @@ def _last_indexes() -> dict[int, Any]:
         if len(found) > DATA_SETS:
             found.pop(next(iter(found)), None)
 
-    torch_private.before_each_fetch(note)
+    loader_private.before_each_fetch(note)
     return found
 
 
@@ -56,7 +56,7 @@ class BatchMarks:
         def before(*_: object) -> None:
             self._before_fetch = generators.read()
 
-        self._stop_watching = self._stop_watching or torch_private.before_each_fetch(before)
+        self._stop_watching = self._stop_watching or loader_private.before_each_fetch(before)
 
     def note(self, batch: Any, loaders: Iterable[Any]) -> None:
         """The script may change the batch later, so this copies some elements. It does not wait for a GPU."""

@@ -23,8 +23,7 @@ from rdzv import reporting
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.batch_marks import LEAVES
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.data.process_draws import ProcessDraws
-from rdzv.state import generators, tensors, torch_private, values
+from rdzv.state import generators, loader_private, tensors, values
 from rdzv.state.link import is_secondary
 from rdzv.state.objects.reach import Positioned
 
@@ -69,8 +68,6 @@ class Pass:
         self._previous = self.began["random"]  # before the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._recent: deque[list[weakref.ref[Any]]] = deque(maxlen=3)  # the tensors of the last batches
-        self._processes: ProcessDraws | None = None  # of `_inner`
-        self._drawn: dict[int, generators.States] = {}  # by these, before the position that it resumes at
 
     @property
     def length(self) -> int | None:
@@ -101,8 +98,7 @@ class Pass:
         if self._has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
-        drawn = {} if self._processes is None else self._processes.before(self.index - self._earlier)
-        return {"previous": self._previous if self._is_wrapper else {}, "state": state, "drawn": drawn}
+        return {"previous": self._previous if self._is_wrapper else {}, "state": state}
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
@@ -121,7 +117,7 @@ class Pass:
         if self._draws is not None:
             self._draws.after_batch(is_replayed=self.is_replayed)
         self.index += 1
-        if self._inner is not None and self._earlier + torch_private.yielded(self._inner) - self.index not in (0, 1):
+        if self._inner is not None and self._earlier + loader_private.yielded(self._inner) - self.index not in (0, 1):
             self._inner = None
         if self._inner is not None:
             self._recent.append(list(map(weakref.ref, itertools.islice(_tensors(batch), LEAVES))))
@@ -141,7 +137,7 @@ class Pass:
         """Go to a `position`, except for its random state. `first_at` returns its index for a length of the pass.
         `after_first` is called after the first batch that is read again."""
         samplers.put(self.iterable, began["own"])
-        self.began, self._drawn = dict(began), position.get("drawn", {})
+        self.began = dict(began)
         if self._has_state and position["state"] is not None:
             self.iterable.load_state_dict(values.mapped(position["state"], lambda it: it.clone()))
             self.open()
@@ -158,7 +154,7 @@ class Pass:
         """Return the iterator of a DataLoader that begins in a fetch."""
         last, self.loaders = self.loaders[-1:], [*self.loaders[:1], loader]
         if last:
-            if self._inner is None or (count := torch_private.yielded(self._inner)) != samplers.length_of(last[0]):
+            if self._inner is None or (count := loader_private.yielded(self._inner)) != samplers.length_of(last[0]):
                 self._inner = None
                 return begin()
             self._earlier += count
@@ -181,22 +177,17 @@ class Pass:
         return self._batches
 
     def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
+        if not count:
+            return begin()
         is_wrapped = loader is not self.iterable
-        drawn = self._drawn if count and loader.num_workers else {}
-        if not count or (drawn and count < loader.num_workers):  # some processes have not had their first turn
-            self._processes = ProcessDraws(loader, {}, range(0))
-            deque(itertools.islice(batches := self._processes.begin(begin), 0 if is_wrapped else count), 0)
-            return batches
-        self._processes = ProcessDraws(loader, drawn, range(int(is_wrapped), count))
-        sampler = samplers.Skipping(torch_private.index_sampler(loader), int(is_wrapped), count)
-        sampler.wrap = self._processes.with_state
-        with torch_private.other_sampler(loader, sampler):
-            batches = self._processes.begin(begin)
+        sampler = samplers.Skipping(loader_private.index_sampler(loader), int(is_wrapped), count)
+        with loader_private.other_sampler(loader, sampler):
+            batches = begin()
         sampler.is_active = False
         if is_wrapped:
-            torch_private.repeat_first(batches, count)
+            loader_private.repeat_first(batches, count)
         else:
-            torch_private.pass_over(batches, count)
+            loader_private.pass_over(batches, count)
         return batches
 
     def _jump(self, index: int) -> None:

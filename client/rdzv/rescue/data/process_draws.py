@@ -1,60 +1,155 @@
 """Carry the random state of a DataLoader's processes, so that a restart augments each sample as before.
 
-The processes take turns, so batch n begins with the state after batch n - `num_workers`. That state travels with the
-batches and the indexes, and is taken off when they are unpickled. Neither the loader nor the script sees it.
+Each batch brings along the state that its process had after it. A saved step has the process and the state with which
+each batch around it began. The next round recognises these batches by their indexes, however it has skipped to them.
+The states are taken off when they are unpickled, so neither the loader nor the script sees them.
 """
 
 from __future__ import annotations
 
+import functools
 import itertools
+import os
 import weakref
-from collections.abc import Callable, Mapping
-from typing import Any
+import zlib
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from torch.utils.data import IterableDataset
 
-from rdzv.state import exchange, generators
+from rdzv.rescue import launcher
+from rdzv.rescue.data.samplers import length_of
+from rdzv.state import exchange, generators, values
 from rdzv.state.generators import States
+from rdzv.state.loader_private import LoaderProcesses, around_loads, follow_loader_processes
+from rdzv.state.objects import codec, decoding, reach
 
-PROCESSES_MAX = 512  # of a job: all ranks get 10 kB of each one in each step
+PROCESSES_MAX = 512  # of a job: all ranks get up to 10 kB of each one in each step
+AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
+SEARCHED = 2048  # objects of a data set and its collator, for generators of their own
+MEMBERS_MAX = 64  # a longer container has samples
 
-_open: weakref.WeakValueDictionary[int, ProcessDraws] = weakref.WeakValueDictionary()
-_tokens = itertools.count()
+
+@dataclass
+class _Drawn:
+    """The generators from which a process has drawn. None: the batch that tells has not arrived."""
+
+    states: States | None = None
+    holder: int | None = None  # the id of the processes that have them
+    token: int = field(default_factory=itertools.count().__next__)
+
+
+class _Asked(NamedTuple):
+    digest: int  # of its indexes
+    turn: int  # the number of its process
+    before: _Drawn
+
+
+class _Loader:
+    """The batches that the processes of one loader were asked for."""
+
+    def __init__(self, processes: LoaderProcesses, kind: str, after: list[States | None]) -> None:
+        self.processes, self.kind, self.seed = processes, kind, processes.seed
+        self.is_persistent, self.is_stream = processes.is_persistent, isinstance(processes.data, IterableDataset)
+        self.last, self.capacity = [_Drawn(it) for it in after], processes.capacity
+        self.recent: deque[_Asked] = deque(maxlen=self.capacity + AHEAD)
+        self.window: list[_Asked] = []  # those with which the next round may begin
 
 
 class ProcessDraws:
-    """Of one iteration. `saved`: a result of `before`. `skipped`: the batches that its processes do not load."""
+    """Follows all loaders of a training from `begin` until `close`."""
 
-    def __init__(self, loader: Any, saved: Mapping[int, States], skipped: range) -> None:
-        self._loader, self._saved, self._skipped, self._after = loader, saved, skipped, dict(saved)
+    def __init__(self) -> None:
+        self._saved: dict[str, Any] = {}  # by the kind of loader
+        self._loaders: dict[
+            int, _Loader
+        ] = {}  # by the id of the first process, the latest last. Any thread may add one
+        self._has_arrived = self._has_warned = False
+        self.close: Callable[[], object] = bool
 
-    def begin(self, begin: Callable[[], Any]) -> Any:
-        """Return the iterator that `begin` makes."""
-        loader = self._loader
-        is_followed = 0 < loader.num_workers * exchange.size() <= PROCESSES_MAX and not loader.persistent_workers
-        if not is_followed or isinstance(loader.dataset, IterableDataset):
-            return begin()
-        _open[token := next(_tokens)] = self
-        sender = _Sender(token, loader.num_workers, loader.worker_init_fn, loader.collate_fn)
-        vars(loader).update(worker_init_fn=sender.start, collate_fn=sender)
-        try:
-            return begin()
-        finally:
-            vars(loader).update(worker_init_fn=sender.init, collate_fn=sender.collate)
+    def begin(self, saved: bytes | None) -> None:
+        """`saved`: a result of `position` in an earlier round."""
+        self._saved = decoding.unpacked(saved) if saved else {}
+        self.close = follow_loader_processes(self._seed, self._ask)
 
-    def before(self, batch: int) -> dict[int, States]:
-        """Return the states with which the processes go on from this batch. Empty: they draw nothing."""
-        return {at: it for at in range(batch - self._loader.num_workers, batch) if (it := self._after.get(at))}
+    def mark(self) -> None:
+        """Call this before the fetches that a restart would repeat."""
+        self._loaders = {key: it for key, it in list(self._loaders.items()) if it.processes.are_alive}
+        for it in (it for it in list(self._loaders.values()) if not it.is_stream):
+            it.window = list(it.recent)[-(it.processes.outstanding + AHEAD) :][: len(it.last) + AHEAD]
 
-    def with_state(self, batch: int, indexes: object) -> object:
-        """Return what a process gets in the place of a batch's indexes."""
-        state = self._saved.get(batch - self._loader.num_workers)
-        return indexes if state is None else _OnArrival(_put, state, indexes)
+    def arrive(self) -> None:
+        """Call this when those fetches are repeated. Only persistent processes that have yet to start stay saved."""
+        started = {it.kind for it in list(self._loaders.values())}
+        self._saved = {kind: it for kind, it in self._saved.items() if it["after"] and kind not in started}
+        self._has_arrived = True
 
-    def note(self, loaded: int, state: States) -> None:
-        batch = loaded + len(self._skipped) * (loaded >= self._skipped.start)
-        self._after[batch] = state
-        self._after.pop(batch - self._loader.num_workers * (self._loader.prefetch_factor + 3), None)
+    def position(self) -> bytes:
+        """Return what the next round needs for the fetches since `mark`. Empty: nothing."""
+        found = {kind: it | {"batches": {}} for kind, it in self._saved.items()}
+        for it in (it for it in list(self._loaders.values()) if self._is_carried(it)):
+            batches = found.get(it.kind, {}).get("batches", {})
+            batches |= {at.digest: (at.turn, at.before.states) for at in it.window}
+            # Without shuffling, the next epoch has the same indexes.
+            batches |= {at.digest: (at.turn, at.before.states) for at in list(it.recent) if at.digest in batches}
+            batches = {digest: at for digest, at in batches.items() if at[1] is not None}
+            is_near_end = it.processes.outstanding < it.capacity
+            after = [last.states if is_near_end else None for last in it.last] * it.is_persistent
+            found[it.kind] = {"seed": it.seed, "batches": batches, "after": after}
+        return values.encode(found) if found else b""
+
+    def _is_carried(self, it: _Loader) -> bool:
+        if (count := len(it.last) * exchange.size()) <= PROCESSES_MAX:
+            return True
+        if not self._has_warned and any(at.before.states for at in it.window):
+            self._has_warned = True
+            launcher.log_on_rank_0(
+                f"the {count} loader processes of this job draw random numbers, and a rescue has those of at most "
+                f"{PROCESSES_MAX}. After a failure, the same samples get another augmentation"
+            )
+        return False
+
+    def _kind_of(self, new: LoaderProcesses) -> str:
+        kind = f"{type(new.data).__name__} {length_of(new.data)} {new.count} {new.is_persistent}"
+        alike = [it for it in list(self._loaders.values()) if it.kind.startswith(kind) and it.processes.are_alive]
+        return next((it.kind for it in alike if it.processes.data is new.data), f"{kind} {len(alike)}")
+
+    def _seed(self, new: LoaderProcesses) -> int:
+        return int(self._saved.get(self._kind_of(new), {}).get("seed", new.seed))
+
+    def _loader_of(self, new: LoaderProcesses) -> _Loader:
+        after = self._saved.get(kind := self._kind_of(new), {}).get("after")
+        if self._has_arrived:
+            self._saved.pop(kind, None)
+        # A trainer finishes its epoch with a copy of its loader, and the original goes on from there.
+        twins = [it for it in list(self._loaders.values()) if after and it.kind == kind]
+        return twins[0] if twins else _Loader(new, kind, after or [{}] * new.count)
+
+    def _ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
+        """Return what a process gets in the place of the indexes that `take` returns."""
+        it = self._loaders[processes.id] = self._loaders.pop(processes.id, None) or self._loader_of(processes)
+        it.processes, indexes, is_first = processes, take(), processes.asked < processes.count
+        if it.is_stream and not it.is_persistent:
+            return indexes  # its seed is enough
+        digest = processes.asked if it.is_stream else zlib.crc32(repr(indexes).encode())
+        saved = {} if self._has_arrived else self._saved.get(it.kind, {}).get("batches", {})
+        turn = processes.turn(saved[digest][0] if digest in saved else None)
+        before = _Drawn(saved[digest][1]) if digest in saved else it.last[turn]
+        given = None if before.holder == processes.id else before.states
+        if given and saved and digest not in saved:
+            return _OnArrival(_begin, None, None, indexes)  # it is being skipped
+        if is_first or not it.is_stream:  # the next round reads a stream again from its beginning
+            it.recent.append(_Asked(digest, turn, before))
+            it.last[turn] = _Drawn(holder=processes.id)
+        if is_first:
+            it.window = [*it.window[-2 * (processes.count + AHEAD) :], it.recent[-1]]
+        _awaited[token := it.last[turn].token] = it.last[turn]
+        return _OnArrival(_begin, token, given, indexes)
+
+
+_awaited: weakref.WeakValueDictionary[int, _Drawn] = weakref.WeakValueDictionary()
 
 
 class _OnArrival:
@@ -67,30 +162,56 @@ class _OnArrival:
         return self._call
 
 
-class _Sender:
-    """Stands for the two functions that a loader calls in each of its processes."""
-
-    def __init__(
-        self, token: int, turns: int, init: Callable[[int], object] | None, collate: Callable[..., Any]
-    ) -> None:
-        self._token, self._turns, self.init, self.collate = token, turns, init, collate
-
-    def start(self, number: int) -> None:
-        if self.init is not None:
-            self.init(number)
-        self._first, self._loaded = generators.of_host(), itertools.count(number, self._turns)
-
-    def __call__(self, samples: object) -> object:
-        batch, state, loaded = self.collate(samples), generators.of_host(), next(self._loaded)
-        return _OnArrival(_note, self._token, loaded, state, batch) if generators.differ(self._first, state) else batch
-
-
-def _note(token: int, loaded: int, state: States, batch: object) -> object:
-    if (draws := _open.get(token)) is not None:
-        draws.note(loaded, state)
+def _note(token: int, states: States, batch: object) -> object:
+    if (drawn := _awaited.get(token)) is not None:
+        drawn.states = states
     return batch
 
 
-def _put(state: States, indexes: object) -> object:
-    generators.put(state)
+def _begin(token: int | None, states: States | None, indexes: object) -> object:
+    _sender(os.getpid()).order = token, states
     return indexes
+
+
+@functools.cache
+def _sender(_process: int) -> _Sender:
+    around_loads((made := _Sender()).load)
+    return made
+
+
+class _Sender:
+    """Sets and reads the generators of a loader's process."""
+
+    def __init__(self) -> None:
+        self.order: tuple[int | None, States | None] | None = None  # for the next batch
+        self._own: dict[str, Any] = {}
+        self._first: States = {}
+
+    def load(self, load: Callable[[], object], sources: list[object]) -> object:
+        if self.order is None:  # the training has ended, or the data set has a loader inside
+            return load()
+        (token, given), self.order = self.order, None
+        if not self._first:
+            self._own = _generators_in(sources)
+            self._first = self._read()
+        generators.put(given := given or {})
+        for name in given.keys() & self._own.keys():
+            values.fill_content(self._own[name], decoding.attached(decoding.unpacked(given[name])))
+        batch, drawn = load(), {name: it for name, it in self._read().items() if self._first.get(name) != it}
+        return batch if token is None else _OnArrival(_note, token, drawn, batch)
+
+    def _read(self) -> States:
+        own = {name: values.encode(codec.detached(values.read_content(it))) for name, it in self._own.items()}
+        return generators.of_host() | own
+
+
+def _generators_in(found: list[Any]) -> dict[str, Any]:
+    seen, own = set(map(id, found)), list[object]()
+    for it in itertools.islice(found, SEARCHED):
+        if reach.is_generator(it):
+            own.append(it)
+        elif (members := reach.members_of(it)) is not None and len(place := members.place) <= MEMBERS_MAX:
+            new = {id(at): at for at in (place.values() if hasattr(place, "values") else place) if id(at) not in seen}
+            seen |= new.keys()
+            found += new.values()
+    return {f"own {at}": it for at, it in enumerate(own)}

@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import count, islice
+from itertools import islice
 from typing import Any
 
 import torch
 
-from rdzv.state import generators
+from rdzv.state import generators, loader_private
 
 DEPTH = 4  # of samplers in samplers
 LOADERS_MAX = 16  # an endless iterable begins its loader again and again
@@ -91,13 +91,14 @@ class Processes:
         return had_started
 
 
-def begin_twice(loader: Any, begin: Callable[[], Any]) -> Any:
-    """Return an iterator of a loader as if its persistent processes had been running."""
+def start_processes(loader: Any, begin: Callable[[], object]) -> None:
+    """Start the persistent processes of a loader as if they had been running: this draws nothing and loads nothing."""
     random, own = generators.read(), read(loader)
-    begin()
-    generators.put(random)
-    put(loader, own)
-    return begin()
+    with loader_private.other_sampler(loader, ()):
+        begin()
+    with loader_private.other_sampler(loader, loader_private.index_sampler(loader)):
+        generators.put(random)
+        put(loader, own)
 
 
 class Skipping:
@@ -106,7 +107,6 @@ class Skipping:
     def __init__(self, sampler: Iterable[Any], first: int, end: int) -> None:
         self._sampler, self._first, self._end = sampler, first, end
         self.is_active = True
-        self.wrap: Callable[[int, Any], object] = lambda _, it: it  # gets the later batches, with their numbers
 
     def __len__(self) -> int:
         return len(self._sampler)  # type: ignore[arg-type]  # it raises TypeError as the loader would
@@ -116,4 +116,4 @@ class Skipping:
 
     def _rest(self, indexes: Iterator[Any]) -> Iterator[Any]:
         yield from islice(indexes, self._first)
-        yield from map(self.wrap, count(self._end), islice(indexes, self._end - self._first, None))
+        yield from islice(indexes, self._end - self._first, None)

@@ -334,8 +334,7 @@ def _is_of_weights(place: Any) -> bool:
 
 def _has_hidden_state(value: object) -> bool:
     with suppress(Exception):  # `isinstance` runs the code of a proxy
-        is_generator = values.generator_functions(value) is not None and type(value).__name__ != "SystemRandom"
-        return is_generator or isinstance(value, reach.Positioned) or reach.is_input_file(value)
+        return reach.is_generator(value) or isinstance(value, reach.Positioned) or reach.is_input_file(value)
     return False
 
 

@@ -28,7 +28,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from rdzv.state import shards
+from rdzv.state import shards, values
 from rdzv.state.tensors import CONSTANT
 
 CONTAINERS = (dict, list, tuple, deque, set)
@@ -176,6 +176,13 @@ def is_iterator(value: object) -> bool:
         is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith("rdzv.loops")
         return not (is_ours or value.gi_running)
     return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *_FOREIGN)
+
+
+def is_generator(value: object) -> bool:
+    """Return whether this is a generator of random numbers that has a state."""
+    with suppress(Exception):  # `isinstance` runs the code of a proxy
+        return values.generator_functions(value) is not None and type(value).__name__ != "SystemRandom"
+    return False
 
 
 def is_input_file(value: Any) -> bool:

@@ -1,0 +1,158 @@
+"""The private names of torch's DataLoader that a rescue uses. tests/unit/test_torch_private.py resolves them."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from itertools import chain, cycle, islice, repeat
+from typing import Any
+
+import torch
+from torch.utils.data import dataloader
+
+
+def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
+    """Call a function with the data set and the indexes of each batch that any DataLoader asks for, in its main
+    process. Return a function that ends this."""
+    calls = _fetch_calls()
+    calls.append(call)
+    return lambda: calls.remove(call)
+
+
+@cache
+def _fetch_calls() -> list[Callable[[Any, Any], object]]:
+    kind, calls = dataloader._BaseDataLoaderIter, list[Callable[[Any, Any], object]]()
+    stock = kind._next_index
+
+    def next_index(batches: Any) -> Any:
+        indexes = stock(batches)
+        for call in calls:
+            call(batches._dataset, indexes)
+        return indexes
+
+    kind._next_index = next_index
+    return calls
+
+
+def index_sampler(loader: Any) -> Any:
+    """Return the sampler from which a DataLoader takes the indexes of each batch."""
+    return loader._index_sampler
+
+
+@contextmanager
+def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
+    """Give this `index_sampler` to the iterations that begin in the block. Persistent processes keep it."""
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    own, vars(loader)[name] = vars(loader)[name], sampler  # a loader refuses an assignment
+    if loader._iterator is not None:
+        loader._iterator._index_sampler = sampler
+    try:
+        yield
+    finally:
+        vars(loader)[name] = own
+
+
+def starts_for_good(loader: Any) -> bool:
+    """Return whether the next iteration of a DataLoader starts persistent processes."""
+    return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
+
+
+def yielded(batches: Any) -> int:
+    """Return how many batches the iterator of a DataLoader has returned."""
+    return int(batches._num_yielded)
+
+
+def pass_over(batches: Any, count: int) -> None:
+    """Count batches that the sampler of this iterator leaves out, and let the sampler draw its order now."""
+    batches._num_yielded += count
+    batches._sampler_iter = chain(list(islice(batches._sampler_iter, 1)), batches._sampler_iter)
+
+
+def repeat_first(batches: Any, count: int) -> None:
+    """Let the iterator of a DataLoader return its first batch `count` times."""
+
+    def first() -> Iterator[Any]:
+        batch = type(batches)._next_data(batches)
+        yield from repeat(batch, count - 1)
+        del batches._next_data
+        yield batch
+
+    batches._next_data = first().__next__
+
+
+class LoaderProcesses:
+    """The processes of a DataLoader's iterator. It does not keep them alive."""
+
+    def __init__(self, batches: Any) -> None:
+        self._batches: Callable[[], Any] = weakref.ref(batches)
+        self.data: object = batches._dataset
+        self.count, self.seed = int(batches._num_workers), int(batches._base_seed)
+        self.is_persistent = bool(batches._persistent_workers)
+
+    @property
+    def id(self) -> int:
+        return int(self._batches()._workers[0].pid)
+
+    @property
+    def are_alive(self) -> bool:
+        return (batches := self._batches()) is not None and not batches._shutdown
+
+    @property
+    def capacity(self) -> int:
+        """The most batches that can be `outstanding`."""
+        return int(self._batches()._prefetch_factor * self.count)
+
+    @property
+    def asked(self) -> int:
+        """The batches of the present iteration that they were asked for."""
+        return int(self._batches()._send_idx)
+
+    @property
+    def outstanding(self) -> int:
+        """Those of them that the iterator has not returned."""
+        return 0 if (batches := self._batches()) is None else int(batches._send_idx - batches._rcvd_idx)
+
+    def turn(self, wanted: int | None) -> int:
+        """Return the number of the process that gets the next batch. That is `wanted`, if it is given."""
+        batches = self._batches()
+        active = (it for it in islice(batches._worker_queue_idx_cycle, self.count) if batches._workers_status[it])
+        found = next(active, 0) if wanted is None else wanted
+        batches._worker_queue_idx_cycle = islice(cycle(range(self.count)), found, None)
+        return found
+
+
+def follow_loader_processes(
+    seed: Callable[[LoaderProcesses], int], ask: Callable[[LoaderProcesses, Callable[[], object]], object]
+) -> Callable[[], None]:
+    """Let `seed` choose the seed of new processes, and `ask` stand for the call that takes the indexes of a batch.
+    Return a function that ends this. So does the next call."""
+    found, mine = _followers(), (seed, ask)
+    found[:] = [mine]
+    return lambda: found.remove(mine) if mine in found else None
+
+
+@cache
+def _followers() -> list[Any]:
+    base, kind, found = dataloader._BaseDataLoaderIter, dataloader._MultiProcessingDataLoaderIter, list[Any]()
+    stock = base.__init__
+
+    def begin(batches: Any, *more: Any, **named: Any) -> None:
+        stock(batches, *more, **named)
+        for seed, _ in found if isinstance(batches, kind) else ():
+            batches._base_seed = seed(LoaderProcesses(batches))
+
+    def next_index(batches: Any) -> Any:
+        take = super(kind, batches)._next_index
+        return found[0][1](LoaderProcesses(batches), take) if found else take()
+
+    base.__init__, kind._next_index = begin, next_index
+    return found
+
+
+def around_loads(call: Callable[[Callable[[], object], list[object]], object]) -> None:
+    """In a loader's process, let a function stand for the load of each batch. It gets the data set and the collator."""
+    module = torch.utils.data._utils.fetch
+    for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):
+        kind.fetch = lambda it, at, stock=kind.fetch: call(partial(stock, it, at), [it.dataset, it.collate_fn])
