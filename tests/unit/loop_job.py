@@ -93,8 +93,8 @@ class Script:
 
 
 class Job:
-    def __init__(self, messages, monkeypatch):
-        self._messages, self._monkeypatch = messages, monkeypatch
+    def __init__(self, messages, monkeypatch, caplog):
+        self._messages, self._monkeypatch, self._caplog = messages, monkeypatch, caplog
         self.answer = None
         self.slots = [slots.Slot(os.memfd_create("slot")) for _ in range(3)]
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
@@ -134,16 +134,17 @@ class Job:
         self.fail(run, make(breaks_at))
         run(second := make())
         assert second.result() == wanted
+        assert "resuming from" in self._caplog.text or not self.slots, "it has only trained again from its beginning"
         return second
 
 
 @pytest.fixture
-def job(worker, monkeypatch):
+def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # beside other tests, more take ten times as long
-    made = Job(worker.messages, monkeypatch)
+    made = Job(worker.messages, monkeypatch, caplog)
     made.restart()
     opened = list(made.slots)
     yield made

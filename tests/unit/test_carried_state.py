@@ -1,6 +1,7 @@
 """Whatever a step changes is carried over a failure, wherever the loop keeps it. Nothing else is."""
 
 # ruff: noqa: F811
+import array
 import copy
 import dataclasses
 import datetime
@@ -8,10 +9,12 @@ import enum
 import io
 import itertools
 import pickle
+import queue
 import random
 import sys
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from functools import partial
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
@@ -20,11 +23,13 @@ import pytest
 import torch
 
 import rdzv
+from rdzv.loops import epoch_top
 from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state.changes import checksums
 from rdzv.state.objects import codec, decoding, reach, statics
+from rdzv.worker import ROUND
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -138,6 +143,16 @@ KINDS = {
     "order": (lambda _: OrderedDict.fromkeys(range(7)), lambda it, _: it.move_to_end(at := next(iter(it))) or at),
     "iterators": (lambda _: (itertools.count(), 1), lambda it, _: next(it[0])),
     "beside a handle": (lambda _: SimpleNamespace(lock=None, noise=torch.distributions.Normal(0.0, 1.0)), with_handle),
+    "bytes": (lambda _: bytearray(1), lambda it, x: it.append(int(x * 99)) or sum(it)),
+    "packed": (lambda _: [array.array("d")], lambda it, x: it[0].append(x) or it.append(it[0][:]) or sum(map(sum, it))),
+    "records": (
+        lambda _: [np.zeros(3, [("sum", "f4"), ("name", "U3")])],
+        lambda it, x: (
+            put(it[0]["sum"], 1, it[0]["sum"][1] + x)
+            and (it.append(it[0].copy()) or it[-2]["sum"][1] + it[1]["sum"][1])
+        ),
+    ),
+    "of Python's queues": (lambda _: queue.PriorityQueue(), lambda it, x: it.put(x) or sum(it.queue)),
     "file": (lambda _: io.BufferedReader(io.BytesIO(bytes(range(99)))), lambda it, _: it.read(1)[0]),
 }
 
@@ -203,27 +218,106 @@ def test_a_late_change_of_a_constant_is_carried(job):
     job.resume(run, ("backward", 11))
 
 
-def test_numbers_that_the_top_of_an_epoch_has_computed_from_the_weights_are_carried(job):
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: np.ones(100_000),
+        lambda: [1.0] * 10_000,
+        lambda: dict.fromkeys(range(10_000), 1.0),
+        lambda: [[1.0] * 9 for _ in range(1000)],
+    ],
+)
+def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
     def run(script):
-        for _ in rdzv.epochs(script.state, range(2)):
-            norm, peak = script.model[0].weight.norm().item(), script.model[0].weight.detach().amax(0, keepdim=True)
-            for _, batch in rdzv.batches(script.state, script.loader):
-                script.learn(batch * norm + peak)
+        table = make()
+        for i, _ in rdzv.batches(script.state, range(14)):
+            row = table[7] if type(table[7]) is list else table
+            script.learn(torch.rand(2, 4) * row[7])
+            if i == 10:
+                row[7] = 0.5
 
-    job.fail(run, Script(("backward", 8)))
-    job.resume(run, ("backward", 10))
+    job.resume(run, ("backward", 11))
 
 
-def test_only_a_hook_that_outlasts_its_step_is_named(job, caplog):
+def test_a_change_inside_an_item_of_a_long_list_is_named(job, caplog):
+    script, rows = Script(), [{"seen": 0} for _ in range(5000)]
+    for i, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch)
+        rows[i + 77]["seen"] += 1
+    assert "cannot save this training: `rows` gets a change inside one of its thousands of items" in caplog.text
+
+
+def test_the_queue_of_a_thread_belongs_to_its_process(job):
     def run(script):
+        lines, is_done = queue.Queue(), threading.Event()
+        (writer := threading.Thread(target=lambda: is_done.wait(60))).start()
+        try:
+            for i, batch in rdzv.batches(script.state, script.loader):
+                lines.put(i)
+                script.learn(batch)
+        finally:
+            is_done.set(), writer.join()
+        script.lines = list(lines.queue)
+
+    assert job.resume(run, ("backward", 3)).lines == [3, 4, 5]
+
+
+def with_results_of_the_top(script, rows=30):
+    table = torch.rand(rows, 4)
+    for _ in rdzv.epochs(script.state, range(2)):
+        scores = (table - 0.5) @ script.model[0].weight.detach()[0]
+        norm, count, above = scores.norm().item(), int(scores[0] * 1000), (scores > 0.1).nonzero()
+        limits = SimpleNamespace(median=np.median(scores.numpy()), pair=(scores[1].item(), 1))
+        hardest = torch.utils.data.Subset(table, scores.topk(12).indices.tolist())
+        for _, batch in rdzv.batches(script.state, torch.utils.data.DataLoader(hardest, 2)):
+            script.learn(batch * norm + count % 7 + above.sum() % 5 + limits.median + limits.pair[0] + scores[9])
+
+
+@pytest.mark.parametrize("rows", [30, 30_000])
+def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job, rows):
+    job.fail(lambda it: with_results_of_the_top(it, rows), Script(("backward", 8)))
+    job.resume(lambda it: with_results_of_the_top(it, rows), ("backward", 10))
+
+
+def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
+    monkeypatch.setattr(epoch_top, "KEPT_BYTES", 1000)
+    job.fail(lambda it: with_results_of_the_top(it, 30_000), Script(("backward", 8)))
+    with pytest.raises(RuntimeError, match="has made another `above` than before"):
+        with_results_of_the_top(Script(), 30_000)
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_rescue_is_not_used_with_other_hooks(job, caplog, monkeypatch, removes):
+    def run(script):
+        add = partial(script.model[1].register_forward_hook, lambda *it: it[-1].sin())
+        change = add().remove if removes else add
         for i, batch in rdzv.batches(script.state, script.loader):
             with script.model[0].register_forward_hook(lambda *_: None):
+                script.trained.append(i)
                 script.learn(batch)
             if i == 1:
-                script.model[1].register_forward_hook(lambda *_: None)
+                change()
 
     job.fail(run, Script(("backward", 5)))
     assert [it.split("`")[1] for it in caplog.messages] == ["state.model.1"]
+    monkeypatch.setenv(ROUND, "2")
+    with pytest.raises(RuntimeError, match=r"has other hooks than before\. The next round goes on without it"):
+        run(Script())
+    job.restart()
+    run(third := Script())
+    assert third.trained == list(range(6))
+
+
+@pytest.mark.parametrize("wrap", [lambda it: it, lambda it: (batch for _ in [0] for batch in it)])
+def test_a_loader_that_no_variable_has_is_carried(job, wrap):
+    def run(script):
+        noisy = partial(lambda own, rows: torch.stack(rows) + own.random(), random.Random(1))
+        for _, batch in rdzv.batches(
+            script.state, wrap(torch.utils.data.DataLoader(script.samples, 2, collate_fn=noisy))
+        ):
+            script.learn(batch)
+
+    job.resume(run, ("backward", 4))
 
 
 def test_an_optimizer_is_found_in_its_wrapper(job):

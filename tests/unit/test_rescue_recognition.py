@@ -179,10 +179,3 @@ def test_neighbouring_folds_have_other_data(make):
         return fingerprints.of_data(make([it for it in range(1000) if it // 50 != number]))
 
     assert fold(3) == fold(3) != fold(4)
-
-
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
-def test_one_other_element_of_a_frozen_weight_shows(dtype):
-    weights = torch.ones(3000, 400, dtype=dtype)
-    before, weights[2999, 7] = fingerprints.of_all_elements(weights), 2
-    assert fingerprints.of_all_elements(weights) != before

@@ -13,6 +13,7 @@ import functools
 import inspect
 import os
 import sys
+import weakref
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -24,6 +25,7 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.loops.declared import DeclaredTraining
+from rdzv.loops.epoch_top import EpochTop
 from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.released import ReleasedWayBack
@@ -34,7 +36,7 @@ from rdzv.rescue import launcher, rehearsal, room
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.draws import Draws
-from rdzv.rescue.data.passes import END, Pass, fetching
+from rdzv.rescue.data.passes import END, Pass, fetching, sources_of
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import exchange, loader_private, tensors
@@ -42,6 +44,7 @@ from rdzv.state.changes import is_audit
 from rdzv.state.exchange import Exchange
 from rdzv.state.objects import codec
 from rdzv.state.objects.graph import GraphPart
+from rdzv.state.objects.reach import Leftover
 
 ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
@@ -184,7 +187,7 @@ class ResumableLoop:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
         self.steps.phase.end()
         self.place.reads_model |= self.steps.has_used_model
-        self._follow_variables(caller)
+        self._follow_variables(caller, iterable)
         way, at = self.way_back, len(self.place.earlier)
         is_earlier = way is not None and at < len(way.place.earlier)
         self._began, self._steps_before = {}, self.steps.count
@@ -252,19 +255,20 @@ class ResumableLoop:
             self._earlier = self._earlier | {"ends": [*self._earlier["ends"], self._read_small(is_audit=False)]}
             self.place.passes += self.way_back is None
             self._orders = samplers.Orders(() if self.way_back is None else self.way_back.began["pass"]["orders"])
-        self.run.state.remove(self._inner.values, self._inner_names)
-        del self._inner
+        self.run.state.remove([self._inner.values, self._sources], self._inner_names)
+        del self._inner, self._sources
         self.steps.phase.begin("evaluation")  # or the hang detection would take it for a long step
 
-    def _follow_variables(self, caller: FrameType) -> None:
+    def _follow_variables(self, caller: FrameType, iterable: object) -> None:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""
         run, state, graph = self.run, self.run.state, self.run.state.graph
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
-        run.iterators.epoch = self.place.passes
+        self._sources, run.iterators.epoch = sources_of(iterable), self.place.passes
         with run.reading():
-            self._keep_numbers()
+            graph.leftovers = {id(it[1]): self._left_over(name, *it) for name, it in self._uncarried.items()}
             made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
-            self._inner_names = state.add([("", self._inner.values, GraphPart.OBJECTS)], INNER)
+            roots = ("", self._inner.values), ("its data", self._sources)
+            self._inner_names = state.add([(*it, GraphPart.OBJECTS) for it in roots], INNER)
             self._inner.write()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
             if self._outer is not None:
@@ -274,21 +278,34 @@ class ResumableLoop:
                 graph.tensors.carry(it for it in names if found[it].shape in shapes)
                 own = {graph.names.get(id(it)) for it in self._inner.values.values()}
                 graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
-            graph.tensors.look(is_audit=False)
             self.steps.find_models()
             for loader in state.of_kind(DataLoader).values():
                 if type(loader).__iter__ is not DataLoader.__iter__:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
-        self._uncarried = {}
+        self._uncarried, graph.leftovers = {}, {}
+        self._keep_top()
+        with run.reading():
+            graph.tensors.look(is_audit=False)
 
-    def _keep_numbers(self) -> None:
-        """Record the numbers that the top of the epoch may have computed from the weights, or put them back."""
-        if self._outer is None:
+    def _left_over(self, name: str, what: str, iterator: Any) -> Leftover:
+        def refuse() -> None:
+            if (run := weak()) is not None:
+                with run.reading():
+                    run.state.require_carried({name: (what, None)})
+
+        weak = weakref.ref(self.run)
+        return Leftover(iterator, refuse)
+
+    def _keep_top(self) -> None:
+        run, way, inner = self.run, self.way_back, self._inner
+        if self._outer is None or (way is not None and len(self.place.earlier) < len(way.place.earlier)):
             return
-        if (way := self.way_back) is not None and len(self.place.earlier) == len(way.place.earlier):
-            self._inner.values |= {key: it for key, it in way.numbers().items() if key in self._inner.values}
-        found = self._inner.numbers_since(self._outer, (float, int) if self.place.reads_model else (float,))
-        self._earlier = self._earlier | {"numbers": codec.detached(found)}
+        top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
+        path = run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
+        record = None if way is None else way.put_top(top, path)
+        inner.write()
+        with run.reading():
+            self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
 
     def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""
@@ -313,7 +330,8 @@ class ResumableLoop:
             self._inner.read()
             steps.read_gradients()
             self._position = {"pass": codec.detached(present.position())}
-        run.take(steps.count, (place.epoch, place.passes, place.index), is_audit=is_audit(self._points))
+        remade = {f"{name}.{key}" for name, key in self._fetched}
+        run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._points))
 
     def _confirm_point(self, *, waits: bool = False) -> None:
         """The iteration of the point that was taken trains. `waits`: for the input of its forward pass."""

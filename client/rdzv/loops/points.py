@@ -12,7 +12,7 @@ import sys
 import threading
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -57,7 +57,7 @@ class Point:
     probe: Probe = field(default_factory=lambda: Probe((), ()))
     position: dict[str, Any] = field(default_factory=dict)
     began: dict[str, Any] = field(default_factory=dict)  # the part of that which all points of a pass have in common
-    drawn: bytes = b""  # by the processes of loaders
+    drawn: bytes | None = None  # by the processes of loaders
     on_gpu: Any = None
     has_met: threading.Event = field(default_factory=threading.Event)
     is_read: threading.Event = field(default_factory=threading.Event)  # or its copy has begun
@@ -76,16 +76,18 @@ class LoopRun(run.Run):
         self._common: tuple[object, object, Sampler] = None, None, Sampler([])  # the tensors that all ranks have
         self._stored = 0  # the last step
 
-    def take(self, step: int, place: tuple[int, ...], *, is_audit: bool) -> None:
-        """Read the state at a point. `place` ends with the index of the batch."""
+    def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
+        """Read the state at a point. `place` ends with the index of the batch. `remade`: the names of members that the
+        next round gets by skipping to it."""
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         point = self.taken = Point(step=step, places=places, is_audit=is_audit)
         self._draws.mark()
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
-            small = self.state.small(PARTS, is_audit=is_audit)
-            self.state.require_carried(self.state.graph.uncarried(PARTS))
+            small = self.state.of_step(PARTS, is_audit=is_audit)
+            uncarried = self.state.graph.uncarried(PARTS).items()
+            self.state.require_carried({name: it for name, it in uncarried if name not in remade})
             point.large, point.probe = self.state.settled(keeps_addresses=self.is_copied)
             point.small = small
             if is_audit or self._needs_comparison(point.large):

@@ -57,15 +57,15 @@ class Variables:
                 names = list(place)
             self._take(place, place, names, "" if is_innermost else f"{place.get('__name__')}.")
 
-    def numbers_since(self, earlier: Variables, kinds: tuple[type, ...]) -> dict[str, Any]:
-        """Return the values of these types that have been assigned since the other ones were read."""
+    def assigned_since(self, earlier: Variables) -> set[str]:
+        """Return the keys of the values that have been assigned since the other ones were read."""
         old = {
             (id(earlier._places[key][0]), earlier._places[key][1]): it
             for key, it in earlier.values.items()
             if key in earlier._places
         }
-        found = ((key, it, *self._places[key]) for key, it in self.values.items() if issubclass(type(it), kinds))
-        return {key: it for key, it, owner, name in found if old.get((id(owner), name)) is not it}
+        found = ((key, it, *self._places[key]) for key, it in self.values.items())
+        return {key for key, it, owner, name in found if old.get((id(owner), name)) is not it}
 
     def write(self) -> None:
         """Give the script the present `values`."""

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 from rdzv.loops.declared import DeclaredTraining
+from rdzv.loops.epoch_top import EpochTop
 from rdzv.loops.place import LoopPlace, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.variables import Variables
@@ -21,8 +23,8 @@ from rdzv.state.objects.nodes import Node
 
 
 class WayBack:
-    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `begin_pass` and `skip`. All ranks do so.
-    These raise RuntimeError if the saved state does not fit."""
+    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `put_top`, `begin_pass` and `skip`. All
+    ranks do so. These raise RuntimeError if the saved state does not fit."""
 
     def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
@@ -45,10 +47,13 @@ class WayBack:
                     raise Refused("the script passes over its epoch")
             self._put(self._before, variables)
 
-    def numbers(self) -> dict[str, Any]:
-        """Return what the top of the epoch had computed. At another size, it may depend on that."""
-        saved = self.began.get("numbers") if self._saved.size == exchange.size() else None
-        return {} if saved is None else dict(decoding.attached(saved))
+    def put_top(self, top: EpochTop, path: Path) -> bytes | int | None:
+        """Put back what the top of the epoch had computed, and return its record. None: it may depend on the size."""
+        record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
+        if record is not None:
+            with self._run.restoring():
+                top.put(record, path)
+        return record
 
     def put_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
-import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
@@ -25,7 +24,6 @@ SETTINGS_MAX = 200
 TIME_STAMP = 1e8  # a greater number is a time, an id or a random seed
 ROWS = 64  # of a data set
 DEPTH = 4  # of data sets in data sets
-CHUNK = 1 << 24  # elements that a GPU sums at once
 # What belongs to a process, to a node or to the size of its job.
 _OF_PROCESS = re.compile(
     r"(^|_)((local|global|node)_rank|world|nodes?|gpus?|devices?|workers|proc|port|pid|time|timestamp|timeout|resume"
@@ -112,18 +110,6 @@ def of_weights(parameters: Iterable[Tensor]) -> str:
 def of_optimizer(optimizer: Any) -> str:
     """Return a digest of a few of its parameters."""
     return of_weights(tensors.spread(modules.optimized([optimizer])))
-
-
-def of_all_elements(tensor: Tensor) -> int:
-    """Return a checksum that shows a change of any element, such as a new row of an embedding. It runs kernels."""
-    with suppress(RuntimeError, TypeError):  # it is quantized, and its elements are elsewhere
-        block = tensor.detach().contiguous().reshape(-1)
-        if block.data_ptr() and block.is_cpu:
-            return zlib.crc32(tensors.memory_of(block))
-        if block.data_ptr():
-            words = block.view(torch.uint8 if block.element_size() == 1 else torch.int16)
-            return zlib.crc32(tensors.bytes_of(torch.stack([it.sum() for it in words.split(CHUNK)])))
-    return 0
 
 
 def of_data(data: object) -> dict[str, str]:

@@ -91,7 +91,7 @@ class Folder:
     def note_rescue(self, path: Path, written: Path | None = None, **facts: Any) -> None:
         """Record that `path` is the last rescue, or will be when `written` is renamed. Raises OSError."""
         written_ns, size = _written_ns(written or path), (written or path).stat().st_size
-        self.write(".wrote", ".unfit", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
+        self.write(".wrote", **facts | {"path": str(path), "written_ns": written_ns, "size": size})
 
     def last_rescue(self) -> dict[str, Any]:
         """Return the record of the last rescue. Empty: there is none, or the script has written its own file there."""

@@ -336,7 +336,7 @@ class TrainerRun(Run):
             raise Refused(self.problem)
         position = self._adapter.position()
         others = position, self.batches.leaves
-        small = self.state.small(
+        small = self.state.of_step(
             [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, others))
         )
         if "batch" not in self._own:  # a table that is too large is read again

@@ -133,6 +133,9 @@ class Restore:
             else:
                 watch.all[name].data = found[name].to(watch.all[name].device)
         self._state.put_learning(small["learning"])
+        if "hooks" in small:
+            other = sorted(set(small["hooks"]).symmetric_difference(self._state.hooks.read()))
+            self._left.lost |= {it.strip("`"): "it has other hooks than before" for it in other}
         if exchange.rank() < self._saved.size:  # a new rank must not draw the numbers of another
             generators.put(small["random"])
 

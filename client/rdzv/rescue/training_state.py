@@ -17,7 +17,7 @@ from torch.nn import Module, Parameter
 
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
-from rdzv.rescue.new_hooks import NewHooks
+from rdzv.rescue.layer_hooks import LayerHooks
 from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
 from rdzv.state import fsdp, generators, modules, shards, tensors, torch_private, values
 from rdzv.state.changes import Probe, Sampler, checksums
@@ -25,6 +25,7 @@ from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, statics
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
+from rdzv.state.objects.nodes import CHANGED_ITEM
 from rdzv.state.objects.reach import Positioned
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
@@ -68,11 +69,13 @@ class TrainingState:
         self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
         self._addresses: list[int] = []
         self._moved: set[str] = set()
+        self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
         self._probed: tuple[object, object, Sampler] = None, None, Sampler([])
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
+        self.hooks = LayerHooks()
         self.add(self._roots())
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
@@ -101,12 +104,13 @@ class TrainingState:
         for group in (group for it in self.optimizers for group in it.param_groups):
             if (node := self.graph.node_of(group)) is not None:
                 node.force()
-        self._parameters, self._hooks = self.of_kind(Parameter), NewHooks(self.of_kind(Module))
+        self._parameters = self.of_kind(Parameter)
+        self.hooks.follow(self.of_kind(Module))
         return names
 
-    def remove(self, root: object, names: list[str]) -> None:
+    def remove(self, roots: list[object], names: list[str]) -> None:
         """Take back an `add`."""
-        self.graph.remove(root, names)
+        self.graph.remove(roots, names)
         self._parameters = self.of_kind(Parameter)
 
     def of_kind(self, kind: Any) -> dict[str, Any]:
@@ -139,6 +143,12 @@ class TrainingState:
         watch.look(is_audit=is_audit, fetch=lambda samples: fetch((samples, copy)))
         return copy if count == len(watch.small) else self._with_tensors(found)
 
+    def of_step(
+        self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
+    ) -> dict[str, Any]:
+        """The same for a step that may be saved."""
+        return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.compare_with_first()}
+
     def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:
         small = self.graph.tensors.small.items()
         resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
@@ -166,15 +176,19 @@ class TrainingState:
     def require_carried(self, uncarried: Mapping[str, tuple[str, object]]) -> None:
         """Raise Refused for a result of `ObjectGraph.uncarried`."""
         for name, (what, _) in uncarried.items():
+            cure = "Keep such values in a tensor" if what == CHANGED_ITEM else "Make it before the training"
             raise Refused(
-                f"{spelled(name)} gets {what}, which a rescue cannot make again. Make it before the training, or in an "
-                "object with state_dict() and load_state_dict()"
+                f"{spelled(name)} gets {what}, which a rescue cannot make again. {cure}, or in an object with "
+                "state_dict() and load_state_dict()"
             )
 
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""
         graph, trained = self.graph, self._trained
         *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (GraphPart.OBJECTS, *UPDATED))]
+        known, self._sources = self._sources, (graph.tensors.changes, sources)
+        if known[0] == graph.tensors.changes and all(map(is_, known[1], sources)):  # a capture changes none in place
+            return self._large
         members = list(chain.from_iterable(chain(it, it.values()) for it in sources))
         if len(members) != len(self._members) or not all(map(is_, members, self._members)):
             keyed = {(name, WEIGHT if name in trained else OTHER): it for part in others for name, it in part.items()}
@@ -211,7 +225,6 @@ class TrainingState:
         self._watched = found, checksums(list(found.values())), list(map(torch_private.version, found.values()))
 
     def before_update(self) -> None:
-        self._hooks.look()
         if self._watched is not None:
             (found, sums, versions), self._watched = self._watched, None
             for (name, it), before, now, version in zip(

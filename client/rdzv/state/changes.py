@@ -90,8 +90,9 @@ class Sampler:
         self._addresses: list[int] | None = None
         self._views: _Views = [], []
 
-    def take(self) -> Samples:
-        if self._addresses != (addresses := list(map(Tensor.data_ptr, self.tensors))):
+    def take(self, addresses: list[int] | None = None) -> Samples:
+        """`addresses`: those of the tensors, if the caller has just read them."""
+        if self._addresses != (addresses := addresses or list(map(Tensor.data_ptr, self.tensors))):
             self._addresses, self._views = addresses, _views_of(self.tensors, SAMPLE)
         return Samples((), views=self._views)
 
@@ -136,9 +137,10 @@ class Probe:
     ) -> None:
         """Of `stamped` the stamps are compared, of `sampled` some elements, and of `whole` all."""
         self._stamped, self._sampler = stamped, sampled if isinstance(sampled, Sampler) else Sampler(sampled)
-        self._samples = sampled.take() if isinstance(sampled, Sampler) else Samples(sampled)
-        self._whole = [(it, it.detach().clone()) for it in whole]
         self.renew_stamps()
+        addresses = self._stamps[0] if self._sampler.tensors is stamped else None
+        self._samples = sampled.take(addresses) if isinstance(sampled, Sampler) else Samples(sampled)
+        self._whole = [(it, it.detach().clone()) for it in whole]
 
     def renew_stamps(self) -> None:
         """Accept all counted changes so far. The caller knows that they were taken back."""
@@ -182,6 +184,11 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
 def is_audit(count: int) -> bool:
     """Return whether the step with this number, from 1 on, makes checks that cost too much for each step."""
     return count & (count - 1) == 0 or count % AUDIT_EVERY == 0
+
+
+def is_due(count: int, work: int, affordable: int) -> bool:
+    """Return whether the step with this number makes a check, so that a step has `affordable` work on average."""
+    return count % (1 + work // affordable) == 0
 
 
 class _Followed:

@@ -31,11 +31,6 @@ def after_step(args: tuple[Any, ...], options: dict[str, Any]) -> None:
             closure.begin()
 
 
-def has_computed_again(args: tuple[Any, ...], options: dict[str, Any]) -> bool:
-    """Return whether the optimizer has called its closure inside its update, as LBFGS does."""
-    return any(isinstance(it, _Closure) and it.calls > 1 for it in (*args, *options.values()))
-
-
 class _Closure:
     """The function with which some scripts compute the gradients inside `optimizer.step()`. Parameters change after its
     first call."""
@@ -46,12 +41,10 @@ class _Closure:
         self._versions = self._present_versions()
         self._begin = begin
         self._has_begun = False
-        self.calls = 0
 
     def __call__(self) -> Any:
         if self._present_versions() != self._versions:  # SAM has changed them already
             self.begin()
-        self.calls += 1
         loss = self._compute()
         self.begin()
         return loss

@@ -15,6 +15,7 @@ import logging
 import weakref
 from collections import UserDict, deque
 from collections.abc import Callable, Iterator, Mapping
+from types import GeneratorType
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
@@ -25,6 +26,7 @@ from rdzv.rescue.data.batch_marks import LEAVES
 from rdzv.rescue.data.draws import Draws
 from rdzv.state import generators, loader_private, tensors, values
 from rdzv.state.link import is_secondary
+from rdzv.state.objects import reach
 from rdzv.state.objects.reach import Positioned
 
 log = logging.getLogger("rdzv.rescue")
@@ -49,6 +51,17 @@ def _stream_in(iterable: Any) -> Any:
 def _tensors(batch: Any) -> Iterator[Any]:
     """A batch of a tokenizer is a UserDict."""
     return tensors.leaves(batch.data if isinstance(batch, UserDict) else batch)
+
+
+def sources_of(iterable: Any, depth: int = samplers.DEPTH) -> list[object]:
+    """Return the loaders or the table behind an iterable. No variable need have them, and skipping does not bring back
+    what the reading of their samples has changed."""
+    if isinstance(iterable, DataLoader | list | tuple) or reach.as_tensor(iterable) is not None:
+        return [iterable]
+    frame = iterable.gi_frame if type(iterable) is GeneratorType else None
+    inner = vars(iterable) if hasattr(iterable, "__dict__") else {} if frame is None else frame.f_locals
+    wrapped = [it for it in inner.values() if depth and hasattr(type(it), "__iter__")]
+    return [it for part in wrapped for it in sources_of(part, depth - 1) if isinstance(it, DataLoader)]
 
 
 class Pass:

@@ -86,8 +86,8 @@ class ProcessDraws:
         self._saved = {kind: it for kind, it in self._saved.items() if it["after"] and kind not in started}
         self._has_arrived = True
 
-    def position(self) -> bytes:
-        """Return what the next round needs for the fetches since `mark`. Empty: nothing."""
+    def position(self) -> bytes | None:
+        """Return what the next round needs for the fetches since `mark`. None: nothing."""
         found = {kind: it | {"batches": {}} for kind, it in self._saved.items()}
         for it in (it for it in list(self._loaders.values()) if self._is_carried(it)):
             batches = found.get(it.kind, {}).get("batches", {})
@@ -98,7 +98,7 @@ class ProcessDraws:
             is_near_end = it.processes.outstanding < it.capacity
             after = [last.states if is_near_end else None for last in it.last] * it.is_persistent
             found[it.kind] = {"seed": it.seed, "batches": batches, "after": after}
-        return values.encode(found) if found else b""
+        return values.encode(found) if found else None
 
     def _is_carried(self, it: _Loader) -> bool:
         if (count := len(it.last) * exchange.size()) <= PROCESSES_MAX:

@@ -6,6 +6,7 @@ identity is defined once, in a table, so two names for it stay two names for one
 
 from __future__ import annotations
 
+import array
 import copyreg
 import datetime
 import decimal
@@ -95,7 +96,7 @@ class Encoder:
         if (known := result.keys.get(id(value)) or self.others.get(id(value))) is not None:
             result.is_volatile |= id(value) not in result.keys
             return "new", known
-        if (found := self._immutable(value, key)) is not None:
+        if kind not in (dict, list) and (found := self._immutable(value, key)) is not None:
             return found
         key += NEW * (NEW not in key)
         while key in result.table:
@@ -135,7 +136,13 @@ class Encoder:
 
     def _pairs(self, found: Iterable[tuple[Any, Any]], key: str) -> list[tuple[Any, Any]]:
         names = self._names
-        return [(self.encode_key(at, key), self.encode(it, path_of(key, at, names))) for at, it in list(found)]
+        return [
+            (
+                at if type(at) is str else self.encode_key(at, key),
+                it if type(it) in CONSTANT else self.encode(it, path_of(key, at, names)),
+            )
+            for at, it in list(found)
+        ]
 
     def _immutable(self, value: Any, key: str) -> Any:
         kind = type(value)
@@ -166,6 +173,9 @@ class Encoder:
 
     def _mutable(self, value: Any, key: str) -> Any:
         kind, result = type(value), self.result
+        if kind in (dict, list):
+            result.places.append(value)
+            return kind.__name__, self._pairs(value.items(), key) if kind is dict else self.items(value, key)
         if isinstance(value, Tensor):
             return self._tensor(value, key)
         if (found := self._with_position(value, key)) is not None:
@@ -182,8 +192,6 @@ class Encoder:
         content: Any = None
         if is_container:
             content = self._pairs(value.items(), key) if isinstance(value, dict) else self.items(value, key)
-        if kind in (dict, list):
-            return kind.__name__, content
         more = value.maxlen if isinstance(value, deque) else value.default_factory if kind is defaultdict else None
         more = self.encode(more, f"{key} factory")
         return "object", name_of(kind), self._pairs(attributes.items(), key), content, more
@@ -196,7 +204,13 @@ class Encoder:
         if kind.__name__ in ("ndarray", "memmap"):
             if (tensor := reach.as_tensor(value)) is not None:
                 return "array", self.encode(tensor, f"{key} elements")
-            return "listed", value.dtype.str, self.encode(value.tolist(), f"{key} elements")
+            return (
+                "listed",
+                value.dtype.descr if value.dtype.names else value.dtype.str,
+                self.encode(value.tolist(), f"{key} elements"),
+            )
+        if kind is array.array:
+            return "packed", value.typecode, bytes(value)
         if (functions := values.generator_functions(value)) is not None:
             detail = value.device.type if kind is torch.Generator else type(getattr(value, "bit_generator", value))
             return "generator", self.encode(detail, key), self.encode(functions[0](), f"{key} state")

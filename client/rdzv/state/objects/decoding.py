@@ -3,6 +3,7 @@ that it names."""
 
 from __future__ import annotations
 
+import array
 import io
 import pickle
 import random
@@ -98,6 +99,8 @@ class Decoder:
                 return self.decode(elements).numpy()
             case "listed", kind, elements:
                 return _numpy().array(self.decode(elements), kind)
+            case "packed", kind, content:
+                return array.array(kind, content)
             case "generator", detail, state:
                 return values.fill_content(_generator(self.decode(detail)), self.decode(state))
             case "over", sequence, at:

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.state import fsdp, shards, tensors, torch_private, values
-from rdzv.state.objects import codec, decoding, reach, statics
+from rdzv.state.objects import codec, contents, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
@@ -84,7 +84,8 @@ class ObjectGraph:
             it: {} for it in GraphPart
         }  # large tensors in their states
         self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
-        self._followers: dict[int, reach.Positioned] = {}  # by the id of the iterator, during a walk
+        self._followers: dict[int, object] = {}  # by the id of the iterator, during a walk
+        self.leftovers: dict[int, reach.Leftover] = {}  # the same, for those that the caller gives up
 
     def add(
         self, roots: Iterable[tuple[str, Any, GraphPart]], declared: Iterable[object] = (), tag: str = ""
@@ -98,9 +99,9 @@ class ObjectGraph:
         self._logs = {it: {} for it in GraphPart}
         return [it for it in self.named if it not in before]
 
-    def remove(self, root: object, names: Collection[str]) -> None:
+    def remove(self, roots: list[object], names: Collection[str]) -> None:
         """Take back an `add`. Those of its objects that live on count as new ones."""
-        self._roots = [it for it in self._roots if it[1] is not root]
+        self._roots = [it for it in self._roots if id(it[1]) not in map(id, roots)]
         self._keep_only(self.named.keys() - set(names))
 
     def node_of(self, value: object) -> Node | None:
@@ -230,14 +231,14 @@ class ObjectGraph:
             self.named[name], self.names[id(value)] = value, name
             fsdp.show_shards(value)
         name = it.name if name is None else name
-        if (tensor := reach.as_tensor(value)) is not None:
+        if (tensor := reach.as_tensor(value, as_bytes=True)) is not None:
             inner = self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
             if (members := statics.of_weight(value)) is None:
                 return inner
         elif id(value) in self._declared or _has_hidden_state(value):
             self._stateful[it.part] |= {name: value} if is_new else {}
             return []
-        elif (members := reach.members_of(value)) is None:
+        elif (members := contents.members_of(value) or reach.members_of(value)) is None:
             return []
         return self._visit_node(it._replace(name=name), members, tag, is_new=is_new)
 
@@ -247,7 +248,8 @@ class ObjectGraph:
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
-            node = Node(name, members, is_sleepy=it.is_sleepy)
+            is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
+            node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.static = it.static
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
@@ -276,6 +278,8 @@ class ObjectGraph:
         stem = of.name if tag is None else node.name.removesuffix(tag)
         is_registry = stem.endswith(_REGISTRIES)
         if issubclass(kind, set) or (count > LONG and not is_registry and not _is_of_weights(node.place)):
+            if is_new and count > LONG:
+                node.watch_items(self.names)
             return []
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
@@ -289,6 +293,8 @@ class ObjectGraph:
                 value = node.place[key] = self._followed(value, name + tag)
                 if is_new:
                     node.first[key] = value
+            if type(value) is reach.Leftover:
+                continue
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
             found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0), of.static))
@@ -300,7 +306,7 @@ class ObjectGraph:
                 self._followed(it, f"{name}[{at}]") if _has_iterator(it) else it for at, it in enumerate(value)
             )
         if id(value) not in self._followers:
-            self._followers[id(value)] = self._follow(value, name)
+            self._followers[id(value)] = self.leftovers.get(id(value)) or self._follow(value, name)
         return self._followers[id(value)]
 
 

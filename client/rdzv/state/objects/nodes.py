@@ -10,16 +10,21 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from operator import is_
+from itertools import chain, compress, islice
+from operator import is_, is_not
 from typing import Any
 
 from rdzv.state import values
-from rdzv.state.objects import reach
+from rdzv.state.changes import is_due
+from rdzv.state.objects import contents, reach
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.tensors import CONSTANT
 
-LONG = 4096  # items. Until such a container has changed, a step compares only some of them, and an audit all
+LONG = 4096  # items. Until such a container has changed, not each step compares all of them
+SWEPT = 1 << 14  # members of a long container, or of all sleepy nodes, that a step compares on average
+ITEMS_MAX = 1 << 17  # of a long container, whose own members are watched
+CHANGED_ITEM = "a change inside one of its thousands of items"
 SAMPLED = 64
 ABSENT = ("absent",)
 
@@ -32,10 +37,10 @@ class Node:
     """
 
     def __init__(self, name: str, members: reach.Members, *, is_sleepy: bool) -> None:
-        """`is_sleepy`: it is one of many alike, so only an audit looks at it."""
+        """`is_sleepy`: it is one of many alike, or large, so not each step looks at it."""
         self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
         self.is_mapping = isinstance(self.place, Mapping)
-        self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
+        self.begin_anew()
         self.dirty: dict[Any, None] = {}
         self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
         self.encoded = Encoded()
@@ -44,6 +49,21 @@ class Node:
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
+        self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
+        self.of_items: reach.Sight | None = None  # of a long container, whose items have no nodes
+        self._has_other_items = False
+
+    def begin_anew(self) -> None:
+        """Take the present members for the first ones."""
+        self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
+
+    def watch_items(self, names: Mapping[int, str]) -> None:
+        items = list(
+            islice(self.place.values() if self.is_mapping else self.place, 0, None, 1 + len(self.place) // ITEMS_MAX)
+        )
+        if not {tuple, *CONSTANT}.issuperset(map(type, items)):
+            found = (it if type(it) in (dict, list) else _place_of(it) for it in items if id(it) not in names)
+            self.of_items = reach.Sight(it for it in found if it is not None and len(it) <= SAMPLED)
 
     @property
     def is_long(self) -> bool:
@@ -74,13 +94,16 @@ class Node:
 
     def reread(self) -> None:
         """Call this when objects have got or lost their names."""
-        self._sight = None if self.dirty else self._sight
+        self._sight, self._seen = None if self.dirty else self._sight, None
 
-    def holds(self, *, is_audit: bool) -> bool:
-        """Return whether the result of the last `read` is still right."""
+    def holds(self, count: int) -> bool:
+        """Return whether the result of the last `read` is still right. `count` numbers the steps; 0: compare all."""
+        if self.of_items is not None and is_due(count, self.of_items.size, SWEPT) and not self.of_items.holds():
+            self.of_items, self._has_other_items = None, True
+            return False
         if not self.is_long:
             return self._sight is not None and self._sight.holds()
-        if is_audit or len(self.place) != len(self.first):
+        if is_due(count, len(self.first), SWEPT) or len(self.place) != len(self.first):
             return not self.changed()
         step = len(self.first) // SAMPLED
         return type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
@@ -90,16 +113,22 @@ class Node:
         first = self.first
         if not self.is_mapping:
             return [] if len(first) == len(self.place) and all(map(is_, first, self.place)) else [None]
+        if len(first) == len(self.place) > LONG and all(
+            map(is_, chain(first, first.values()), chain(self.place, self.place.values()))
+        ):
+            return []
         other = [pair for pair in list(self.place.items()) if first.get(pair[0], ABSENT) is not pair[1]]
         keys = [key for key, it in other if self._counts is None or self._counts(key, it)]
         return keys + [key for key in first if key not in self.place]
 
     def read(self, encoder: Encoder, names: Mapping[int, str]) -> None:
+        if self._read_counters():
+            return
         if new := [it for it in self.changed() if it not in self.dirty]:
             self.dirty |= dict.fromkeys(new)
             old = map(self.first.get, new) if self.is_mapping else self.first
             self.has_garbage |= not CONSTANT.issuperset(map(type, old))
-        self.uncarried = {}
+        self.uncarried = {self.name: (CHANGED_ITEM, self.place)} if self._has_other_items else {}
         if type(self.place) is OrderedDict and not all(map(is_, self.place, self.first)):
             self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
@@ -112,6 +141,21 @@ class Node:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
+        is_flat = is_stable and type(self.place) is dict and not (self.encoded.table or self.uncarried or self.of_items)
+        self._seen = dict(self.place) if is_flat and all(type(it) is str for it in self.place) else None
+
+    def _read_counters(self) -> bool:
+        """Read the usual change of a step, in which dirty constants get other values. False: it was another one."""
+        if self._sight is None or self._seen is None or list(self._seen) != list(now := dict(self.place)):
+            return False
+        entries = dict(self.entries or ())
+        for key, it in compress(now.items(), map(is_not, now.values(), self._seen.values())):
+            if type(it) in CONSTANT and type(entries.get(key, ABSENT)) in CONSTANT:
+                entries[key] = it
+            elif key in entries or self._counts is None or self._counts(key, it):
+                return False
+        self.entries, self._seen, self._sight = list(entries.items()) or None, now, reach.Sight([self.place])
+        return True
 
     def _entry(self, encoder: Encoder, key: Any, path: str) -> tuple[Any, Any]:
         value = self.place.get(key, ABSENT)
@@ -176,6 +220,11 @@ class Node:
             )
 
 
+def _place_of(value: object) -> Any:
+    is_open = type(value) not in CONSTANT and not reach.is_installed(type(value).__module__)
+    return members.place if is_open and (members := reach.members_of(value)) is not None else None
+
+
 def _mark(data: Any) -> Any:
     return KEPT if data == KEPT else ABSENT if data == ABSENT else None
 
@@ -192,6 +241,7 @@ class Section:
         self._restless: set[Node] = set()  # that have changed since the last audit
         self._hot: list[Node] = []
         self._calm: reach.Sight | None = None  # None: all nodes must be looked at
+        self._asleep, self._asleep_size, self._captures = reach.Sight(()), 0, 0
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -202,9 +252,11 @@ class Section:
 
     def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
         """Return the dirty members. Small tensors are copied."""
+        self._captures += 1
         sorts = is_audit or self._calm is None or not self._calm.holds()
+        sorts = sorts or (is_due(self._captures, self._asleep_size, SWEPT) and not self._asleep.holds())
         nodes = list(self.nodes.values()) if sorts else self._hot
-        stale = dict.fromkeys(it for it in nodes if not it.holds(is_audit=is_audit))
+        stale = dict.fromkeys(it for it in nodes if not it.holds(0 if is_audit else self._captures))
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
@@ -227,9 +279,17 @@ class Section:
 
     def _sort(self, *, is_audit: bool) -> None:
         def is_hot(it: Node) -> bool:
-            return it in self._restless or it.encoded.is_volatile or it.is_long or it.has_garbage or bool(it.uncarried)
+            return (
+                it in self._restless
+                or it.encoded.is_volatile
+                or it.is_long
+                or it.has_garbage
+                or bool(it.uncarried or it.of_items)
+            )
 
         awake = [it for it in self.nodes.values() if it.dirty or not it.is_sleepy]
+        asleep = [it.place for it in self.nodes.values() if it.is_sleepy and not it.dirty and not it.is_long]
+        self._asleep, self._asleep_size = reach.Sight(asleep), sum(map(contents.size_of, asleep))
         self._hot, calm = list(filter(is_hot, awake)), [it for it in awake if not is_hot(it)]
         self._calm = reach.Sight(place for it in calm for place in (it.place, *it.encoded.places))
         data, self._large = _joined(calm)

@@ -76,6 +76,23 @@ class Positioned(ABC):
     def load_state_dict(self, saved: dict[str, Any]) -> None: ...
 
 
+class Leftover:
+    """Stands for an iterator of an earlier epoch that no rescue has. That does no harm until the script advances it."""
+
+    def __init__(self, iterator: Iterator[Any], on_use: Callable[[], object]) -> None:
+        self._iterator, self._on_use = iterator, on_use
+
+    def __iter__(self) -> Leftover:
+        return self
+
+    def __next__(self) -> Any:
+        self._on_use()
+        return next(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_iterator"), name)
+
+
 class Members(NamedTuple):
     """The container that has the members of an object. `counts` is None if the object is that container."""
 
@@ -96,6 +113,7 @@ class Sight:
             if isinstance(it, dict) and type(next(iter(it.values()), ())) in CONSTANT and "_modules" not in it
         ]
         self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
+        self.size = len(self._members)
 
     def holds(self) -> bool:
         has_sizes = self._sizes == list(map(len, self._places))
@@ -170,7 +188,7 @@ def is_foreign(module: str | None) -> bool:
 def is_iterator(value: object) -> bool:
     """Return whether this has a position that its attributes do not show."""
     kind = type(value)
-    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
+    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | Leftover | io.IOBase):
         return False
     if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
         is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith("rdzv.loops")
@@ -194,13 +212,16 @@ def is_view_of_weight(tensor: Tensor) -> bool:
     return (base := tensor._base) is not None and ((base.is_leaf and base.requires_grad) or shards.is_flat(base))
 
 
-def as_tensor(value: Any) -> Tensor | None:
-    """Return a tensor that has the memory of a tensor or an array. None: this is something else, or cannot change."""
+def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
+    """Return a tensor that has the memory of a tensor or an array. None: this is something else, or cannot change.
+    `as_bytes`: also for an array of records or texts."""
     if issubclass(type(value), Tensor):
         return value if shards.is_distributed(value) else shards.local_of(value)
     if type(value).__name__ == "ndarray" and value.flags.writeable:
         with suppress(TypeError, ValueError):  # torch lacks its type or its strides
             return torch.from_numpy(value)
+        with suppress(TypeError, ValueError):
+            return torch.from_numpy(value.view("u1")) if as_bytes else None
     return None
 
 

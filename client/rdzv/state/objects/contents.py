@@ -1,0 +1,69 @@
+"""Python's own containers whose items cannot be compared by identity, each as a mapping with one member."""
+
+from __future__ import annotations
+
+import array
+import queue
+import sys
+import threading
+import traceback
+from collections.abc import Iterator, MutableMapping
+from operator import is_
+from typing import Any
+
+from rdzv.state.objects import reach
+
+BUFFERS = (bytearray, array.array)
+QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
+
+
+def members_of(value: object) -> reach.Members | None:
+    return reach.Members(_Content(value), None) if type(value) in (*BUFFERS, *QUEUES) else None
+
+
+def size_of(place: Any) -> int:
+    """Return the work of comparing a container, in members."""
+    return 1 + len(place.seen) // 256 if type(place) is _Content else len(place)
+
+
+class _Content(MutableMapping[str, Any]):
+    """Its member is a copy of the items, and stays the same object until they change."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner, self._is_shared = owner, False
+        self.seen: Any = bytes(owner) if type(owner) in BUFFERS else tuple(owner.queue)
+
+    def __getitem__(self, _: str) -> Any:
+        if type(self._owner) in BUFFERS:
+            self.seen = self.seen if (now := bytes(self._owner)) == self.seen else now
+        elif not self._is_shared:
+            items = tuple(self._owner.queue)
+            if len(items) != len(self.seen) or not all(map(is_, items, self.seen)):
+                self._is_shared = _may_serve_thread(self._owner)
+                self.seen = self.seen if self._is_shared else items
+        return self.seen
+
+    def __setitem__(self, _: str, content: Any) -> None:
+        owner, self.seen = self._owner, content
+        if type(owner) in BUFFERS:
+            owner[:] = content if type(owner) is bytearray else array.array(owner.typecode, content)
+        elif not _may_serve_thread(owner):
+            owner.queue.clear()
+            owner.queue.extend(content)
+            owner.unfinished_tasks = len(content)
+
+    def __delitem__(self, name: str) -> None:
+        raise KeyError(name)
+
+    def __iter__(self) -> Iterator[str]:
+        yield "content"
+
+    def __len__(self) -> int:
+        return 1
+
+
+def _may_serve_thread(found: Any) -> bool:
+    """Return whether a queue may belong to the process: a thread waits for it, or the script has one of its own."""
+    others = (it for at, it in sys._current_frames().items() if at != threading.get_ident())
+    names = (frame.f_globals.get("__name__") for it in others for frame, _ in traceback.walk_stack(it))
+    return bool(found.not_empty._waiters or found.not_full._waiters) or not all(map(reach.is_installed, names))
