@@ -21,6 +21,7 @@ from tests.bench.sides import Ours, Torchrun
 WORKER, NODE = FAULTS = ("a worker is killed", "a node is killed, with a spare")
 SIDES = ("ours", "torchrun")
 PARTS = ("noticing", "saving", "restarting", "repeating")
+OPTIONS = ("--rescue", "--rescue-write-interval=2")  # a dead host costs a sharded model half of that interval
 SAVED_STEP = 2
 STEPS_PER_EPOCH = TEXTS // 4  # of TRL's scripts: two workers with batches of two
 START_BOUND_S = 300.0
@@ -139,7 +140,7 @@ def _measure(program, side_name, inputs, period_s, results):
         resumes = [] if is_titan else [f"--resume_from_checkpoint={checkpoint}"]
         worker = (*_command(program, inputs, output), *resumes)
         common = {"worker": worker, "env": environment(inputs), "has_events": False}
-        job = _Job(scene, Ours(options=("--rescue",), **common) if side_name == "ours" else Torchrun(**common))
+        job = _Job(scene, Ours(options=OPTIONS, **common) if side_name == "ours" else Torchrun(**common))
         step_ms = job.train(period_s / 2)
         for fault in (NODE, WORKER):
             if fault == WORKER:

@@ -286,6 +286,18 @@ def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
         with_results_of_the_top(Script(), 30_000)
 
 
+def test_a_rescue_is_not_used_for_an_epoch_of_another_length(job, monkeypatch):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            for _ in rdzv.batches(script.state, range(6 if script.model[2].bias.any() else 4)):
+                script.learn(torch.rand(2, 4))
+
+    job.fail(run, Script(("backward", 6)))
+    monkeypatch.setenv(ROUND, "2")
+    with pytest.raises(RuntimeError, match="its epoch had 6 batches, and now has 4"):
+        run(Script())
+
+
 @pytest.mark.parametrize("removes", [False, True])
 def test_a_rescue_is_not_used_with_other_hooks(job, caplog, monkeypatch, removes):
     def run(script):

@@ -92,6 +92,9 @@ class WayBack:
         self._skip(present, decoding.attached(self.position["pass"]), put_meters)
         variables.read()
         with self._run.restoring():
+            lengths = self.place.length, present.length
+            if self._before is not None and self._saved.is_of_last_round and all(lengths) and lengths[0] != lengths[1]:
+                raise Refused(f"its epoch had {lengths[0]} batches, and now has {lengths[1]}")
             restore = Restore(self._saved, self._run.state)
             restore.put_small(small)
             restore.put_optimizer()

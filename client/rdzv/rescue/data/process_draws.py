@@ -129,7 +129,8 @@ class ProcessDraws:
 
     def _ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
         """Return what a process gets in the place of the indexes that `take` returns."""
-        it = self._loaders[processes.id] = self._loaders.pop(processes.id, None) or self._loader_of(processes)
+        known = self._loaders.pop(processes.id, None)
+        it = self._loaders[processes.id] = self._loader_of(processes) if known is None else known
         it.processes, indexes, is_first = processes, take(), processes.asked < processes.count
         if it.is_stream and not it.is_persistent:
             return indexes  # its seed is enough

@@ -24,8 +24,8 @@ _PARTS = {
 _SEE_ABOVE = 'a line above that begins with "rdzv:" has the reason'
 _LOOP = "a loop needs `for i, batch in rdzv.batches(state, loader):`"
 _PROCESSES = (
-    "rehearse with `num_workers=0`. If that passes, only the random numbers of the loader's processes differ, as in "
-    "augmentations. For equal bits, seed them from the epoch and the index of each sample"
+    "rehearse with `num_workers=0`. If that passes, the loader's processes keep state of their own. Make their "
+    "generators with the data set, or seed them from the epoch and the index of each sample"
 )
 
 
