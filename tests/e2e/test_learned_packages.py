@@ -125,3 +125,18 @@ def test_real_packages_do_the_same_as_in_a_new_python(tmp_path, monkeypatch, ord
 
     text = BEFORE + "".join(f"{use}\nlook()\n" for use in list(USES.values())[::order]) + AFTER
     play(story, tmp_path, text, ("torch",), calm_s=2.0, later=("torch._dynamo",), learned_reserves=1)
+
+
+def test_a_worker_can_import_a_preloaded_datasets_again(tmp_path):
+    text = """import datasets, pyarrow
+schema = datasets.Features({"a": datasets.Array2D((1, 2), "int8")}).arrow_schema
+print(type(pyarrow.ipc.read_schema(schema.serialize())[0].type) is datasets.features.features.Array2DExtensionType)"""
+
+    async def story(node):
+        for edit in ("", "os.environ['HF_HOME'] = os.environ['TMPDIR']"):
+            node.write(f"{edit}\n{text}")
+            forked = await node.run()
+            assert (forked.stdout, forked.code) == ("True\n", 0), forked.stderr
+            assert ("datasets/features/features.py" in forked.ran) == bool(edit)
+
+    play(story, tmp_path, text, ("logging", "datasets"), learns=False)

@@ -136,6 +136,32 @@ def _warn(warning: warnings.WarningMessage, module: dict[str, Any]) -> None:
     warnings.warn_explicit(warning.message, warning.category, file, line, module.get("__name__", file), registry)
 
 
+class ArrowTypes(Observer):
+    """Records the types that imports register with pyarrow. It refuses a name that it knows, so a worker could not
+    import `datasets` again."""
+
+    def __init__(self, recorder: Recorder, hooks: Hooks) -> None:
+        self._recorder, self._hooks = recorder, hooks
+        self.end("pyarrow")  # an earlier step may have imported it
+
+    def end(self, name: str) -> None:
+        if name == "pyarrow" and hasattr(sys.modules.get(name), "register_extension_type"):
+            self._hooks.spy(sys.modules[name], "register_extension_type", self._add)
+
+    def _add(self, ext_type: Any) -> None:
+        library = sys.modules["pyarrow.lib"]
+
+        def unregister() -> None:
+            with contextlib.suppress(KeyError):  # an import may have replaced a type
+                library.unregister_extension_type(ext_type.extension_name)
+
+        def register() -> None:
+            unregister()
+            library.register_extension_type(ext_type)
+
+        self._recorder.add(register, unregister)
+
+
 def record_logging(recorder: Recorder, hooks: Hooks, output: Output) -> None:
     """Record what imports set on loggers, and hold back what they log."""
     import logging

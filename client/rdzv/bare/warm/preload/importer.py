@@ -9,7 +9,7 @@ import sys
 import time
 
 from . import known, process_state
-from .effects import Lists, Output, record_logging
+from .effects import ArrowTypes, Lists, Output, record_logging
 from .environment import ImportEnvironment
 from .hazards import NOT_INSTALLED, Hazards, Refused
 from .hidden import HiddenModules
@@ -139,7 +139,7 @@ class Importer(Observer):
         record_logging(recorder, hooks, output)
         inputs = Inputs(recorder, hooks, stage, self.stamps)
         hazards = Hazards(recorder, hooks, self._refuse, self._must_not_read)
-        recorder.observers += [lists, inputs, hazards, output]
+        recorder.observers += [lists, ArrowTypes(recorder, hooks), inputs, hazards, output]
         try:
             yield
         finally:
