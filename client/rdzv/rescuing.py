@@ -111,8 +111,12 @@ def _checkpoint_of(state: Any, values: dict[str, Any]) -> ScriptCheckpoint:
 
 
 def init_process_group(stock: Callable[..., T], *args: Any, **named: Any) -> T:
-    """Stands for torch's function; see rdzv.bare.hooks. It offers the snapshot of a rescue point to the script."""
+    """Stands for torch's function; see rdzv.bare.hooks. It offers the state of a rescue point to the script."""
     result = stock(*args, **named)
+    if (stem := job.present().outbox) is not None and launcher.is_open():
+        from rdzv.rescue.points import outbox
+
+        outbox.begin_round(Folder(stem))
     if (stem := job.present().points) is not None and launcher.is_open():
         from rdzv.integrations import dcp
         from rdzv.integrations.accelerate import shards

@@ -34,6 +34,46 @@ def test_a_loop_resumes_from_the_slots_and_the_disks_of_its_nodes(jobs):
     assert not list(jobs.directory.rglob("*.rescue"))
 
 
+def launch(jobs, name, script, *words, nproc=1):
+    worker = ("-m", f"tests.e2e.workers.{script}", str(jobs.directory / "out"), *words)
+    more = {"options": (*WARM, "--rescue", "--hang-timeout=8"), "restarts": 3, "env": {"OMP_NUM_THREADS": "1"}}
+    return jobs.launch(name, "2", nproc=nproc, worker=worker, before=own_disk(jobs, name), **more)
+
+
+def on_disks(jobs, name):
+    return [word for it in jobs.directory.glob(f"disk-*/{name}") for word in it.read_text().split()]
+
+
+@pytest.mark.parametrize(
+    ("script", "kind", "faults", "nproc"),
+    [
+        ("kinds_of_state", "batches", "varied forward-3 forward-6 forward-9", 1),
+        ("kinds_of_state", "rescue_point", "varied forward-3 forward-6 forward-9", 1),
+        ("sharded_point", "dcp", "unsaved update-4 update-9", 2),
+    ],
+)
+def test_faults_of_workers_change_no_loop(jobs, script, kind, faults, nproc):
+    jobs.daemon()
+    result, steps = run_loop(jobs, "plain", 2 * nproc, kind, options=(), script=script)
+    nodes = [launch(jobs, it, script, kind, *faults.split(), nproc=nproc) for it in "ab"]
+    assert [it.ends() for it in nodes] == [0, 0]
+    assert on_disks(jobs, "result") == result
+    assert len(on_disks(jobs, "steps")) <= len(steps) + 2 * faults.count("-")
+    assert text_of(nodes).count("the nodes share no folder") == 1
+    assert not list(jobs.directory.rglob("*.rescue"))
+
+
+def test_a_new_node_gets_the_checkpoint_of_a_rescue_point(jobs):
+    jobs.daemon()
+    words = "kinds_of_state", "rescue_point", "host", "forward-5"
+    stays, dies = (launch(jobs, it, *words, nproc=2) for it in "ab")
+    jobs.until(lambda: text_of([stays, dies]).count("the host may die") == 4, "step 6")
+    dies.kill()
+    assert [it.ends() for it in (stays, launch(jobs, "c", *words, nproc=2))] == [0, 0]
+    assert sorted(map(int, on_disks(jobs, "steps"))) == list(range(1, 13))
+    assert (jobs.directory / "disk-a/state.pt").read_bytes() == (jobs.directory / "disk-c/state.pt").read_bytes()
+
+
 @pytest.mark.parametrize("sharding", ["ddp", "fsdp2"])
 def test_a_trainer_loses_at_most_two_steps_in_a_hang(jobs, sharding):
     jobs.daemon()
@@ -43,3 +83,18 @@ def test_a_trainer_loses_at_most_two_steps_in_a_hang(jobs, sharding):
     workers(jobs, "b", test_shards.SCRIPT)[0].send_signal(signal.SIGSTOP)
     jobs.order("go")
     assert_continued(jobs, nodes, repeated=2)
+
+
+def test_all_nodes_get_a_rescue_or_none(jobs):
+    node = jobs.run(
+        "a", "--standalone", "--nproc-per-node=2", "-m", "tests.e2e.workers.deliveries", str(jobs.directory)
+    )
+    assert node.ends() == 0
+    for line in (
+        "copied: the first",
+        "a disk is full: the first",
+        "trained past it: the first",
+        "a node lacks it: own",
+    ):
+        assert node.text().count(line) == 2
+    assert "not all nodes can get it" in node.text()

@@ -39,7 +39,7 @@ from rdzv.state.errors import Hopeless
 OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
 HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
-NOT_SHARED = "its output folder is not one that all nodes share and can write to"
+NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
 _OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
 _ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".batch", ".shards", ".job")
 

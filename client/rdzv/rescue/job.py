@@ -14,6 +14,7 @@ from typing import Any
 from rdzv import worker
 
 POINTS = "points-"  # begins the name of the stem of a sharded loop with `rdzv.rescue_point()`
+OUTBOX = f"{POINTS}outbox-"  # the same for rdzv.rescue.points.outbox
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +31,11 @@ class Job:
 
     @property
     def points(self) -> Path | None:
-        return next((it for it in self.trainings if it.name.startswith(POINTS)), None)
+        return next((it for it in self.trainings if it.name.startswith(POINTS) and it != self.outbox), None)
+
+    @property
+    def outbox(self) -> Path | None:
+        return next((it for it in self.trainings if it.name.startswith(OUTBOX)), None)
 
     def has_written(self, record: Mapping[str, Any]) -> bool:
         """Return whether a record is of this job, or of one that a scheduler or a user continues with it."""

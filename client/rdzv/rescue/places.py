@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
+import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -39,17 +40,19 @@ def places_of(output: Path) -> list[Path | None]:
 
 
 def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool) -> Folder | None:
-    """Return the first folder in which all ranks see the record of this round. None: there is none.
+    """Return the first folder in which all ranks see the record that rank 0 writes. None: there is none.
 
     `stems`: those of this rank, whose node may have mounted the folder elsewhere. `takes_rank_0s`: a rank may also use
     the path of rank 0, because a script may make up another name on each rank.
     """
     for stem in stems:
         is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
-        if (first := ranks.values(_begin(stem) if exchange.rank() == 0 else None)[0]) is None:
+        token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
+        first, token = ranks.values((_begin(stem, token=token), token) if exchange.rank() == 0 else None)[0]
+        if first is None:
             continue
         paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
-        found = next((it for it in map(Folder, paths) if it.is_of_this_round()), None)
+        found = next((it for it in map(Folder, paths) if it.read().get("token") == token), None)
         if all(ranks.values(found is not None)):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
@@ -65,7 +68,7 @@ def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder 
     for stem in stems:
         if (first := ranks.values(_begin(stem) if exchange.rank() == 0 else None)[0]) is None:
             continue
-        must_make = os.environ.get("LOCAL_RANK", "0") == "0" and not Folder(first).is_of_this_round()
+        must_make = is_first_on_node() and not Folder(first).is_of_this_round()
         if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin(first)))):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
@@ -73,11 +76,15 @@ def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder 
     return None
 
 
-def _begin(stem: Path | None) -> Path | None:
+def is_first_on_node() -> bool:
+    return os.environ.get("LOCAL_RANK", "0") == "0"
+
+
+def _begin(stem: Path | None, **fields: str) -> Path | None:
     if stem is None:
         return None
     try:
-        Folder(stem).write(**Folder(stem).read())
+        Folder(stem).write(**Folder(stem).read() | fields)
     except OSError:
         return None
     return stem

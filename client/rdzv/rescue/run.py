@@ -17,11 +17,11 @@ from torch import Tensor
 
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing
+from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.process_draws import ProcessDraws
-from rdzv.rescue.folder import HIDDEN, Folder
+from rdzv.rescue.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
 from rdzv.rescue.record import Record
@@ -36,7 +36,6 @@ from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
 from rdzv.rescue.training_state import TrainingState
-from rdzv.rescue.unshared import compare_checkpoints
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -131,7 +130,7 @@ class Run:
         if chosen.is_local:
             self.record.update(is_local=True)
         if not self.is_shared:
-            compare_checkpoints(asked, self._ranks)
+            unshared.compare_checkpoints(asked, self._ranks)
         if chosen.has_snapshot and chosen.search is not None and (snapshot := chosen.search.newest) is not None:
             self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
         elif chosen.has_rescue:
@@ -146,7 +145,7 @@ class Run:
         with self.reading():
             objects = self._adapter.objects()
             if self._chosen.folder is None:
-                raise Refused("its nodes cannot write beside its output folder. Give --rescue-dir")
+                raise Refused(NO_PLACE)
             self.state = TrainingState(objects, self.iterators.follow)
             self._copied.found = self.state.large()
             self._copied.verify = lambda: self.state.check_masters()
@@ -164,10 +163,7 @@ class Run:
             self._draws.close()
             return
         if not self.is_shared and self.resumed is None:
-            launcher.log_on_rank_0(
-                "the nodes share no folder, so each one keeps its own part of the last step. A host that dies or "
-                "leaves costs the steps since the script's last checkpoint. A shared --rescue-dir covers that too"
-            )
+            unshared.name_cost()
         if self.record.is_kept:
             self._compare_beginnings()
             if self.resumed is None:

@@ -1,4 +1,4 @@
-"""Name a checkpoint that only some nodes have, if they share no folder."""
+"""The lines for nodes that share no folder."""
 
 from __future__ import annotations
 
@@ -11,6 +11,13 @@ from rdzv.state import exchange
 from rdzv.state.exchange import Exchange
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import CHECKPOINT
+
+
+def name_cost() -> None:
+    launcher.log_on_rank_0(
+        "the nodes share no folder, so each one keeps its own part of the last step. A host that dies or "
+        "leaves costs the steps since the script's last checkpoint. A shared --rescue-dir covers that too"
+    )
 
 
 def compare_checkpoints(asked: str | None, ranks: Exchange) -> None:

@@ -1,6 +1,7 @@
 """python -m tests.e2e.workers.kinds_of_state FOLDER CALL [FEATURE...] [PLACE-STEP...]: each kind of value in one State.
 
 CALL is batches, rescue_point or rounds. The ranks are killed in turn, or the last one's whole node with `host`.
+With `varied`, the second fault is an exception and the third one a hang.
 """
 
 import copy
@@ -61,6 +62,10 @@ def at(place):
             print("the host may die", flush=True)
             time.sleep(999)
         if rank == number % dist.get_world_size():
+            if "varied" in FEATURES and number == 2:
+                raise ValueError("a planned fault")
+            if "varied" in FEATURES and number == 3:
+                time.sleep(999)
             os.kill(os.getpid(), signal.SIGKILL)
 
 

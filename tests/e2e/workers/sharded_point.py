@@ -132,7 +132,7 @@ while counter.step < STEPS:
     note("steps", counter.step)
     rdzv.rescue_point(path(), run.state, step=counter.step)
     pass_place("copy")
-    if counter.step % SAVED == 0:
+    if counter.step % SAVED == 0 and "unsaved" not in words:
         run.save(path())
         pass_place("save")
 with torch.no_grad():

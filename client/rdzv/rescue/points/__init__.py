@@ -4,6 +4,7 @@ driver.py        follows the loop from one rescue point to the next
 whole.py         a checkpoint that one survivor writes; formats.py has its three kinds
 checks.py        finds a training for which that would be wrong
 checkpoint.py    the file that it shares with the script
+outbox.py        copies it to nodes that share no folder
 sharded.py       a checkpoint of a sharded model; rdzv.integrations has its two kinds
 offer.py         finds its snapshot in the next round, before the script looks for a checkpoint
 continuation.py  whether the script continues from its rescue; pure

@@ -22,7 +22,7 @@ from typing import Any
 import torch
 
 from rdzv.checkpoints import placeholder
-from rdzv.rescue import launcher, resuming
+from rdzv.rescue import launcher, places, resuming
 from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards.finding import AWAIT_S, Resumed, Search
 from rdzv.state import exchange, torch_private
@@ -80,17 +80,22 @@ def make(folder: Folder, loaders: Mapping[str, Callable[[Offer], None]]) -> None
     if _made or exchange.size() != int(os.environ.get("WORLD_SIZE", "1")):
         return
     _made.append(ranks := _ThroughStore())
-    _offers.append(offer := Offer(search=Search(str(folder.stem), ranks)))
+    is_local = any(ranks.values(places.is_first_on_node() and folder.read().get("is_local")))
+    prepares = places.is_first_on_node() if is_local else exchange.rank() == 0
+    _offers.append(offer := Offer(search=Search(str(folder.stem), ranks, is_local=is_local)))
     snapshot = offer.search.newest
     point = {} if snapshot is None else snapshot.saved["point"]
-    if not ranks.values(exchange.rank() == 0 and _prepare(folder, point))[0]:
+    if not all(ranks.values(not prepares or _prepare(folder, point))):
+        if prepares:
+            folder.remove_placeholder()
+        ranks.values(None)  # no rank may find it
         return
     offer.snapshot, path = snapshot, Path(point["path"])
     with suppress(OSError):
         os.listdir(path.parent)  # NFS then forgets that the path was missing
     placeholder.offered.add(os.path.realpath(path))
     offer.stack.callback(placeholder.offered.clear)
-    if exchange.rank() == 0:
+    if prepares:
         offer.stack.callback(folder.remove_placeholder)
     atexit.register(offer.stack.close)
     loaders[point["kind"]](offer)

@@ -14,8 +14,8 @@ from typing import Any, Protocol
 from torch.nn import Module
 
 from rdzv.publishing import flush
-from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resuming, sharing
-from rdzv.rescue.folder import NOT_SHARED, Folder
+from rdzv.rescue import fingerprints, job, joint_save, launcher, places, resuming, sharing, unshared
+from rdzv.rescue.folder import NO_PLACE, Folder
 from rdzv.rescue.points import continuation, offer
 from rdzv.rescue.points.checkpoint import LOOK_S
 from rdzv.rescue.points.continuation import PointCounters
@@ -72,6 +72,7 @@ class ShardedCheckpoint:
         self.replica: Module | None = None
         self._number = 0  # of points after an update, in all rounds
         self._checked_at = -LOOK_S
+        self._is_local = False  # the nodes share no folder
 
     def take(self, state: Any, values: dict[str, Any]) -> PointCounters | None:
         if not self.kind.is_of(state):
@@ -95,8 +96,12 @@ class ShardedCheckpoint:
             self._offer(target, position, vote, stops=stops)
 
     def save(self, target: Path, position: PointCounters) -> None:
-        # An odd replica would write a part of the script's checkpoint.
-        if self._store.save_now() and not self._has_odd and self._save(target, self._state, position):
+        # An odd replica would write a part of the script's checkpoint, and no local disk would get all parts.
+        if (
+            self._store.save_now()
+            and not (self._has_odd or self._is_local)
+            and self._save(target, self._state, position)
+        ):
             self._search.void()
 
     def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
@@ -117,17 +122,22 @@ class ShardedCheckpoint:
         self._parts = parts
         folder = self._folder = self._agree_on_folder(target)
         launcher.send("uses", text=str(folder.stem))
-        search = self._search = offered.search if offered is not None else Search(str(folder.stem), self._ranks)
+        files = Files(str(folder.stem), is_local=self._is_local)
+        search = self._search = (
+            offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)
+        )
         resumes = all(self._ranks.values(offered is not None and offered.is_taken))
         if search.newest is not None and (offered is None or offered.snapshot is not None):
             self._compare(search.newest.saved["point"], position, is_taken=resumes)
             self._number = search.newest.saved["point"]["number"] if resumes else 0
         if not resumes:
             search.void()
+            if self._is_local:
+                unshared.name_cost()
         self._number += 1
         self._record(saved_after=0)
         start = search.start(resumes=resumes)
-        self._keeper = SlotKeeper(Files(str(folder.stem)), slots.of_this_worker(), parts, self._ranks, start)
+        self._keeper = SlotKeeper(files, slots.of_this_worker(), parts, self._ranks, start)
         self._store = EachStep(folder, self._ranks, self._keeper)
         return self._store
 
@@ -136,8 +146,11 @@ class ShardedCheckpoint:
         present = job.present()
         name = job.POINTS + fingerprints.digest(present.lineage or present.uid)
         stems = [present.points, *(it and it / name for it in places.places_of(target.parent))]
-        if (folder := places.agree(self._ranks, stems, takes_rank_0s=True)) is None:
-            raise Refused(NOT_SHARED)
+        was_local = any(self._ranks.values(present.points and Folder(present.points).read().get("is_local")))
+        folder = None if was_local else places.agree(self._ranks, stems, takes_rank_0s=True)
+        self._is_local = folder is None
+        if (folder := folder or places.agree_on_own_disks(self._ranks, stems)) is None:
+            raise Refused(NO_PLACE)
         return folder
 
     def _compare(self, point: dict[str, Any], first: PointCounters, *, is_taken: bool) -> None:
@@ -203,9 +216,9 @@ class ShardedCheckpoint:
                 self._record(saved_after=number)
 
     def _record(self, **fields: Any) -> None:
-        if exchange.rank() == 0:
+        if places.is_first_on_node() if self._is_local else exchange.rank() == 0:
             with suppress(OSError):
-                self._folder.write(lineage=job.present().lineage, **fields)
+                self._folder.write(lineage=job.present().lineage, is_local=self._is_local, **fields)
 
     def _save(self, target: Path, state: Any, position: PointCounters) -> bool:
         """Write the script's kind of checkpoint in a drain, because another job would not find the snapshot. Return

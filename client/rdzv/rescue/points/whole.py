@@ -12,9 +12,10 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import fingerprints, launcher, places, sharing
-from rdzv.rescue.folder import NOT_SHARED, Folder
+from rdzv.rescue import fingerprints, job, launcher, places, sharing
+from rdzv.rescue.folder import NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
+from rdzv.rescue.points import outbox
 from rdzv.rescue.points.checkpoint import LoopFile
 from rdzv.rescue.points.checks import EarlyChecks, obstacle_of
 from rdzv.rescue.points.continuation import PointCounters
@@ -37,6 +38,7 @@ class WholeCheckpoint:
         self.has_updated = self._has_odd = False
         self.replica: Module | None = kind.model.module
         self._steps = 0
+        self._outbox: Folder | None = None  # None: the nodes share a folder
         self._position: object = None  # at the last of the first two points
         self._counted: set[int | None] = set()  # the first two values of its step
         self._weights = {*map(id, kind.model.parameters.values()), *map(id, modules.optimized(kind.optimizers))}
@@ -73,7 +75,8 @@ class WholeCheckpoint:
         return updates.before_step(self._begin_update, optimizer, args, options)
 
     def save(self, target: Path, position: PointCounters) -> None:
-        self._store.save_now()
+        if self._store.save_now() and self._outbox is not None:  # the writer may be the node that leaves
+            outbox.deliver(self._outbox)
 
     def _begin_update(self) -> None:
         store = self._store
@@ -105,8 +108,8 @@ class WholeCheckpoint:
                 target=target,
                 probe=probe,
                 read=partial(self._checked, target, contents, facts),
-                # An odd replica may have written the script's checkpoint of this step.
-                why_not=str if self._has_odd else partial(self._file.why_not_replace, target, position),
+                # An odd replica may have written the script's checkpoint of this step, or other disks lack it.
+                why_not=str if self._has_odd or self._outbox else partial(self._file.why_not_replace, target, position),
             )
             store.end_update(rescue if self._knows_its_step(position.step) else None)
         if vote is not None:
@@ -144,8 +147,18 @@ class WholeCheckpoint:
         is_usable = chosen is not None and len(set(paths)) == 1 and places.is_same_mount(chosen, target.parent)
         stems = [it and it / target.name for it in (chosen if is_usable else None, *others)]
         folder = places.agree(self._ranks, stems, takes_rank_0s=False) if len({it.name for it in paths}) == 1 else None
-        if folder is None:
-            raise Refused(
-                NOT_SHARED if len(set(paths)) == 1 else "its ranks give different paths to rdzv.rescue_point()"
+        if folder is not None:
+            return folder
+        if len(set(paths)) > 1:
+            raise Refused("its ranks give different paths to rdzv.rescue_point()")
+        if (folder := places.agree_on_own_disks(self._ranks, stems)) is None:
+            raise Refused(NO_PLACE)
+        folder = outbox.WithOutbox(folder.stem, self._ranks)
+        self._outbox = folder.outbox
+        if job.present().outbox is None:
+            launcher.log_on_rank_0(
+                "the nodes share no folder, so the next round copies a rescue to each one when the script makes its "
+                f"process group. Load {target.name} after that. A host that dies costs no more than a worker, unless "
+                "it has the only copy"
             )
         return folder
