@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811
 import asyncio
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -13,7 +14,7 @@ from rdzv.node.agent import hardware
 from rdzv.node.cli import devices
 from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.rescue import launcher
-from tests.unit.loop_job import job  # noqa: F401  a fixture
+from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
 
@@ -49,3 +50,25 @@ def test_the_gpus_of_amd_are_named_as_unchecked(monkeypatch, mode, lines):
     checks = HealthChecks(options, {}, None, None, facts.append)
     asyncio.run(checks._read(1))
     assert checks.reads_hardware == lines == sum("AMD" in it for it in hardware.warnings(facts[0].reading))
+
+
+def test_a_restore_that_leaves_a_tensor_unfilled_is_refused(job):
+    job.fail(Script.by_epochs, Script(("backward", 3)))
+    script = Script()
+    script.model.register_buffer("more", torch.zeros(1 << 17))
+    with pytest.raises(RuntimeError, match=r"it does not have .*more"):
+        script.by_epochs()
+
+
+def test_the_optimizers_and_the_random_states_of_megatron_are_carried(job, monkeypatch):
+    def run(script):
+        states = {"parallel": torch.zeros(16, dtype=torch.uint8)}
+        module = SimpleNamespace(_CUDA_RNG_STATE_TRACKER=SimpleNamespace(states_=states))
+        monkeypatch.setitem(sys.modules, name := "megatron.core.tensor_parallel.random", module)
+        del states, module  # a loop's variables are carried anyway
+        script.state.optimizer = SimpleNamespace(chained_optimizers=[SimpleNamespace(optimizer=script.optimizer)])
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.trained.append(i)
+            script.learn(batch * sys.modules[name]._CUDA_RNG_STATE_TRACKER.states_["parallel"].add_(1)[0])
+
+    assert job.resume(run, ("backward", 4)).trained[0] >= 3

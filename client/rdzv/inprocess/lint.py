@@ -35,7 +35,7 @@ def model_digests(values: Mapping[str, Any], changing: Container[int]) -> dict[s
             parameters = filter(is_plain, model.parameters())
             firsts = [bytes_of(it.detach().reshape(-1)[:COMPARED]) for it in parameters]
             found[f"the parameters of state.{name}"] = contents.digest(b"".join(firsts))
-            if buffers := [bytes_of(sample(it, AUDITED)) for it in model.buffers() if id(it) in changing]:
+            if buffers := [bytes_of(sample(it, AUDITED)) for _, it in model.named_buffers() if id(it) in changing]:
                 found[f"the buffers of state.{name}"] = contents.digest(b"".join(buffers))
     return found
 

@@ -28,7 +28,7 @@ class DeclaredTraining:
             members = it.items() if type(it) is dict else enumerate(it[:64]) if type(it) in (list, tuple) else ()
             found |= {f"{name}[{key}]": part for key, part in members if values.is_model_or_optimizer(part)}
         if not any(map(values.is_optimizer, found.values())):  # a wrapper such as LARC has it
-            inner = (part for it in found.values() for part in getattr(it, "__dict__", {}).values())
+            inner = (part for it in found.values() for part in _wrapped_by(it))
             found |= {f"[{at}]": it for at, it in enumerate(filter(values.is_optimizer, inner))}
         self._engines = list(filter(deepspeed.is_engine, found.values()))
         self.engine = next(iter(self._engines), None)
@@ -88,9 +88,18 @@ class DeclaredTraining:
             self.model.add_module(name + "_" * hasattr(self.model, name), module)
 
 
+def _wrapped_by(wrapper: object) -> list[object]:
+    """Return the attributes of an object. Megatron has a list of wrappers, with an optimizer in each."""
+    attributes = getattr(wrapper, "__dict__", {})
+    return [
+        *attributes.values(),
+        *(part for it in attributes.get("chained_optimizers", ()) for part in _wrapped_by(it)),
+    ]
+
+
 def _has_copy(module: Module, optimized: Mapping[int, Tensor]) -> bool:
     """Return whether a module only holds others, and one of them looks like an average."""
-    if [*module.parameters(recurse=False), *module.buffers(recurse=False)]:
+    if [*module.parameters(recurse=False), *Module.buffers(module, recurse=False)]:  # a list in Megatron's DDP
         return False
     children = [list(it.parameters()) for it in module.children()]
     trained = [[weight.shape for weight in it] for it in children if any(id(weight) in optimized for weight in it)]

@@ -18,7 +18,6 @@ States: TypeAlias = dict[str, bytes]
 
 _PYTHON = struct.Struct("<625I?d")  # Mersenne Twister with its position, and the next normal variate if there is one
 _NUMPY = struct.Struct("<2496sI?d")
-_DTENSOR = "dtensor "
 _TWISTER = 2500  # bytes of the words and the position of numpy's generator
 
 _last_of_numpy: dict[bytes, bytes] = {}  # by these bytes
@@ -28,9 +27,15 @@ def read() -> States:
     states = of_host()
     if torch.cuda.is_initialized():
         states["cuda"] = _bytes(torch.cuda.get_rng_state())
-    for name, it in torch_private.random_states_of_dtensor().items():
-        states[_DTENSOR + name] = _bytes(it.cpu())
+    for prefix, tracked in _trackers().items():
+        states |= {prefix + name: _bytes(it.cpu()) for name, it in tracked.items() if torch.is_tensor(it)}
     return states
+
+
+def _trackers() -> dict[str, dict[str, Any]]:
+    """Return the states that libraries swap in for their tensor-parallel regions, by the prefix of their keys."""
+    megatron = getattr(sys.modules.get("megatron.core.tensor_parallel.random"), "_CUDA_RNG_STATE_TRACKER", None)
+    return {"dtensor ": torch_private.random_states_of_dtensor(), "megatron ": getattr(megatron, "states_", {})}
 
 
 def of_host() -> States:
@@ -66,8 +71,8 @@ def put(states: States) -> None:
         random.setstate((random.Random.VERSION, tuple(words), gauss if has_gauss else None))
     if "cuda" in states and torch.cuda.is_available():
         torch.cuda.set_rng_state(_as_tensor(states["cuda"]))
-    for name in (it for it in states if it.startswith(_DTENSOR)):
-        torch_private.random_states_of_dtensor()[name.removeprefix(_DTENSOR)] = _as_tensor(states[name])
+    for prefix, tracked in _trackers().items():
+        tracked |= {name.removeprefix(prefix): _as_tensor(it) for name, it in states.items() if name.startswith(prefix)}
     if "numpy" in states:
         import numpy
 
