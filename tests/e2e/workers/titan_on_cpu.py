@@ -31,14 +31,15 @@ def write_inputs(folder):
     tokenizer.save(str(folder / "tokenizer.json"))
 
 
-def use_cpu(of_trainer):
-    """Call this with the module of the Trainer, after all imports of torchtitan."""
+def use_cpu(of_trainer=None):
+    """Call this after all imports of torchtitan. With the module of the Trainer, it does not sleep at its end."""
     for name, module in list(sys.modules.items()):
         if name.startswith("torchtitan."):
             vars(module).update(
                 {key: it for key, it in (("device_type", "cpu"), ("device_module", CPU)) if key in vars(module)}
             )
-    of_trainer.time = types.SimpleNamespace(**vars(of_trainer.time) | {"sleep": lambda _: None})
+    if of_trainer is not None:
+        of_trainer.time = types.SimpleNamespace(**vars(of_trainer.time) | {"sleep": lambda _: None})
     # gloo has no sum with a factor.
     _divide = FSDPModule.set_gradient_divide_factor
     FSDPModule.set_gradient_divide_factor = lambda it, by: (_divide(it, by), it.set_force_sum_reduction_for_comms(True))
