@@ -38,7 +38,14 @@ def run(jobs, name, layouts, faults, *options, env=lambda _: {}):
 def verdict(jobs, layout, preloaded, env=lambda _: {}):
     """Return the console of a rehearsal."""
     preload = f"--preload=torch._dynamo,torch.distributed.fsdp,{preloaded}".rstrip(",")
-    options = ("--rehearse", "--rehearse-after=4", "--nproc-per-node=2", "--no-learn-imports", preload)
+    options = (
+        "--rehearse",
+        "--start-method=zygote",
+        "--rehearse-after=4",
+        "--nproc-per-node=2",
+        "--no-learn-imports",
+        preload,
+    )
     worker = ("-m", "tests.e2e.workers.layouts", str(jobs.directory / "out"), "", layout)
     (node := jobs.run("a", "--standalone", *options, *worker, env={"OMP_NUM_THREADS": "1"} | env("a"))).ends()
     return node.text()

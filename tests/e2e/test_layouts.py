@@ -44,6 +44,12 @@ def test_kills_change_no_pipeline_and_no_experts_of_torchtitan_0_3(jobs, monkeyp
     assert differences(jobs, ["titan:pipeline+saves", "titan:experts"], "") == []
 
 
+@pytest.mark.parametrize("layout", ["pipeline", "experts"])
+def test_torchtitan_0_3_passes_its_rehearsal(jobs, monkeypatch, layout):
+    use(monkeypatch, "torchtitan-0.3", "torch-2.*")
+    assert "rehearsal passed" in verdict(jobs, f"titan:{layout}", "")
+
+
 @pytest.mark.parametrize("version", ["4.52", "4.57"])
 def test_kills_change_no_training_of_transformers_4(jobs, monkeypatch, version):
     use(monkeypatch, f"transformers-{version}")

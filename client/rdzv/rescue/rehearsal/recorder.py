@@ -18,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch.nn import Module
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+from torch.utils._python_dispatch import _disable_current_modes
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
@@ -145,7 +146,8 @@ class StepRecorder:
         if torch.cuda.is_initialized():
             torch.cuda.synchronize()
         began_at = time.monotonic()
-        with reporting.phase("rehearsal"):
+        # Selective activation checkpointing raises an error for an operator that only its second pass has.
+        with reporting.phase("rehearsal"), _disable_current_modes():
             yield began_at
         self._began_at += time.monotonic() - began_at
 
