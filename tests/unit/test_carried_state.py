@@ -23,13 +23,11 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.loops import epoch_top
 from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state.changes import checksums
 from rdzv.state.objects import codec, decoding, reach, statics
-from rdzv.worker import ROUND
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -244,7 +242,17 @@ def test_a_change_inside_an_item_of_a_long_list_is_named(job, caplog):
     for i, batch in rdzv.batches(script.state, script.loader):
         script.learn(batch)
         rows[i + 77]["seen"] += 1
-    assert "cannot save this training: `rows` gets a change inside one of its thousands of items" in caplog.text
+    assert "cannot save this training: `rows` gets another number inside one of its thousands of items" in caplog.text
+
+
+def test_a_data_set_may_keep_what_it_has_decoded_in_its_rows(job):
+    def run(script):
+        rows = [{"text": str(at)} for at in range(5000)]
+        for i, batch in rdzv.batches(script.state, script.loader):
+            rows[i].update(ids=list(rows[i]["text"].encode()), length=1)
+            script.learn(batch + rows[i]["ids"][0])
+
+    job.resume(run, ("backward", 5))
 
 
 def test_the_queue_of_a_thread_belongs_to_its_process(job):
@@ -262,62 +270,48 @@ def test_the_queue_of_a_thread_belongs_to_its_process(job):
     assert job.resume(run, ("backward", 3)).lines == [3, 4, 5]
 
 
-def with_results_of_the_top(script, rows=30):
-    table = torch.rand(rows, 4)
-    for _ in rdzv.epochs(script.state, range(2)):
-        scores = (table - 0.5) @ script.model[0].weight.detach()[0]
-        norm, count, above = scores.norm().item(), int(scores[0] * 1000), (scores > 0.1).nonzero()
-        limits = SimpleNamespace(median=np.median(scores.numpy()), pair=(scores[1].item(), 1))
-        hardest = torch.utils.data.Subset(table, scores.topk(12).indices.tolist())
-        for _, batch in rdzv.batches(script.state, torch.utils.data.DataLoader(hardest, 2)):
-            script.learn(batch * norm + count % 7 + above.sum() % 5 + limits.median + limits.pair[0] + scores[9])
+def with_late_hook(script, change):
+    first = script.model[1].register_forward_hook(lambda *it: it[-1].sin())
+    for i, batch in rdzv.batches(script.state, script.loader):
+        with script.model[0].register_forward_hook(lambda *_: None):
+            script.trained.append(i)
+            script.learn(batch)
+        if i == 1:
+            change(script.model, first)
 
 
-@pytest.mark.parametrize("rows", [30, 30_000])
-def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job, rows):
-    job.fail(lambda it: with_results_of_the_top(it, rows), Script(("backward", 8)))
-    job.resume(lambda it: with_results_of_the_top(it, rows), ("backward", 10))
+def test_a_hook_that_a_step_has_removed_stays_removed(job, caplog):
+    job.resume(partial(with_late_hook, change=lambda _, first: first.remove()), ("backward", 4))
+    assert len(caplog.messages) == 1
 
 
-def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
-    monkeypatch.setattr(epoch_top, "KEPT_BYTES", 1000)
-    job.fail(lambda it: with_results_of_the_top(it, 30_000), Script(("backward", 8)))
-    with pytest.raises(RuntimeError, match="has made another `above` than before"):
-        with_results_of_the_top(Script(), 30_000)
-
-
-def test_a_rescue_is_not_used_for_an_epoch_of_another_length(job, monkeypatch):
-    def run(script):
-        for _ in rdzv.epochs(script.state, range(2)):
-            for _ in rdzv.batches(script.state, range(6 if script.model[2].bias.any() else 4)):
-                script.learn(torch.rand(2, 4))
-
-    job.fail(run, Script(("backward", 6)))
-    monkeypatch.setenv(ROUND, "2")
-    with pytest.raises(RuntimeError, match="its epoch had 6 batches, and now has 4"):
-        run(Script())
-
-
-@pytest.mark.parametrize("removes", [False, True])
-def test_a_rescue_is_not_used_with_other_hooks(job, caplog, monkeypatch, removes):
-    def run(script):
-        add = partial(script.model[1].register_forward_hook, lambda *it: it[-1].sin())
-        change = add().remove if removes else add
-        for i, batch in rdzv.batches(script.state, script.loader):
-            with script.model[0].register_forward_hook(lambda *_: None):
-                script.trained.append(i)
-                script.learn(batch)
-            if i == 1:
-                change()
-
-    job.fail(run, Script(("backward", 5)))
-    assert [it.split("`")[1] for it in caplog.messages] == ["state.model.1"]
-    monkeypatch.setenv(ROUND, "2")
+@pytest.mark.parametrize(
+    ("add", "owner"),
+    [
+        (lambda model, _: model[1].register_forward_hook(lambda *it: it[-1].cos()), "state.model.1"),
+        (lambda model, _: model[0].weight.register_hook(lambda it: it.tril()), "state.model.0.weight"),
+    ],
+)
+def test_a_rescue_is_not_used_without_a_hook_that_a_step_has_added(job, caplog, add, owner):
+    job.fail(run := partial(with_late_hook, change=add), Script(("backward", 5)))
+    assert [it.split("`")[1] for it in caplog.messages] == [owner]
     with pytest.raises(RuntimeError, match=r"has other hooks than before\. The next round goes on without it"):
         run(Script())
     job.restart()
     run(third := Script())
     assert third.trained == list(range(6))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [partial(torch.nn.LazyLinear, 4), partial(torch.nn.LazyBatchNorm1d, affine=False, track_running_stats=False)],
+)
+def test_a_lazy_layer_is_named_and_the_loop_trains(job, caplog, make):
+    script = Script()
+    script.model[1] = make()
+    for _, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch)
+    assert (script.state.step, ["it has lazy layers" in it for it in caplog.messages]) == (6, [True])
 
 
 @pytest.mark.parametrize("wrap", [lambda it: it, lambda it: (batch for _ in [0] for batch in it)])

@@ -78,6 +78,18 @@ def test_they_draw_the_same_numbers_after_failures_all_over_an_epoch(job, caplog
     assert ["resuming" in it for it in caplog.messages] == [True] * 5
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.parametrize("kind", ["pair", "stateful"])
+def test_other_loaders_draw_the_same_numbers_again(job, kind):
+    def run(script):
+        make = DataLoader if kind == "pair" else pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+        one, other = (make(script.samples, 2, num_workers=2, collate_fn=Noise()) for _ in range(2))
+        by_epochs(script, one, lambda it: map(torch.sub, it, other) if kind == "pair" else it)
+
+    job.resume(run, ("backward", 9))
+
+
 def test_too_many_are_named_before_any_failure(job, caplog, monkeypatch):
     monkeypatch.setattr(process_draws, "PROCESSES_MAX", 1)
     runner("epochs", "shuffled", is_persistent=True)(Script())

@@ -382,6 +382,17 @@ def test_a_later_checkpoint_wins_if_the_script_passes_over_epochs(job, is_known)
     torch.testing.assert_close(second.model.state_dict(), saved[2], rtol=0, atol=0)
 
 
+def test_a_script_may_skip_the_batches_before_its_own_checkpoint(job, caplog):
+    def run(script):
+        rows, skipped = torch.rand(2 * BATCHES, 4), 2 * (job.answer is not None)
+        for _ in rdzv.epochs(script.state, range(1)):
+            for _, batch in rdzv.batches(script.state, DataLoader(rows, 2, sampler=range(2 * skipped, len(rows)))):
+                script.learn(batch)
+
+    job.resume(run, ("backward", 4))
+    assert len(caplog.messages) == 1
+
+
 def test_plain_variables_are_carried(job, caplog):
     def one_epoch(script, counter):
         total, began_at = 0.0, time.monotonic()

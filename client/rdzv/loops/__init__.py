@@ -6,6 +6,7 @@ there. No step is replayed, and none makes a collective of ours in the script's 
 calls.py      the two iterators, and which training they belong to
 loop.py       its adapter: the epochs and passes of one training, and its points
 way_back.py   brings it back to a point
+epoch_top.py  what the top of an epoch has computed
 place.py      where a point is, and whether the script has loaded a later state; pure
 steps.py      notices its forward passes and updates
 points.py     its `Run`: agrees on each point with the other ranks, and stores it, in a thread

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
+from itertools import filterfalse
 
 import torch
 from torch import Tensor
 from torch.nn import Module
+from torch.nn.parameter import is_lazy
 
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.rescue.adapter import Objects
@@ -15,6 +17,8 @@ from rdzv.rescue.shards.parts import locals_of, reshard
 from rdzv.state import modules, tensors, values
 from rdzv.state.changes import Samples
 from rdzv.state.declared import State
+
+LAZY = "it has lazy layers. Make one forward pass before the training"
 
 
 class DeclaredTraining:
@@ -51,6 +55,8 @@ class DeclaredTraining:
     def obstacle(self) -> str:
         if self._engines[1:]:
             return "its rdzv.State has several engines of DeepSpeed"
+        if any(map(is_lazy, self.model.parameters())):
+            return LAZY
         if self.engine is not None:
             return deepspeed.obstacle(self.engine)
         return (
@@ -101,7 +107,7 @@ def _has_copy(module: Module, optimized: Mapping[int, Tensor]) -> bool:
     """Return whether a module only holds others, and one of them looks like an average."""
     if [*module.parameters(recurse=False), *Module.buffers(module, recurse=False)]:  # a list in Megatron's DDP
         return False
-    children = [list(it.parameters()) for it in module.children()]
+    children = [list(filterfalse(is_lazy, it.parameters())) for it in module.children()]
     trained = [[weight.shape for weight in it] for it in children if any(id(weight) in optimized for weight in it)]
     others = [it for it in children if not any(id(weight) in optimized for weight in it)]
     return len(trained) == 1 and any([weight.shape for weight in it] == trained[0] for it in others)

@@ -7,26 +7,28 @@ they are recorded once. The next round puts them into the objects that its own r
 from __future__ import annotations
 
 import numbers
+import os
 import zlib
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
+from torch.utils.data import Sampler
 
 from rdzv.state import shards, tensors, values
 from rdzv.state.changes import checksums
-from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, decoding
 from rdzv.state.objects.graph import ObjectGraph, spelled
-from rdzv.state.objects.nodes import Node
+from rdzv.state.objects.nodes import LONG, SAMPLED, Node
 from rdzv.state.tensors import CONSTANT
 
 INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
 KEPT_BYTES = 64 << 20  # of tensors. Further ones may be the epoch's data, and are only compared
-ITEM_BYTES = 16  # what an item of a container counts for
+ITEMS_MAX = 1 << 22  # of a container
+ALL, CHOSEN, NUMBERS = "all", "chosen", "numbers"  # what a record has of a container or an object
 
 
 class EpochTop:
@@ -36,11 +38,10 @@ class EpochTop:
         self, graph: ObjectGraph, names: Collection[str], variables: dict[str, Any], assigned: Collection[str]
     ) -> None:
         self._graph, self._variables, self._assigned = graph, variables, assigned
-        self._nodes = {it: node for it in names if (node := graph.node_of(graph.named[it])) is not None}
-        found = {it: shards.local_of(graph.tensors.all[it]) for it in names if it in graph.tensors.all}
-        self._tensors = {
-            name: it for name, it in found.items() if tensors.is_readable(it) and name not in graph.tensors.large
-        }
+        self._older = _places_of_older(graph, set(names))
+        stems = tuple(it[:-1] + end for it in names if id(graph.named[it]) in self._older for end in ".[")
+        self._names = [it for it in names if id(graph.named[it]) not in self._older and not it.startswith(stems)]
+        self._nodes = {it: node for it in self._names if (node := graph.node_of(graph.named[it])) is not None}
 
     def record(self, path: Path) -> bytes | int:
         """Return the record, or its checksum if it is written to this path."""
@@ -50,67 +51,110 @@ class EpochTop:
             path.write_bytes(data)
         return zlib.crc32(data)
 
-    def put(self, record: bytes | int, path: Path) -> None:
-        """Raises Refused if a result differs, and cannot be put back."""
-        if record in (data := self._packed(), zlib.crc32(data)):
-            return
+    def put(self, record: bytes | int, path: Path, *, may_resize: bool) -> list[str]:
+        """Return the results that differ, and are not put back."""
+        data = record if isinstance(record, bytes) else b""
         with suppress(OSError):
-            data = record if isinstance(record, bytes) else path.read_bytes()
+            data = data or path.read_bytes()
         if record not in (data, zlib.crc32(data)):
-            raise Refused(f"the top of its epoch has other results than before, and {path} does not have them")
+            return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
         members, contents = decoding.unpacked(data)
-        for name in members.keys() & self._nodes.keys():
-            self._put_members(self._nodes[name], *members[name])
-        for name in sorted(contents.keys() & self._tensors.keys()):
-            self._put_tensor(name, contents[name])
+        other = [it for it in members if it in self._nodes and not self._put_members(it, members[it], may_resize)]
+        found = self._readable(contents)
+        other += [name for name, it in found.items() if not self._put_tensor(name, it, contents[name], may_resize)]
+        return list(map(spelled, other))
+
+    def _readable(self, names: Iterable[str]) -> dict[str, Tensor]:
+        found = ((it, shards.local_of(self._graph.tensors.all[it])) for it in names if it in self._graph.tensors.all)
+        return {name: it for name, it in found if tensors.is_readable(it)}
 
     def _packed(self) -> bytes:
+        watch = self._graph.tensors
         members = {name: found for name, it in self._nodes.items() if (found := self._members_of(it)) is not None}
-        contents, left = dict[str, Any](), KEPT_BYTES
-        for name, it in sorted(self._tensors.items(), key=lambda it: it[1].nbytes):
+        of_large = set(map(_memory_of, self._readable(watch.large).values()))
+        new = {name: it for name, it in self._readable(self._names).items() if _memory_of(it) not in of_large}
+        # A point has these too, but a sampler needs its weights before the skip.
+        samplers = (it for it in self._graph.named.values() if issubclass(type(it), Sampler))
+        owned = (self._graph.names.get(id(part), "") for it in samplers for part in vars(it).values())
+        early = self._readable(it for it in owned if it in watch.small or it in watch.large)
+        contents, left = dict[str, Any](early), KEPT_BYTES
+        for name, it in sorted(new.items(), key=lambda it: it[1].nbytes):
             left -= it.nbytes
             contents[name] = it if left >= 0 else checksums([it])[0]
         return values.encode((members, contents))
 
-    def _members_of(self, node: Node) -> tuple[bool, Any] | None:
-        """Return whether these are all members, and the members. A text in an object may be a path of its process."""
-        place = node.place
+    def _members_of(self, node: Node) -> tuple[str, Any] | None:
+        """A text in an attribute or a variable may belong to its process."""
+        if len(place := node.place) > ITEMS_MAX:
+            return None
         if place is self._graph.named[node.name] and place is not self._variables:
-            if len(place) * ITEM_BYTES > KEPT_BYTES:
-                return None
             if _are_constant(items := list(place.items() if node.is_mapping else place)):
-                return True, items
+                return ALL, items
+            if type(place) is list and all(id(it) in self._older for it in items):
+                return CHOSEN, [self._older[id(it)] for it in items]
+            if len(items) > LONG and all(type(it) is list and _are_constant(it) for it in items):
+                return (ALL, items) if sum(map(len, items)) <= ITEMS_MAX else None
         pairs = [it for it in node.pairs() if place is not self._variables or it[0] in self._assigned]
         found = [it for it in pairs if type(it[0]) in CONSTANT and _is_number(it[1])]
-        return (False, codec.detached(found)) if found and not isinstance(place, set) else None
+        return (NUMBERS, codec.detached(found)) if found and not isinstance(place, set) else None
 
-    def _put_members(self, node: Node, are_all: bool, saved: Any) -> None:
-        if are_all:
-            node.place.clear()
-            extend = node.place.update if hasattr(node.place, "update") else node.place.extend
-            extend(dict(saved) if node.is_mapping else saved)
-        else:
+    def _put_members(self, name: str, record: tuple[str, Any], may_resize: bool) -> bool:
+        node, named, (how, saved) = self._nodes[name], self._graph.named, record
+        if how == NUMBERS:
             present = dict(node.pairs())
             for key, value in (it for it in decoding.attached(saved) if it[0] in present):
                 node.place[key] = value
+        elif not may_resize and len(saved) != len(node.place):
+            return False
+        elif how == CHOSEN:
+            with suppress(LookupError):  # this process has found one of them under another name
+                node.place[:] = [named[of] if at is None else named[of][at] for of, at in saved]
+        elif not _has_lost_file(saved):
+            node.place.clear()
+            extend = node.place.update if hasattr(node.place, "update") else node.place.extend
+            extend(dict(saved) if node.is_mapping else saved)
         node.begin_anew()
+        return True
 
-    def _put_tensor(self, name: str, saved: Tensor | int) -> None:
-        tensor = self._tensors[name]
-        if isinstance(saved, Tensor) and saved.shape == tensor.shape:
+    def _put_tensor(self, name: str, tensor: Tensor, saved: Tensor | int, may_resize: bool) -> bool:
+        if not isinstance(saved, Tensor):
+            return saved in checksums([tensor])
+        if tensors.same_bits(saved := saved.to(tensor.device), tensor):
+            return True
+        value, fits = self._graph.named[name], saved.shape == tensor.shape
+        whole = tensor.untyped_storage().nbytes() if isinstance(value, Tensor) else getattr(value.base, "nbytes", 0)
+        if fits and whole <= tensor.nbytes:  # otherwise it may be a slice of the data
             tensors.writable(tensor).copy_(saved)
-        elif isinstance(saved, Tensor) and tensor is self._graph.named[name]:
-            tensor.data = saved.to(tensor.device)
-        elif isinstance(saved, Tensor) or [saved] != checksums([tensor]):
-            raise Refused(
-                f"the top of its epoch has made another {spelled(name)} than before. Make it in a step, or at the end "
-                "of the epoch before"
-            )
+            return True
+        return (fits or may_resize) and self._graph.rebind(name, saved)
+
+
+def _places_of_older(graph: ObjectGraph, new: set[str]) -> dict[int, tuple[str, int | None]]:
+    """Return the objects that the top has only chosen, by id: their name, or that of their list and their index."""
+    places: dict[int, tuple[str, int | None]] = {
+        id(it): (name, None) for name, it in graph.named.items() if name not in new
+    }
+    made = [graph.named[it] for it in new]
+    wanted = set(map(id, chain(made, *(it for it in made if type(it) is list and not _are_constant(it[:1])))))
+    for name, rows in graph.named.items():
+        if name not in new and type(rows) is list and len(rows) > LONG and not _are_constant(rows[:1]):
+            places |= {key: (name, at) for at, key in enumerate(map(id, rows)) if key in wanted}
+    return places
+
+
+def _memory_of(tensor: Tensor) -> int:
+    return int(tensor.untyped_storage().data_ptr())
+
+
+def _has_lost_file(items: list[Any]) -> bool:
+    """Return whether these name a temporary file of the last round."""
+    parts = chain.from_iterable(it if type(it) in (tuple, list) else [it] for it in items[:SAMPLED])
+    return any(type(it) is str and it.startswith("/") and not os.path.exists(it) for it in parts)
 
 
 def _is_number(value: object) -> bool:
     if type(value) is tuple:
-        return 0 < len(value) <= codec.CHUNK and all(map(_is_number, value))
+        return 0 < len(value) <= SAMPLED and all(map(_is_number, value))
     return issubclass(type(value), numbers.Number) and type(value).__module__ in ("builtins", "numpy")
 
 

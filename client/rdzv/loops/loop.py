@@ -263,11 +263,11 @@ class ResumableLoop:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""
         run, state, graph = self.run, self.run.state, self.run.state.graph
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
-        self._sources, run.iterators.epoch = sources_of(iterable), self.place.passes
+        self._sources, run.iterators.epoch = tuple(sources_of(iterable)), self.place.passes
         with run.reading():
             graph.leftovers = {id(it[1]): self._left_over(name, *it) for name, it in self._uncarried.items()}
             made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
-            roots = ("", self._inner.values), ("its data", self._sources)
+            roots = ("", self._inner.values), ("the iterable of batches()", self._sources)
             self._inner_names = state.add([(*it, GraphPart.OBJECTS) for it in roots], INNER)
             self._inner.write()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
@@ -284,8 +284,6 @@ class ResumableLoop:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
         self._uncarried, graph.leftovers = {}, {}
         self._keep_top()
-        with run.reading():
-            graph.tensors.look(is_audit=False)
 
     def _left_over(self, name: str, what: str, iterator: Any) -> Leftover:
         def refuse() -> None:
@@ -298,14 +296,15 @@ class ResumableLoop:
 
     def _keep_top(self) -> None:
         run, way, inner = self.run, self.way_back, self._inner
-        if self._outer is None or (way is not None and len(self.place.earlier) < len(way.place.earlier)):
-            return
-        top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
-        path = run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
-        record = None if way is None else way.put_top(top, path)
-        inner.write()
+        top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
+        if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
+            top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
+        record = None if way is None or top is None else way.put_top(top, path)
         with run.reading():
-            self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
+            inner.write()
+            run.state.graph.tensors.look(is_audit=False)
+            if top is not None:
+                self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
 
     def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""

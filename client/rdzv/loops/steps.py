@@ -16,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from rdzv import reporting
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.phases import CurrentPhase
-from rdzv.loops.declared import DeclaredTraining
+from rdzv.loops.declared import LAZY, DeclaredTraining
 from rdzv.loops.points import LoopRun
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private
@@ -54,6 +54,8 @@ class StepWatch:
     def find_models(self) -> None:
         """Look at the outermost modules that are trained. Call this when the state has got more objects."""
         found = self._run.state.of_kind(Module)
+        if any("_initialize_hook" in vars(it) for it in found.values()):
+            self._run.problem = LAZY
         inner = {
             id(child) for it in found.values() if type(it).forward is not Module.forward for child in it.children()
         }

@@ -48,12 +48,16 @@ class WayBack:
             self._put(self._before, variables)
 
     def put_top(self, top: EpochTop, path: Path) -> bytes | int | None:
-        """Put back what the top of the epoch had computed, and return its record. None: it may depend on the size."""
+        """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
-        if record is not None:
-            with self._run.restoring():
-                top.put(record, path)
-        return record
+        if record is None or not (other := top.put(record, path, may_resize=self._saved.is_of_this_job)):
+            return record
+        why = f"the top of its epoch has made another {other[0]} than before"
+        with self._run.restoring():
+            if self._saved.is_of_this_job:
+                raise Refused(f"{why}. Make it at the end of the epoch before")
+        launcher.log_on_rank_0(f"{why}, so this epoch may repeat or leave out some samples")
+        return None
 
     def put_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)
@@ -63,9 +67,13 @@ class WayBack:
         """Return the iterable as it was. The script may have loaded its own checkpoint, and begin a range later."""
         if exchange.rank() < self._saved.size:
             generators.put(self.began["pass"]["random"])
-        if self.place.start is None or (steps := range_in(iterable)) is None or steps.start == self.place.start:
+        if self.place.start is None or (steps := range_in(iterable)) is None:
             return iterable
         whole = range(self.place.start, steps.stop, steps.step)
+        if self._before is not None and self._saved.is_of_this_job and self.place.length:  # the top has computed it
+            whole = range(whole.start, whole.start + self.place.length * whole.step, whole.step)
+        if whole == steps:
+            return iterable
         if iterable is steps or isinstance(iterable, count):
             return whole
         vars(iterable).update(iterable=whole, total=len(whole))
@@ -92,9 +100,6 @@ class WayBack:
         self._skip(present, decoding.attached(self.position["pass"]), put_meters)
         variables.read()
         with self._run.restoring():
-            lengths = self.place.length, present.length
-            if self._before is not None and self._saved.is_of_last_round and all(lengths) and lengths[0] != lengths[1]:
-                raise Refused(f"its epoch had {lengths[0]} batches, and now has {lengths[1]}")
             restore = Restore(self._saved, self._run.state)
             restore.put_small(small)
             restore.put_optimizer()

@@ -1,11 +1,13 @@
-"""List the script's hooks on its layers. They are code, so a rescue is used only if the next round has the same."""
+"""List the script's hooks on its layers and weights. They are code, so the next round must add them by itself."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Mapping
-from typing import Any
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from typing import Any, TypeAlias
 
+from torch import Tensor
 from torch.nn import Module
 from torch.utils.hooks import RemovableHandle
 
@@ -13,42 +15,61 @@ from rdzv.rescue import launcher
 from rdzv.state.objects import reach
 from rdzv.state.objects.graph import spelled
 
-_KINDS = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+Hook: TypeAlias = tuple[str, str]  # the names of its owner and of its function
+
+_OF_LAYER = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
+_OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class LayerHooks:
     """torch numbers all hooks, so most steps compare one number."""
 
     def __init__(self) -> None:
-        self._layers: Mapping[str, Module] = {}
-        self._tables: list[tuple[str, Mapping[int, Any]]] = []  # that have had a hook of the script
+        self._owners: Mapping[str, Module | Tensor] = {}
+        self._tables: list[tuple[str, dict[int, Any]]] = []  # that have had a hook of the script
         self._searched = -1  # the number of the next hook, at the last search
-        self._first: list[str] | None = None
+        self._first: Counter[Hook] | None = None
         self._has_warned = False
 
-    def follow(self, layers: Mapping[str, Module]) -> None:
-        self._layers, self._searched = weakref.WeakValueDictionary(layers), -1
+    def follow(self, owners: Mapping[str, Module | Tensor]) -> None:
+        self._owners, self._searched = weakref.WeakValueDictionary(owners), -1
 
-    def read(self) -> list[str]:
-        """Return the names of the layers that have one."""
-        if self._searched != RemovableHandle.next_id:
-            self._searched = RemovableHandle.next_id
-            tables = ((name, vars(it).get(kind)) for name, it in self._layers.items() for kind in _KINDS)
-            self._tables = [(spelled(name), it) for name, it in tables if it and any(map(_is_own, it.values()))]
-        return [name for name, it in self._tables if any(map(_is_own, it.values()))]
-
-    def compare_with_first(self) -> list[str]:
-        """The same for a step. Print a line if they are not those of the first one."""
-        found = self.read()
-        self._first = found if self._first is None else self._first
-        if not self._has_warned and (other := set(found).symmetric_difference(self._first)):
+    def read(self) -> list[Hook]:
+        """Return those of a step. Print a line if the first step did not have them all."""
+        found = [hook for hook, *_ in self._present()]
+        self._first = Counter(found) if self._first is None else self._first
+        if found and not self._has_warned and (added := Counter(found) - self._first):
             self._has_warned = True
             launcher.log_on_rank_0(
-                f"the training has added or removed a hook of {min(other)}. Unless a restart does that again, a "
-                "failure goes back to the last checkpoint. Add it before the training, and let a variable turn it on"
+                f"the training has added a hook to `{min(added)[0]}`. Unless a restart adds it again, a failure goes "
+                "back to the last checkpoint. Add it before the training, and let a variable turn it on"
             )
         return found
 
+    def put(self, saved: list[Hook], *, may_remove: bool) -> list[str]:
+        """Remove the hooks that the training had removed. Return the owners that still have other ones."""
+        wanted = Counter(saved)
+        for hook, table, number in list(self._present()):
+            if may_remove and hook not in wanted:
+                del table[number]
+        found = Counter(hook for hook, *_ in self._present())
+        return sorted({owner for owner, _ in (wanted - found) + (found - wanted)})
 
-def _is_own(hook: Any) -> bool:
-    return not reach.is_foreign(getattr(getattr(hook, "func", hook), "__module__", None))
+    def _present(self) -> Iterator[tuple[Hook, dict[int, Any], int]]:
+        if self._searched != RemovableHandle.next_id:
+            self._searched = RemovableHandle.next_id
+            self._tables = [
+                (spelled(name).strip("`"), table)
+                for name, it in self._owners.items()
+                for kind in (_OF_LAYER if isinstance(it, Module) else _OF_WEIGHT)
+                if (table := getattr(it, kind, None)) and any(map(_name_of, table.values()))
+            ]
+        for owner, table in self._tables:
+            yield from (((owner, name), table, number) for number, it in table.items() if (name := _name_of(it)))
+
+
+def _name_of(hook: Any) -> str:
+    """Empty: it is one of a framework."""
+    module = getattr(function := getattr(hook, "func", hook), "__module__", None)
+    is_foreign = reach.is_foreign(module) or module == "torch.nn.modules.lazy"
+    return "" if is_foreign else getattr(function, "__qualname__", type(function).__name__)

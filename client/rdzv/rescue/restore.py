@@ -1,6 +1,7 @@
 """The format of a saved step, and how it is put into the objects of a new round. No other module knows its keys.
 
 step, job, is_final, place   see rdzv.rescue.resuming
+writer   the uid of its job
 ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch";
          what its loader processes have "drawn"
 updated  packed captures of the optimizers, if "state" does not have them
@@ -12,7 +13,6 @@ tensors  in a file, the large ones. A snapshot has them in its shards, and "copi
 from __future__ import annotations
 
 import io
-import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,8 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from rdzv import worker
-from rdzv.rescue import launcher, reading, sharing
+from rdzv.rescue import job, launcher, reading, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
 from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key
@@ -88,9 +87,14 @@ class SavedStep:
         return self.row.get("drawn") if self.size == exchange.size() else None
 
     @property
-    def is_of_last_round(self) -> bool:
+    def writer(self) -> str | None:
+        """The uid of the job that has saved it."""
+        return self.fields.get("writer")
+
+    @property
+    def is_of_this_job(self) -> bool:
         """Whether the script must make the same objects again. A later job, or another size, may have other ones."""
-        return self.size == exchange.size() and os.environ.get(worker.ROUND, "1") != "1"
+        return self.size == exchange.size() and self.writer == job.present().uid
 
     @property
     def shared(self) -> Any:
@@ -134,8 +138,8 @@ class Restore:
                 watch.all[name].data = found[name].to(watch.all[name].device)
         self._state.put_learning(small["learning"])
         if "hooks" in small:
-            other = sorted(set(small["hooks"]).symmetric_difference(self._state.hooks.read()))
-            self._left.lost |= {it.strip("`"): "it has other hooks than before" for it in other}
+            other = self._state.hooks.put(small["hooks"], may_remove=self._saved.is_of_this_job)
+            self._left.lost |= dict.fromkeys(other, "it has other hooks than before")
         if exchange.rank() < self._saved.size:  # a new rank must not draw the numbers of another
             generators.put(small["random"])
 
@@ -167,7 +171,7 @@ class Restore:
                 raise Refused(f"the script has not made {listed(unplaced)}")
             for name, why in list(left.lost.items())[:3]:
                 text = f"{spelled(name)} is not restored: {spelled(why).strip('`')}"
-                if self._saved.is_of_last_round:
+                if self._saved.is_of_this_job:
                     raise Refused(text)
                 launcher.log.warning("rdzv: %s", text)
             self._resize()

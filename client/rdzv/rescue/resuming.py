@@ -98,8 +98,6 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
     if search is not None and chosen.is_void:
         search.void()
-    if chosen.has_rescue:
-        launcher.send("resumes", text=str(folder.stem))
     return replace(chosen, folder=folder, is_local=is_local, search=search)
 
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
-from rdzv.rescue import fingerprints, launcher, reading, rehearsal, resuming, room, sharing, unshared
+from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.process_draws import ProcessDraws
@@ -79,7 +79,7 @@ class Run:
         self._layout: dict[str, Any] = {}
         self._is_apart = False
         self._vote = ReplicaVote()
-        self._draws = ProcessDraws()
+        self._draws, self._job = ProcessDraws(), job.present()
         self._stop_calls = stopping.calls()
 
     @property
@@ -135,6 +135,9 @@ class Run:
             self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
         elif chosen.has_rescue:
             self.resumed = SavedStep(reading.load(path := self.folder.file(".pt")), None, path)
+        # The launcher drops a rescue after which rounds fail, but must not drop the one that `--rescue-from` names.
+        if self.resumed is not None and (self.resumed.writer == self._job.uid or not self._job.adopted):
+            launcher.send("resumes", text=str(self.folder.stem))
         self._draws.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
@@ -198,7 +201,7 @@ class Run:
             yield
         except Refused as why:
             saved, advice = self.resumed, "Remove it to go on without it"
-            if saved is not None and saved.is_of_last_round and resuming.mark_unfit(self.folder, saved.step):
+            if saved is not None and saved.is_of_this_job and resuming.mark_unfit(self.folder, saved.step):
                 advice = "The next round goes on without it"
             path = self.folder.stem if saved is None else saved.path
             raise RuntimeError(f"rdzv: cannot resume from {path}: {why}. {advice}") from None
@@ -314,6 +317,7 @@ class Run:
     def _contents(self, fields: dict[str, Any], row_of: Callable[[int], Any], large: dict[Key, Tensor]) -> Contents:
         """Return a saved step; see rdzv.rescue.restore."""
         saved = {reading.FORMAT: reading.VERSION, "job": self._chosen.owner, "place": self.place, **fields}
+        saved["writer"] = self._job.uid
         if self.is_copied:
             ranks = {at: row_of(at) for at in self._copied.replicas}
             return Contents({"": saved | self._layout | {"ranks": ranks}}, ())

@@ -105,7 +105,7 @@ class TrainingState:
             if (node := self.graph.node_of(group)) is not None:
                 node.force()
         self._parameters = self.of_kind(Parameter)
-        self.hooks.follow(self.of_kind(Module))
+        self.hooks.follow(self.of_kind(Module) | self._parameters)
         return names
 
     def remove(self, roots: list[object], names: list[str]) -> None:
@@ -147,7 +147,7 @@ class TrainingState:
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
         """The same for a step that may be saved."""
-        return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.compare_with_first()}
+        return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
 
     def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:
         small = self.graph.tensors.small.items()

@@ -5,35 +5,78 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import chain, cycle, islice, repeat
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch.utils.data import dataloader
 
 
+class Follower(Protocol):
+    def seed_of(self, processes: LoaderProcesses) -> int:
+        """Return the seed of processes that are about to start."""
+
+    def ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
+        """Return what a process gets in the place of the indexes that `take` returns."""
+
+
 def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
     """Call a function with the data set and the indexes of each batch that any DataLoader asks for, in its main
     process. Return a function that ends this."""
-    calls = _fetch_calls()
+    calls = _hooks().fetches
     calls.append(call)
     return lambda: calls.remove(call)
 
 
-@cache
-def _fetch_calls() -> list[Callable[[Any, Any], object]]:
-    kind, calls = dataloader._BaseDataLoaderIter, list[Callable[[Any, Any], object]]()
-    stock = kind._next_index
+def follow_processes(follower: Follower) -> None:
+    """Give all loaders with processes to this follower, in the place of an earlier one."""
+    _hooks().follower = follower
 
-    def next_index(batches: Any) -> Any:
-        indexes = stock(batches)
-        for call in calls:
+
+def stop_following(follower: Follower) -> None:
+    if _hooks().follower is follower:
+        _hooks().follower = None
+
+
+@dataclass
+class _LoaderHooks:
+    fetches: list[Callable[[Any, Any], object]] = field(default_factory=list)
+    follower: Follower | None = None
+
+
+@cache
+def _hooks() -> _LoaderHooks:
+    """The iterators of torchdata have the same base class."""
+    kind, hooks = dataloader._BaseDataLoaderIter, _LoaderHooks()
+    stock_begin, stock_next = kind.__init__, kind._next_index
+
+    def is_followed(batches: Any) -> bool:
+        return (
+            type(batches).__module__.startswith(("torch.", "torchdata."))
+            and "MultiProcessing" in type(batches).__name__
+        )
+
+    def begin(batches: Any, loader: Any, *more: Any, **named: Any) -> None:
+        stock_begin(batches, loader, *more, **named)
+        if hooks.follower is not None and is_followed(batches):
+            batches.rdzv_loader = id(loader)
+            batches._base_seed = hooks.follower.seed_of(LoaderProcesses(batches))
+
+    def take(batches: Any) -> object:
+        indexes = stock_next(batches)
+        for call in hooks.fetches:
             call(batches._dataset, indexes)
         return indexes
 
-    kind._next_index = next_index
-    return calls
+    def next_index(batches: Any) -> object:
+        if hooks.follower is None or not is_followed(batches):
+            return take(batches)
+        return hooks.follower.ask(LoaderProcesses(batches), partial(take, batches))
+
+    kind.__init__, kind._next_index = begin, next_index
+    return hooks
 
 
 def index_sampler(loader: Any) -> Any:
@@ -89,6 +132,8 @@ class LoaderProcesses:
         self._batches: Callable[[], Any] = weakref.ref(batches)
         self.data: object = batches._dataset
         self.count, self.seed = int(batches._num_workers), int(batches._base_seed)
+        self.loader: int | None = vars(batches).get("rdzv_loader")  # its id
+        self.has_state = hasattr(batches, "state_dict")
         self.is_persistent = bool(batches._persistent_workers)
 
     @property
@@ -121,34 +166,6 @@ class LoaderProcesses:
         found = next(active, 0) if wanted is None else wanted
         batches._worker_queue_idx_cycle = islice(cycle(range(self.count)), found, None)
         return found
-
-
-def follow_loader_processes(
-    seed: Callable[[LoaderProcesses], int], ask: Callable[[LoaderProcesses, Callable[[], object]], object]
-) -> Callable[[], None]:
-    """Let `seed` choose the seed of new processes, and `ask` stand for the call that takes the indexes of a batch.
-    Return a function that ends this. So does the next call."""
-    found, mine = _followers(), (seed, ask)
-    found[:] = [mine]
-    return lambda: found.remove(mine) if mine in found else None
-
-
-@cache
-def _followers() -> list[Any]:
-    base, kind, found = dataloader._BaseDataLoaderIter, dataloader._MultiProcessingDataLoaderIter, list[Any]()
-    stock = base.__init__
-
-    def begin(batches: Any, *more: Any, **named: Any) -> None:
-        stock(batches, *more, **named)
-        for seed, _ in found if isinstance(batches, kind) else ():
-            batches._base_seed = seed(LoaderProcesses(batches))
-
-    def next_index(batches: Any) -> Any:
-        take = super(kind, batches)._next_index
-        return found[0][1](LoaderProcesses(batches), take) if found else take()
-
-    base.__init__, kind._next_index = begin, next_index
-    return found
 
 
 def around_loads(call: Callable[[Callable[[], object], list[object]], object]) -> None:

@@ -120,16 +120,18 @@ class Slots:
         self._is_hurried = True
 
     async def drop(self, training: str) -> bool:
-        """Remove the snapshots of a training. Return whether this node had one."""
+        """Remove the snapshots of a training. Return whether there were any."""
         held = {slot: it for slot in self._all() if (it := slot.label()) is not None and it.training == training}
         for slot in held:
             slot.erase()
+        had_files = False
         try:
+            had_files = await run_blocking(Files(training).path.exists, within_s=FILES_S)
             await run_blocking(lambda: Files(training).drop(choice.last_generation(held.values())), within_s=FILES_S)
         except (OSError, TimeoutError) as error:
             if held:
                 self._warn(messages.drop_not_recorded(messages.problem(error) or "the file system does not respond"))
-        return bool(held)
+        return bool(held) or had_files
 
     def close(self) -> None:
         self.note_started()

@@ -14,8 +14,9 @@ import weakref
 import zlib
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypedDict
 
 from torch.utils.data import IterableDataset
 
@@ -23,7 +24,7 @@ from rdzv.rescue import launcher
 from rdzv.rescue.data.samplers import length_of
 from rdzv.state import exchange, generators, values
 from rdzv.state.generators import States
-from rdzv.state.loader_private import LoaderProcesses, around_loads, follow_loader_processes
+from rdzv.state.loader_private import LoaderProcesses, around_loads, follow_processes, stop_following
 from rdzv.state.objects import codec, decoding, reach
 
 PROCESSES_MAX = 512  # of a job: all ranks get up to 10 kB of each one in each step
@@ -47,6 +48,15 @@ class _Asked(NamedTuple):
     before: _Drawn
 
 
+class _SavedLoader(TypedDict):
+    seed: int
+    batches: dict[int, tuple[int, States | None]]  # by digest: the process, and its states before that batch
+    after: list[States | None]  # of each persistent process, for the next epoch
+
+
+_NOTHING = _SavedLoader(seed=0, batches={}, after=[])
+
+
 class _Loader:
     """The batches that the processes of one loader were asked for."""
 
@@ -57,22 +67,34 @@ class _Loader:
         self.recent: deque[_Asked] = deque(maxlen=self.capacity + AHEAD)
         self.window: list[_Asked] = []  # those with which the next round may begin
 
+    def saved(self, earlier: _SavedLoader) -> _SavedLoader:
+        """`earlier`: that of the iteration before. Without shuffling, it has the same indexes."""
+        batches = earlier["batches"] | {it.digest: (it.turn, it.before.states) for it in self.window}
+        batches |= {it.digest: (it.turn, it.before.states) for it in list(self.recent) if it.digest in batches}
+        is_near_end = self.processes.outstanding < self.capacity
+        after = [it.states if is_near_end else None for it in self.last] if self.is_persistent else []
+        return _SavedLoader(
+            seed=self.seed, batches={key: it for key, it in batches.items() if it[1] is not None}, after=after
+        )
+
 
 class ProcessDraws:
     """Follows all loaders of a training from `begin` until `close`."""
 
     def __init__(self) -> None:
-        self._saved: dict[str, Any] = {}  # by the kind of loader
+        self._saved: dict[str, _SavedLoader] = {}  # by the kind of loader
         self._loaders: dict[
             int, _Loader
         ] = {}  # by the id of the first process, the latest last. Any thread may add one
         self._has_arrived = self._has_warned = False
-        self.close: Callable[[], object] = bool
 
     def begin(self, saved: bytes | None) -> None:
         """`saved`: a result of `position` in an earlier round."""
         self._saved = decoding.unpacked(saved) if saved else {}
-        self.close = follow_loader_processes(self._seed, self._ask)
+        follow_processes(self)
+
+    def close(self) -> None:
+        stop_following(self)
 
     def mark(self) -> None:
         """Call this before the fetches that a restart would repeat."""
@@ -88,16 +110,9 @@ class ProcessDraws:
 
     def position(self) -> bytes | None:
         """Return what the next round needs for the fetches since `mark`. None: nothing."""
-        found = {kind: it | {"batches": {}} for kind, it in self._saved.items()}
-        for it in (it for it in list(self._loaders.values()) if self._is_carried(it)):
-            batches = found.get(it.kind, {}).get("batches", {})
-            batches |= {at.digest: (at.turn, at.before.states) for at in it.window}
-            # Without shuffling, the next epoch has the same indexes.
-            batches |= {at.digest: (at.turn, at.before.states) for at in list(it.recent) if at.digest in batches}
-            batches = {digest: at for digest, at in batches.items() if at[1] is not None}
-            is_near_end = it.processes.outstanding < it.capacity
-            after = [last.states if is_near_end else None for last in it.last] * it.is_persistent
-            found[it.kind] = {"seed": it.seed, "batches": batches, "after": after}
+        found = {kind: _SavedLoader(seed=it["seed"], batches={}, after=it["after"]) for kind, it in self._saved.items()}
+        for it in filter(self._is_carried, list(self._loaders.values())):
+            found[it.kind] = it.saved(found.get(it.kind, _NOTHING))
         return values.encode(found) if found else None
 
     def _is_carried(self, it: _Loader) -> bool:
@@ -112,30 +127,39 @@ class ProcessDraws:
         return False
 
     def _kind_of(self, new: LoaderProcesses) -> str:
-        kind = f"{type(new.data).__name__} {length_of(new.data)} {new.count} {new.is_persistent}"
+        """Return a name that the loader has in each round."""
+        length = None
+        with suppress(Exception):  # a stream may count its samples for this
+            length = None if isinstance(new.data, IterableDataset) else length_of(new.data)
+        kind = f"{type(new.data).__name__} {length} {new.count} {new.is_persistent}"
         alike = [it for it in list(self._loaders.values()) if it.kind.startswith(kind) and it.processes.are_alive]
-        return next((it.kind for it in alike if it.processes.data is new.data), f"{kind} {len(alike)}")
+        for it in alike:
+            if it.processes.loader == new.loader or (
+                it.processes.data is new.data and new.is_persistent and not it.recent
+            ):
+                return it.kind
+        taken = {it.kind for it in alike}
+        return next(name for at in itertools.count() if (name := f"{kind} {at}") not in taken)
 
-    def _seed(self, new: LoaderProcesses) -> int:
-        return int(self._saved.get(self._kind_of(new), {}).get("seed", new.seed))
+    def seed_of(self, processes: LoaderProcesses) -> int:
+        return saved["seed"] if (saved := self._saved.get(self._kind_of(processes))) is not None else processes.seed
 
     def _loader_of(self, new: LoaderProcesses) -> _Loader:
-        after = self._saved.get(kind := self._kind_of(new), {}).get("after")
+        after = self._saved.get(kind := self._kind_of(new), _NOTHING)["after"]
         if self._has_arrived:
             self._saved.pop(kind, None)
         # A trainer finishes its epoch with a copy of its loader, and the original goes on from there.
         twins = [it for it in list(self._loaders.values()) if after and it.kind == kind]
         return twins[0] if twins else _Loader(new, kind, after or [{}] * new.count)
 
-    def _ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
-        """Return what a process gets in the place of the indexes that `take` returns."""
+    def ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
         known = self._loaders.pop(processes.id, None)
         it = self._loaders[processes.id] = self._loader_of(processes) if known is None else known
         it.processes, indexes, is_first = processes, take(), processes.asked < processes.count
-        if it.is_stream and not it.is_persistent:
-            return indexes  # its seed is enough
+        if it.is_stream and (processes.has_state or not it.is_persistent):
+            return indexes  # it loads its own state, or is read again with its seed
         digest = processes.asked if it.is_stream else zlib.crc32(repr(indexes).encode())
-        saved = {} if self._has_arrived else self._saved.get(it.kind, {}).get("batches", {})
+        saved = {} if self._has_arrived else self._saved.get(it.kind, _NOTHING)["batches"]
         turn = processes.turn(saved[digest][0] if digest in saved else None)
         before = _Drawn(saved[digest][1]) if digest in saved else it.last[turn]
         given = None if before.holder == processes.id else before.states

@@ -2,7 +2,7 @@
 
 reach.py    which members of an object belong to the training, and which to its process
 statics.py  state in the script's classes and modules
-contents.py the items of a bytearray, an array or a queue
+contents.py the items of buffers, queues and long containers
 graph.py    names all objects at the beginning, and captures what has changed since
 nodes.py    notices changes of containers and attributes
 watch.py    notices changes of tensors

@@ -1,4 +1,4 @@
-"""Python's own containers whose items cannot be compared by identity, each as a mapping with one member."""
+"""Notice changes of items that have no nodes: those of buffers, of queues and of long containers."""
 
 from __future__ import annotations
 
@@ -7,14 +7,19 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Collection, Container, Iterator, MutableMapping
+from itertools import islice
 from operator import is_
 from typing import Any
 
 from rdzv.state.objects import reach
+from rdzv.state.tensors import CONSTANT
 
 BUFFERS = (bytearray, array.array)
 QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
+ITEMS_MAX = 1 << 17  # of a long container, which are watched
+SLOWER = 8  # a comparison of numbers, than one of identities
+MEMBERS_MAX = 64  # of such an item
 
 
 def members_of(value: object) -> reach.Members | None:
@@ -26,8 +31,38 @@ def size_of(place: Any) -> int:
     return 1 + len(place.seen) // 256 if type(place) is _Content else len(place)
 
 
+class ItemNumbers:
+    """The numbers in the items of a long container, such as a count or a loss of each sample. Their other changes are
+    those of a data set that keeps what it has decoded. `named`: the ids of items that have nodes."""
+
+    def __init__(self, items: Collection[Any], named: Container[int]) -> None:
+        chosen = list(islice(items, 0, None, 1 + len(items) // ITEMS_MAX))
+        kinds = {it for it in set(map(type, chosen)) if it in (dict, list) or not reach.is_installed(it.__module__)}
+        kinds -= {tuple, *CONSTANT}
+        found = (it for it in chosen if type(it) in kinds and id(it) not in named)
+        places = (it if type(it) in (dict, list) else getattr(reach.members_of(it), "place", ()) for it in found)
+        self._places: list[Any] = [it for it in places if type(it) in (dict, list) and len(it) <= MEMBERS_MAX]
+        self._sight, self._sizes = reach.Sight(self._places), list(map(len, self._places))
+        self._numbers, self.size = self._read(), len(self._places) + self._sight.size
+
+    def holds(self) -> bool:
+        if self._sight.holds():
+            return True
+        self.size = SLOWER * (len(self._places) + self._sight.size)
+        return self._numbers == self._read()
+
+    def _read(self) -> list[float]:
+        """An integer under a new key is a length or a label."""
+        return [
+            it
+            for place, size in zip(self._places, self._sizes, strict=True)
+            for at, it in enumerate(place.values() if type(place) is dict else place)
+            if type(it) is float or (type(it) in (int, bool) and (at < size or type(place) is list))
+        ]
+
+
 class _Content(MutableMapping[str, Any]):
-    """Its member is a copy of the items, and stays the same object until they change."""
+    """A buffer or a queue, whose only member is a copy of its items. That stays the same object until they change."""
 
     def __init__(self, owner: Any) -> None:
         self._owner, self._is_shared = owner, False

@@ -108,6 +108,24 @@ class ObjectGraph:
         name = self.names.get(id(value), "")
         return next((it.nodes[name] for it in self._sections.values() if name in it.nodes), None)
 
+    def rebind(self, name: str, content: Tensor) -> bool:
+        """Give a tensor other memory, or put another array in the place of one. Return False if that cannot be done."""
+        if (old := self.named[name]) is self.tensors.all[name]:
+            old.data = content
+            return True
+        nodes = (it for it in self._sections[GraphPart.OBJECTS].nodes.values() if len(it.place) <= LONG)
+        if isinstance(old, Tensor) or not (
+            places := [(it, at) for it in nodes for at, part in it.pairs() if part is old]
+        ):
+            return False
+        new = self.named[name] = content.numpy().view(old.dtype)
+        self.names[id(new)], self.tensors.all[name].data = self.names.pop(id(old)), content
+        for node, key in places:
+            node.place[key] = new
+            if node.is_mapping and node.first.get(key) is old:
+                node.first[key] = new
+        return True
+
     def capture(self, part: GraphPart, *, is_audit: bool) -> dict[str, Any]:
         """Return the changes of one part as data. Raises Uncarried, and what a `state_dict()` raises."""
         section = self._sections[part]
@@ -321,7 +339,7 @@ def _beside(of: _Visit) -> list[_Visit]:
 
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
-    return "`" + re.sub(r"[@^*]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
+    return "`" + re.sub(r"[@^*]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
 
 
 def _refuse(*_: object) -> NoReturn:

@@ -10,7 +10,7 @@ import zlib
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from itertools import chain, compress, islice
+from itertools import chain, compress
 from operator import is_, is_not
 from typing import Any
 
@@ -23,8 +23,7 @@ from rdzv.state.tensors import CONSTANT
 
 LONG = 4096  # items. Until such a container has changed, not each step compares all of them
 SWEPT = 1 << 14  # members of a long container, or of all sleepy nodes, that a step compares on average
-ITEMS_MAX = 1 << 17  # of a long container, whose own members are watched
-CHANGED_ITEM = "a change inside one of its thousands of items"
+CHANGED_ITEM = "another number inside one of its thousands of items"
 SAMPLED = 64
 ABSENT = ("absent",)
 
@@ -50,7 +49,7 @@ class Node:
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
         self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
-        self.of_items: reach.Sight | None = None  # of a long container, whose items have no nodes
+        self.of_items: contents.ItemNumbers | None = None  # of a long container, whose items have no nodes
         self._has_other_items = False
 
     def begin_anew(self) -> None:
@@ -58,12 +57,8 @@ class Node:
         self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
 
     def watch_items(self, names: Mapping[int, str]) -> None:
-        items = list(
-            islice(self.place.values() if self.is_mapping else self.place, 0, None, 1 + len(self.place) // ITEMS_MAX)
-        )
-        if not {tuple, *CONSTANT}.issuperset(map(type, items)):
-            found = (it if type(it) in (dict, list) else _place_of(it) for it in items if id(it) not in names)
-            self.of_items = reach.Sight(it for it in found if it is not None and len(it) <= SAMPLED)
+        found = contents.ItemNumbers(self.place.values() if self.is_mapping else self.place, names)
+        self.of_items = found if found.size else None
 
     @property
     def is_long(self) -> bool:
@@ -218,11 +213,6 @@ class Node:
             (self.place.update if isinstance(self.place, set) else self.place.extend)(
                 self.first if saved is None else saved
             )
-
-
-def _place_of(value: object) -> Any:
-    is_open = type(value) not in CONSTANT and not reach.is_installed(type(value).__module__)
-    return members.place if is_open and (members := reach.members_of(value)) is not None else None
 
 
 def _mark(data: Any) -> Any:
