@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from tests.cuda import test_trainers
 from tests.e2e.test_alerts import WARM
 from tests.slow import slow
 
@@ -44,3 +45,12 @@ def test_a_script_saves_nothing_of_an_unchecked_update(jobs, stand_ins, words):
     folder, _ = train(jobs, stand_ins(), f"loop nan=9 always {words}", code=94)
     assert (folder / "saved").read_text() == "8 True\n"
     assert not list(folder.glob("weights-*"))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_deepspeed_discards_an_update_that_it_has_not_checked(jobs, stand_ins):
+    wanted, _, own_waits = test_trainers.train(jobs, host := stand_ins(), "zero2", "unchecked", rescue=False)
+    digests, step, waits = test_trainers.train(jobs, host, "zero2", "unchecked", "nan", rescue=True)
+    assert (digests, step) == (wanted, 6)
+    assert waits <= own_waits + test_trainers.MORE_WAITS_MAX

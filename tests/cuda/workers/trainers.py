@@ -1,4 +1,4 @@
-"""A real training on the GPU: KIND FOLDER [kill] [layers=N]. With `kill`, rank 1 dies once in its forward pass 7.
+"""A real training on the GPU: KIND FOLDER [kill|nan] [layers=N] [unchecked]. Rank 1 has that fault once, in step 7.
 
 Each rank prints a digest of its final state, and how often its training thread usually waits for the GPU in a step.
 """
@@ -42,6 +42,8 @@ class Model(nn.Module):
         if "kill" in WORDS and (os.environ["RENDEZVOUSD_ROUND"], RANK, len(waits)) == ("1", 1, 7):
             time.sleep(0.5)
             os.kill(os.getpid(), signal.SIGKILL)
+        if "nan" in WORDS and (os.environ["RENDEZVOUSD_ROUND"], RANK, len(waits)) == ("1", 1, 7):
+            inputs = inputs * torch.nan
         return {"loss": (self.body(inputs) - inputs).float().square().mean()}
 
 
@@ -55,6 +57,7 @@ def with_trainer():
         sizes = dict.fromkeys(("reduce_bucket_size", "allgather_bucket_size", "stage3_prefetch_bucket_size"), 100_000)
         zero = {"stage": int(KIND[-1]), "stage3_param_persistence_threshold": 200} | sizes
         config = {"zero_optimization": zero, "bf16": {"enabled": True}, "train_micro_batch_size_per_gpu": "auto"}
+        config["bf16"]["check_grad_overflow"] = "unchecked" not in WORDS
         more = {"bf16": True, "deepspeed": config}
     quiet = {"save_strategy": "no", "disable_tqdm": True, "report_to": []}
     arguments = transformers.TrainingArguments(
