@@ -92,6 +92,15 @@ def test_py_spy_shows_all_threads(page: WorkerPage, worker: subprocess.Popen[byt
     assert [frame.partition(" ")[0] for frame in stack] == ["load", "<module>"]
 
 
+@pytest.mark.usefixtures("patient")
+def test_py_spy_reads_a_busy_process_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    program, stack = tmp_path / "py-spy", '[{"frames": [{"name": "main", "filename": "a.py", "line": 1}]}]'
+    program.write_text(f"#!/bin/sh\nmkdir $0.ran && echo 'Bad address (os error 14)' >&2 && exit 1\necho '{stack}'\n")
+    program.chmod(0o755)
+    monkeypatch.setattr(evidence, "find_py_spy", lambda: str(program))
+    assert evidence.py_spy(os.getpid())[1] == ("main (a.py:1)",)
+
+
 def test_a_py_spy_that_hangs_is_not_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "py-spy"
     program.write_text("#!/bin/sh\nexec sleep 1000\n")

@@ -30,6 +30,7 @@ WATCH_S = 0.3  # how long a worker's input and output are watched
 MOVED_BYTES = 64 << 10
 RECORDER_S = 0.5  # for torch's server to answer
 PYSPY_S = 0.8
+PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which gives EFAULT
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
 FRAMES_MAX = 12
@@ -174,7 +175,12 @@ def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     variables = {**os.environ, "RUST_LIB_BACKTRACE": "0"}  # a backtrace would follow the line with the error
     try:
-        done = subprocess.run(command, capture_output=True, timeout=PYSPY_S, check=False, env=variables)
+        until = time.monotonic() + PYSPY_S
+        for _ in range(PYSPY_TRIES):
+            left_s = until - time.monotonic()
+            done = subprocess.run(command, capture_output=True, timeout=left_s, check=False, env=variables)
+            if b"(os error 14)" not in done.stderr:
+                break
         if done.returncode:
             raise NoStack(f"py-spy: {_last_line(done.stderr)}")
         threads = json.loads(done.stdout)
