@@ -20,6 +20,7 @@ def launch(jobs, host, arguments, *, name="a", nodes=1, restarts=1, options=(), 
     if not jobs.daemons:
         jobs.daemon()
     options = ["--rescue", f"--start-method={start}", "--shutdown-timeout=2", *options]
+    options += ["--bad-numbers=warn"]  # its kernels do nothing, so a check would read any number
     options += ["--preload-later=", "--no-learn-imports"] if start == "zygote" else []
     env = {**host.env, **QUICK, "TORCH_FR_DUMP_TEMP_FILE": str(jobs.directory / "trace"), **(env or {})}
     worker = [str(WORKERS / "rescued.py"), *arguments.split()]

@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
+from rdzv.rescue import launcher
 from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards import slots
 from rdzv.rescue.shards.files import Files
@@ -34,6 +35,7 @@ group = dist.new_group() if "subgroup" in sys.argv else dist.group.WORLD
 
 
 model, ranks, done = torch.nn.ParameterDict({"weights": torch.zeros(4).to(gpu)}), Exchange(), 0
+launcher.send("uses", text=training)
 search = Search(training, ranks)
 if search.newest is not None:
     done = search.newest.plan.name.step
