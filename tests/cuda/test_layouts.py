@@ -5,12 +5,18 @@ import pytest
 from tests.e2e.layouts import differences, verdict
 
 
+@pytest.fixture(autouse=True)
+def _time_to_compile_cpu_adam(monkeypatch):
+    monkeypatch.setattr("tests.e2e.harness.LIMIT_S", 600.0)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("kind", "preloaded", "layouts"),
     [
         ("trainer", "transformers.trainer", "fsdp1 fsdp1+orig+bf16 zero2+offload zero3+offload"),
+        ("trainer", "transformers.trainer", "fsdp1+offload zero2+offload+cpu_adam zero3+offload+cpu_adam"),
         ("fit", "pytorch_lightning", "fsdp1+orig fsdp1+offload zero2 zero3+offload"),
         ("loop", "", "fsdp1+orig+offload fsdp2+offload"),
     ],
@@ -24,7 +30,10 @@ def test_kills_change_no_training_with_fsdp1_or_offload(jobs, stand_ins, kind, p
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("layout", ["trainer:fsdp1", "fit:fsdp1+offload", "fit:zero2"])
+@pytest.mark.parametrize(
+    "layout", ["trainer:fsdp1", "fit:fsdp1+offload", "fit:zero2", "trainer:zero2+offload+cpu_adam"]
+)
+@pytest.mark.timeout(1200)
 def test_they_pass_their_rehearsal(jobs, stand_ins, layout):
     preloaded = "pytorch_lightning" if layout.startswith("fit") else "transformers.trainer"
     one_queue = {"CUDA_DEVICE_MAX_CONNECTIONS": "1"}

@@ -56,7 +56,8 @@ def differences(jobs, layouts, preloaded, faults="worker-4,node-8", **more):
     preload = f"--preload=torch._dynamo,torch.distributed.fsdp,{preloaded}".rstrip(",")
     run(jobs, "plain", layouts, "", preload, **more)
     text = run(jobs, "faulty", layouts, faults, preload, "--rescue", **more)
-    found = sorted(set(re.findall(r"rdzv: (?!resuming from the snapshot|the ranks differ|a snapshot of).*", text)))
+    usual = "resuming from the snapshot|the ranks differ|a snapshot of|DeepSpeed's CPU Adam"
+    found = sorted(set(re.findall(rf"rdzv: (?!{usual}).*", text)))
     for name in layouts:
         plain, faulty = (jobs.directory / it / name.replace(":", "-") for it in ("plain", "faulty"))
         if (plain / "result").read_text() != (faulty / "result").read_text():

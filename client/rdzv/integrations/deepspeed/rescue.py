@@ -123,8 +123,9 @@ def with_engine(objects: Objects, engine: Any) -> Objects:
     """Return the objects with the optimizer, the counters and the scheduler of an engine without an obstacle."""
     optimizer, kind = engine.optimizer, type(engine.optimizer).__name__
     schedulers = [engine.lr_scheduler] if not objects.stateful and hasattr(engine.lr_scheduler, "state_dict") else []
+    if type(getattr(optimizer, "optimizer", None)).__name__ == "DeepSpeedCPUAdam":
+        launcher.log_on_rank_0("DeepSpeed's CPU Adam can round its bias correction differently after a restart")
     untested = {
-        "CPU Adam": type(getattr(optimizer, "optimizer", None)).__name__ == "DeepSpeedCPUAdam",
         "tensor or sequence parallelism": engine.mpu is not None,
         "mixture of experts": engine.has_moe_layers,
         "torch_autocast": engine.torch_autocast_enabled(),

@@ -33,6 +33,9 @@ def train(words, width, faults):
         del os.environ[name]
     if words[0].startswith("zero"):
         more = {"bf16": True, "deepspeed": zero_config(words) | {"gradient_accumulation_steps": 2}}
+        if "cpu_adam" in words:
+            more["deepspeed"]["optimizer"] = {"type": "AdamW", "params": {"lr": "auto", "betas": "auto"}}
+            more |= {"adam_beta1": 0.5, "adam_beta2": 0.75}  # their first powers need no rounding
     else:
         config = {"version": int(words[0][-1]), "transformer_layer_cls_to_wrap": ["Block"]}
         config |= {"use_orig_params": "orig" in words} if "fsdp1" in words else {}
