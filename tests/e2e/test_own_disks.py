@@ -6,6 +6,7 @@ import pytest
 
 from tests import needs
 from tests.e2e import test_shards
+from tests.e2e.test_rehearsal import PASSED
 from tests.e2e.test_shards import SLOW, WARM, assert_continued, reach, run_loop, text_of, workers
 
 pytestmark = [SLOW, pytest.mark.system(needs.root())]
@@ -61,6 +62,16 @@ def test_faults_of_workers_change_no_loop(jobs, script, kind, faults, nproc):
     assert len(on_disks(jobs, "steps")) <= len(steps) + 2 * faults.count("-")
     assert text_of(nodes).count("the nodes share no folder") == 1
     assert not list(jobs.directory.rglob("*.rescue"))
+
+
+def test_a_rehearsal_passes(jobs):
+    jobs.daemon()
+    worker = "-m", "tests.e2e.workers.kinds_of_state", str(jobs.directory / "out"), "batches"
+    more = {"options": (*WARM, "--rehearse"), "worker": worker, "env": {"OMP_NUM_THREADS": "1"}}
+    nodes = [jobs.launch(it, "2", before=own_disk(jobs, it), **more) for it in "ab"]
+    assert [(it.ends(), PASSED in it.text()) for it in nodes] == [(0, True)] * 2
+    assert "the nodes share no folder" in text_of(nodes)
+    assert not list(jobs.directory.rglob("*.shards"))
 
 
 def test_a_new_node_gets_the_checkpoint_of_a_rescue_point(jobs):

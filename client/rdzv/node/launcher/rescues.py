@@ -224,8 +224,11 @@ class Rescues:
 
         def discard(folder: Folder) -> str:
             path = str(folder.last_rescue().get("path", ""))
-            folder.drop()
-            folder.remove()
+            with suppress(FileNotFoundError):
+                # One node of each disk can. A second one might remove the script's checkpoint before it is back.
+                folder.file(".json").unlink()
+                folder.drop()
+                folder.remove()
             return path
 
         self._has_ended = True

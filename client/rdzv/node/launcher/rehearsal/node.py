@@ -27,6 +27,7 @@ from rdzv.node.launcher.rehearsal import comparison, verdict
 from rdzv.node.launcher.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
+from rdzv.rescue.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal.records import PLAN, RELEASE, WRITES, Take
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
@@ -189,8 +190,7 @@ class RehearsalNode(Launcher):
         return mine if seat.group_size == 1 else await run_blocking(exchange, within_s=None)
 
     async def _end_rescues(self) -> list[str]:
-        """One node removes them. A second one could remove the script's checkpoint before it is back in its place."""
-        if self._workers is not None and self._seat is not None and self._seat.group_rank == 0:
+        if self._workers is not None and self._seat is not None:
             self._discarded = await self._workers.rescues.discard()
             with suppress(OSError):
                 os.rmdir(self._options.rescue_dir)
@@ -204,6 +204,7 @@ class RehearsalNode(Launcher):
             if it.startswith(os.path.join(location(), "rdzv-rescue-")):
                 shutil.rmtree(it, ignore_errors=True)
         paths = {Path(it) for it in noted if os.path.lexists(it) and not _NO_RESULT.search(it)}
+        paths = {it for it in paths if not any(part.endswith(OF_REHEARSAL) for part in it.parts)}
         with suppress(OSError):
             paths = {it for it in paths if not it.is_dir() or any(it.iterdir())}
         return sorted(str(it).removeprefix(f"{os.getcwd()}/") for it in paths if paths.isdisjoint(it.parents))
