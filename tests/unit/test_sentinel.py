@@ -206,7 +206,8 @@ def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
         lambda path: torch.save({}, path),
         lambda path: path.write_text(""),
         lambda path: open(path, mode="wb").close(),
-        lambda path: os.remove(path),
+        os.remove,
+        lambda path: path.replace(path.with_name("older")),
         lambda path: shutil.rmtree(path.parent),
         lambda _: torch.nn.ReLU().state_dict(),
     ],
@@ -219,7 +220,8 @@ def test_a_late_check_is_read_before_a_checkpoint_is_touched(tmp_path, save):
         with pytest.raises(Halted):
             save(path)
         assert path.read_text() == "good"
-        assert pickle.loads(pickle.dumps([open, os.remove])) == [open, os.remove]
+        assert pickle.loads(pickle.dumps([stock, torch.save])) == [open, torch.save]
+        assert os.unlink in os.supports_dir_fd
     assert (open, check.is_finite.call_count) == (stock, 2)
 
 

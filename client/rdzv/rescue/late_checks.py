@@ -7,21 +7,34 @@ their `state_dict()` or replaces a file. The exchange before each copy has waite
 from __future__ import annotations
 
 import atexit
-import builtins
-import io
 import os
-import shutil
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import cache, partial
+from typing import Any
 
 import torch
 from torch.nn import Module
 
 from rdzv.rescue import numbers
 from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import torch_private
 
-_SAVING = ((Module, "state_dict"), (torch, "save"), (shutil, "rmtree"), (os, "remove"), (os, "unlink"))
+_SAVING = ((Module, "state_dict"), (torch, "save"))
+_DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
+
+
+@cache
+def _audit_hook() -> Any:
+    sys.addaudithook(hook := partial(slice))
+    return hook
+
+
+def _audit_with(function: Callable[[str, Any], object] = slice) -> None:
+    """An audit hook cannot be removed, and each `id()` calls it. So it is an idle C function while no check is open."""
+    _audit_hook().__setstate__((function, (), None, None))
 
 
 class LateChecks:
@@ -30,6 +43,10 @@ class LateChecks:
     def __init__(self, stack: ExitStack) -> None:
         self._open: dict[numbers.GpuCheck, Callable[[], None]] = {}
         self._hooks = TorchHooks(stack)
+        self._thread = os.getpid(), threading.get_ident()
+        self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
+        self._before_write = torch.compiler.disable(self._settle_here)
+        torch_private.never_compile(self._before_event)
         stack.callback(self._close)
         stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
 
@@ -38,21 +55,29 @@ class LateChecks:
         self._open[check] = refuse
         for owner, name in _SAVING:
             self._hooks.before(owner, name, self.settle)
-        for owner in builtins, io:
-            self._hooks.before(owner, "open", self._before_open)
+        _audit_with(self._audit)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
             self._hooks.before(safetensors, "serialize_file", self.settle)
 
     def settle(self, /, *_: object, **__: object) -> None:
         """Return only if all updates so far had finite gradients."""
         if self._open and not numbers.is_capturing():
+            if self._is_here():  # another thread could undo the next `add`
+                _audit_with()
             for check, refuse in self._open.copy().items():
                 if not check.is_finite():
                     refuse()
                 self._open.pop(check, None)
 
-    def _before_open(self, file: object = None, mode: object = "r", *_: object, **__: object) -> None:
-        if "w" in str(mode) or "x" in str(mode):
+    def _is_here(self) -> bool:
+        return self._thread == (os.getpid(), threading.get_ident())
+
+    def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
+        if event in _DESTROYING or (event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL)):
+            self._before_write()
+
+    def _settle_here(self) -> None:
+        if self._is_here():
             self.settle()
 
     def _close(self) -> None:

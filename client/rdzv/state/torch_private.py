@@ -338,3 +338,10 @@ def load_scaler_state(scaler: Any, state: dict[str, Any]) -> None:
     """Load a result of `scaler_state`."""
     lazy = (name for name in ("scale", "_growth_tracker") if torch.is_tensor(state.get(name)))
     scaler.load_state_dict(state | {name: state[name].item() for name in lazy})
+
+
+def never_compile(function: Any) -> None:
+    """Keep torch.compile out of a function's frames. The wrapper of `torch.compiler.disable` is slower."""
+    from torch._dynamo import eval_frame
+
+    getattr(eval_frame, "skip_code", bool)(function.__code__)
