@@ -34,3 +34,14 @@ def compare_checkpoints(asked: str | None, ranks: Exchange) -> None:
             f"only the disk of rank {listed(having)} has the checkpoint {path}: save it to a folder that all nodes "
             "share, or on each node (save_on_each_node in Transformers)",
         )
+
+
+def compare_steps(step: int | None, path: str, ranks: Exchange) -> None:
+    """All ranks call this at their first rescue point."""
+    steps = sorted({it for it in ranks.values(step) if it is not None})
+    if len(steps) > 1 and exchange.rank() == 0:
+        launcher.alert(
+            CHECKPOINT,
+            f"the ranks begin at different steps, from {steps[0]} to {steps[-1]}, so their disks may not have the same "
+            f"{path}: save it to a folder that all nodes share, or on each node",
+        )

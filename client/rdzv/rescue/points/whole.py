@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.nn import Module
 
-from rdzv.rescue import fingerprints, job, launcher, places, sharing
+from rdzv.rescue import fingerprints, job, launcher, places, sharing, unshared
 from rdzv.rescue.folder import NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.points import outbox
@@ -60,6 +60,8 @@ class WholeCheckpoint:
     def begin(self, target: Path, position: PointCounters, stack: ExitStack, *, follows: bool) -> StepStore:
         folder, weights = self._agree(target), self.kind.model.parameters.values()
         launcher.send("uses", text=str(folder.stem))
+        if self._outbox is not None:
+            unshared.compare_steps(position.step, str(target), self._ranks)
         shapes = fingerprints.digest([tuple(it.shape) for it in weights])
         self._file = LoopFile(folder, target, shapes, self._ranks, follows=follows)
         self._checks = EarlyChecks(self.kind.model, self.kind.optimizers, self._ranks)
@@ -158,7 +160,7 @@ class WholeCheckpoint:
         if job.present().outbox is None:
             launcher.log_on_rank_0(
                 "the nodes share no folder, so the next round copies a rescue to each one when the script makes its "
-                f"process group. Load {target.name} after that. A host that dies costs no more than a worker, unless "
-                "it has the only copy"
+                f"process group. Load {target.name} after that, and save it on each node. A host that dies costs no "
+                "more than a worker, unless it has the only copy"
             )
         return folder
