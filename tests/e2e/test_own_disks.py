@@ -106,6 +106,7 @@ def test_all_nodes_get_a_rescue_or_none(jobs):
         "a disk is full: the first",
         "trained past it: the first",
         "a node lacks it: own",
+        "a rename fails: own",
     ):
         assert node.text().count(line) == 2
     assert "not all nodes can get it" in node.text()

@@ -1,7 +1,7 @@
 """Let an update begin before the GPU has checked its gradients, if a snapshot has the state before it.
 
 The weights on the GPU are then only a draft. The result is read before they are copied, and before the script takes
-their `state_dict()` or replaces a file. The exchange before each copy has waited for the GPU already.
+their `state_dict()`, evaluates them or replaces a file. The exchange before each copy has waited for the GPU already.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from rdzv.rescue import numbers
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import torch_private
 
-_SAVING = ((Module, "state_dict"), (torch, "save"))
+_USING = ((Module, "state_dict"), (Module, "eval"), (torch, "save"))
 _DESTROYING = frozenset(("os.remove", "os.rename", "os.truncate", "shutil.rmtree"))  # audit events
 
 
@@ -53,7 +53,7 @@ class LateChecks:
     def add(self, check: numbers.GpuCheck, refuse: Callable[[], None]) -> None:
         """`refuse` is called if the check fails, and never returns."""
         self._open[check] = refuse
-        for owner, name in _SAVING:
+        for owner, name in _USING:
             self._hooks.before(owner, name, self.settle)
         _audit_with(self._audit)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
@@ -83,3 +83,5 @@ class LateChecks:
     def _close(self) -> None:
         with suppress(RuntimeError):  # an error of CUDA has ended the training, and nothing can be saved
             self.settle()
+        if _audit_hook.cache_info().currsize:  # another thread may have read the last result
+            _audit_with()

@@ -4,7 +4,7 @@ import json
 import os
 import sys
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import torch.distributed as dist
 
@@ -29,6 +29,7 @@ def train(rescued=""):
         with folder.publish(FILE.parent) as new:
             new.mkdir()
             (new / FILE.name).write_text(rescued)
+            (new / "empty").touch()
     return folder.outbox
 
 
@@ -46,4 +47,7 @@ restart("trained past it", train())
 if rank == 0:
     Folder(STEM).drop()
 restart("a node lacks it", train())
+box = train("the fourth")
+with patch.object(Folder, "note_rescue", Folder.note_rescue if rank else Mock(side_effect=OSError("no space"))):
+    restart("a rename fails", box)
 dist.destroy_process_group()

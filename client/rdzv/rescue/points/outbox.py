@@ -131,19 +131,25 @@ class _Delivery:
                 if self._has_disk:
                     self._copy(source / name, new / name, size, sender, group)
             self._agree()
-        self._gather(None)
+            with self._noting_errors():
+                publishing.close()
+        if any(self._gather(self._problem)):
+            if self._has_disk:
+                folder.drop()  # the others have replaced their checkpoint already
+            self._agree()
 
     def _copy(self, source: Path, new: Path, size: int, sender: int, group: object) -> None:
+        with self._noting_errors():
+            new.parent.mkdir(parents=True, exist_ok=True)
+            new.touch()
         for at in range(0, size, CHUNK_BYTES):
             chunk = bytearray(min(CHUNK_BYTES, size - at))
             if dist.get_rank() == sender:
                 with self._noting_errors(), source.open("rb") as file:
                     os.preadv(file.fileno(), [chunk], at)
             dist.broadcast(torch.frombuffer(chunk, dtype=torch.uint8), sender, group)
-            with self._noting_errors():
-                new.parent.mkdir(parents=True, exist_ok=True)
-                with new.open("ab") as copy:
-                    copy.write(chunk)
+            with self._noting_errors(), new.open("ab") as copy:
+                copy.write(chunk)
         with self._noting_errors():
             flush(new)
 
