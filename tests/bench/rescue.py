@@ -22,6 +22,7 @@ def overhead(_repeat):
     cases = []
     titles = {
         "step_ms": ("a step without the model's own work", "ms"),
+        "cpu_ms": ("the same, in CPU time of the training thread", "ms"),
         "memory_mb": ("peak memory of a worker", "MB"),
         "save_s": ("Trainer's own checkpoint, and a rescue", "s"),
         "flushed_s": ("the same, until the files are on the disk", "s"),
@@ -29,18 +30,15 @@ def overhead(_repeat):
     found = {
         key: new_case(cases, f"rescue, GPT-2 124M: {it}", unit, peer="plain") for key, (it, unit) in titles.items()
     }
-    for name, options in (
-        ("plain", ()),
-        ("--rescue", ("--rescue",)),
-        ("unchecked", ("--rescue", "--bad-numbers=warn")),
-    ):
+    for name, options in (("plain", ()), ("--rescue", ("--rescue",))):
         with scenario() as scene:
             launcher = Ours(worker=(str(GPT2),), options=(*options, "--no-learn-imports")).standalone(scene, 2)
             if launcher.wait(BOUND_S):
                 raise BenchFailed(scene.log_tails(30))
             for key, values in json.loads(scene.events_file.with_name("costs.json").read_text()).items():
+                figure, _, side = key.partition(" ")
                 for value in values:
-                    found[key].add(name, value)
+                    found[figure].add(side or name, value)
     return cases + loop()
 
 

@@ -20,7 +20,7 @@ import transformers
 from rdzv.publishing import flush
 
 FOLDER = Path(sys.argv[1]).parent
-REAL, STEPS, SAVES = 2, 400, 3
+REAL, STEPS, SAVES = 2, 1000, 3
 IS_RESCUED = "RENDEZVOUSD_RESCUE" in os.environ
 
 
@@ -32,14 +32,20 @@ class Costs(transformers.Trainer):
         weight.grad = torch.full_like(weight, 1e-3)
         torch.distributed.all_reduce(weight.grad)
         ends.append(time.perf_counter())
+        used.append(time.thread_time())
+        if IS_RESCUED:  # every other step leaves out the check of its gradients, so that both meet the same noise
+            self.callback_handler.callbacks[-1].run._sentinel.retries = len(ends) % 2 == 1
         return weight.grad[0]
 
 
 class Saves(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
         if state.global_step == STEPS:
-            times = [1000 * (now - last) for last, now in itertools.pairwise(ends[10:])]
-            costs["step_ms"] = [statistics.median(times[at::3]) for at in range(3)]
+            for key, clock in (("step_ms", ends), ("cpu_ms", used)):
+                times = [1000 * (now - last) for last, now in itertools.pairwise(clock[10:])]
+                costs[key] = [statistics.median(times[at::6]) for at in (0, 2, 4)]
+                if IS_RESCUED:
+                    costs[f"{key} unchecked"] = [statistics.median(times[at::6]) for at in (1, 3, 5)]
         elif state.global_step > STEPS:
             torch.distributed.barrier()
             began = time.perf_counter()
@@ -53,7 +59,7 @@ class Saves(transformers.TrainerCallback):
             costs["flushed_s"].append(time.perf_counter() - began)
 
 
-ends, costs = array.array("d"), {"save_s": [], "flushed_s": []}
+ends, used, costs = array.array("d"), array.array("d"), {"save_s": [], "flushed_s": []}
 arguments = transformers.TrainingArguments(
     FOLDER / "out",
     max_steps=STEPS + SAVES,
@@ -66,7 +72,7 @@ arguments = transformers.TrainingArguments(
     disable_tqdm=True,
     report_to=[],
 )
-rows = [{"input_ids": [1] * 16, "labels": [1] * 16}] * 1000
+rows = [{"input_ids": [1] * 16, "labels": [1] * 16}] * 3000
 trainer = Costs(
     transformers.GPT2LMHeadModel(transformers.GPT2Config()), arguments, train_dataset=rows, callbacks=[Saves()]
 )
