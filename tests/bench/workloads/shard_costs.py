@@ -53,12 +53,12 @@ class Costs(transformers.TrainerCallback):
         is_late = torch.tensor(int(state.global_step >= LEAST_STEPS and steps[-1] - steps[0] > STEPS_S))
         torch.distributed.broadcast(is_late, 0)
         if state.global_step == STEPS or is_late:
-            self.compare(trainer.callback_handler.callbacks[-1].training)
+            self.compare(trainer.callback_handler.callbacks[-1].run)
             control.should_training_stop = True
 
-    def compare(self, training):
-        training.wait_for_copy()
-        found = {".".join(key): it for key, it in training.state._parts.read()[0].items()}
+    def compare(self, run):
+        run.release_weights()
+        found = {".".join(key): it for key, it in run.state.large().items()}
         sources = copier.locals_of(found.values())
         self.shard_mb = sum(it.nbytes for it in sources) / 1e6
         self.slots_mb = sum(it.allocated_bytes for it in slots.of_this_worker()) / 1e6
