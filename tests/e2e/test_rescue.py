@@ -21,7 +21,8 @@ BOTH = pytest.mark.parametrize("kind", ["trainer", "lightning"])
 SLOW = pytest.mark.slow
 
 
-def test_seeded_faults_change_no_training(jobs):
+@pytest.mark.parametrize("seeds", [(2, 3, 4), pytest.param((7, 6), marks=SLOW)])
+def test_seeded_faults_change_no_training(jobs, seeds):
     """One node, so that the imports happen once."""
     jobs.daemon()
     kinds = {2: "trainer", 7: "trainer", 3: "lightning", 6: "lightning", 4: "loop"}
@@ -35,7 +36,7 @@ def test_seeded_faults_change_no_training(jobs):
         {"kind": "kill", "call": 0, "step": 18, "place": "evaluation", "rank": 1},
         {"kind": "kill", "call": 1, "step": 1, "place": "after", "rank": 0},
     ]
-    assert differences(jobs, plans) == []
+    assert differences(jobs, [it for it in plans if it["seed"] in seeds]) == []
 
 
 @SLOW
