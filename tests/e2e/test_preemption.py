@@ -40,6 +40,7 @@ def test_sigterm_in_a_long_step_saves_the_step_before(jobs):
     preempt(jobs, start(jobs, "a", "loop", "long"))
 
 
+@SLOW
 def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_that(jobs):
     kept = jobs.directory / "kept"
     slurm = {"options": (f"--rescue-dir={kept}",), "SLURM_JOB_ID": "7"}
