@@ -60,14 +60,14 @@ class LearningNode(WarmNode):
     def write(self, text):
         self.script("train.py", SPY + text)
 
-    async def run(self, rank=0, *, fork=True):
+    async def run(self, rank=0, *, fork=True, hooks=()):
         """Run the script to its end."""
         self.learning.clear()
         out, err, ran = (self.folder / name for name in ("out", "err", "ran"))
         env = {"RANK": str(rank), "LOCAL_RANK": str(rank), "TORCHELASTIC_ERROR_FILE": str(ran)}
         with out.open("w") as stdout, err.open("w") as stderr, open(os.devnull) as stdin:  # noqa: ASYNC230
             streams = {"stdin": stdin.fileno(), "stdout": stdout.fileno(), "stderr": stderr.fileno()}
-            command = replace(self.forked(0, self.folder / "train.py", **env), fork=fork, **streams)
+            command = replace(self.forked(0, self.folder / "train.py", **env), fork=fork, hooks=hooks, **streams)
             await self.supervisor.spawn("r", [command])
         end = await self.fact(WorkerExited)
         files = [it.partition("site-packages/")[2] for it in ran.read_text().splitlines() if "site-packages/" in it]

@@ -269,6 +269,33 @@ def test_what_the_script_sets_before_an_import_counts(tmp_path, package, edit, i
     play(story, tmp_path, text)
 
 
+def test_a_hook_outdates_only_the_modules_that_would_miss_it(tmp_path):
+    names = "import base\nif not base: base.begin()\ndef call(): return base.begin()"
+    install(tmp_path, base="def begin(): return 1", names=names, holds="from base import begin")
+    script(tmp_path / "own.py", ["def begin(stock): return stock() + 1"])
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        it = await node.run(hooks=("base:begin=own:begin",))
+        assert (it.stdout, it.ran) == ("2 2\n", ["holds.py"])
+
+    play(story, tmp_path, "import base, names, holds; print(names.call(), holds.begin())")
+
+
+def test_an_alias_of_an_import_reads_no_placeholder_of_that_name(tmp_path):
+    install(
+        tmp_path, base="dist = None", base__comm="", alias="import base.comm as dist", reads="from base import dist"
+    )
+
+    async def story(node):
+        await node.run()
+        await node.learned()
+        assert ((it := await node.run()).stdout, it.ran) == ("1\n", ["reads.py"])
+
+    play(story, tmp_path, "import base; base.dist = 1; import alias, reads; print(reads.dist)")
+
+
 # Like that of setuptools, this finder imports a package when it is asked for another name.
 FINDER = """
 import sys

@@ -13,7 +13,7 @@ import time
 from ..kill_tree import send
 from ..wire import Gone
 from .preload.lesson import Lesson, named_task
-from .worker_imports import WorkerImports
+from .worker_imports import PATIENCE, WorkerImports
 from .zygote_process import NEVER, Zygote
 
 TYPE_CHECKING = False  # as in typing, which costs milliseconds to import
@@ -41,6 +41,7 @@ class Warming:
         self._has_named = False  # the zygote in use has them
         self._named_at = self._source_at = NEVER  # when to import them, and the imports in the script's source
         self._has_run = self._has_guessed = False
+        self._rests_until = 0.0
         self._generation = self._failures = 0
         self._error = ""  # of the last warm zygote that has ended
         self._reported: Body = {}
@@ -55,6 +56,8 @@ class Warming:
     def worker_starts(self) -> None:
         self._has_run, self._source_at = True, NEVER
         self._named_at = time.monotonic() + self._plan["later_s"]
+        if self._has_guessed:  # little is left to learn, and the whole job waits for the set-up of these workers
+            self._rests_until = time.monotonic() + PATIENCE * self._plan["calm_s"]
         self.pause()
 
     def pause(self) -> None:
@@ -66,6 +69,7 @@ class Warming:
     def begin_again(self, *, has_changed: bool = False) -> None:
         """The zygote in use has nothing but what the first one has. `has_changed`: a package has, on disk."""
         self._lesson.begin_again()
+        self._rests_until = 0.0
         if has_changed:
             self._lesson.left_out.clear()
         self.change_zygote()
@@ -157,7 +161,8 @@ class Warming:
         return NEVER if has_no_limit else float(zygote.import_began + self._plan["learn_limit_s"])
 
     def _learns_at(self) -> float:
-        news_at = self.workers.calm_at + self._plan["stagger_s"] if self._lesson.has_news else NEVER
+        calm_at = max(self.workers.calm_at, self._rests_until)
+        news_at = calm_at + self._plan["stagger_s"] if self._lesson.has_news else NEVER
         return NEVER if self._off or self.falls_back else min(news_at, self._source_at)
 
     def _forks_at(self) -> float:

@@ -250,8 +250,13 @@ class HiddenModules:
         for attributes, attribute, values, source, users in batch.attributes:
             now = unlisted.stock_of(attributes.get(attribute, values[0]))
             if now is not values[0] and not any(now is it or (type(now) in PLAIN and now == it) for it in values):
-                yield from ((name, f"reads {source}.{attribute}, which the script changes") for name in users)
+                outdated = self._holders(values[0], users) if _is_hook_of(now, values) else users
+                yield from ((name, f"reads {source}.{attribute}, which the script changes") for name in outdated)
         yield from self._other_copies(batch)
+
+    def _holders(self, function: object, names: Iterable[str]) -> list[str]:
+        """Return the modules that have their own name for a function, so their calls would miss a hook."""
+        return [name for name in names if id(function) in map(id, namespace(self.modules.get(name)).values())]
 
     def _other_copies(self, batch: Batch) -> Iterator[tuple[str, str]]:
         for name in self._replaced(batch):
@@ -302,6 +307,12 @@ class _LaterLoader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(vars(self).get("_real"), name)
+
+
+def _is_hook_of(now: object, values: Sequence[object]) -> bool:
+    """Return whether rdzv.bare.hooks has wrapped a function that neither an import nor the script has replaced."""
+    marks = vars(now) if type(now) is types.FunctionType else {}
+    return "rdzv_hook" in marks and all(it is marks.get("__wrapped__") for it in values)
 
 
 def _is_import(caller: types.FrameType) -> bool:

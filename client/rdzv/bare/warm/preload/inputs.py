@@ -130,6 +130,7 @@ def _names_in(code: types.CodeType) -> set[str]:
 def _add_attributes(record: Record, names: set[str]) -> None:
     """Add the functions, classes and settings of other modules that a module names. A script may replace them."""
     queue = list({part for it in record.entries if isinstance(it, str) for part in (it, package_of(it))})
+    own = namespace(sys.modules.get(record.name))
     for source in queue:
         holder = sys.modules.get(source)
         attributes = namespace(holder)
@@ -138,5 +139,7 @@ def _add_attributes(record: Record, names: set[str]) -> None:
             if sys.modules.get(child := f"{source}.{name}", MISSING) is value:
                 if child not in queue:
                     queue.append(child)
+            elif value is None and type(own.get(name)) is types.ModuleType:
+                continue  # `import deepspeed.comm as dist` does not read the placeholder `deepspeed.dist`
             elif not name.startswith("_") and type(value) is not Spy and (callable(value) or type(value) in PLAIN):
                 record.attributes.append((source, holder, name, value))
