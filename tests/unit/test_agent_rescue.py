@@ -283,6 +283,15 @@ def test_a_victim_that_stays_alive_breaks_the_round_and_is_asked():
     assert report(sim.agent).worker_group.failures[0].victim
 
 
+@pytest.mark.parametrize("victims", [1, 2])
+def test_only_a_worker_without_an_error_is_given_time_to_fail(victims):
+    sim = armed(waits_for_first_failure=True)
+    for rank in range(victims):
+        sim.receive(CollectiveFailed(round_uid="r1", local_rank=rank, text="closed", kind=""))
+    says(sim, 0, "holds nothing")
+    assert none(says(sim, 1, "holds nothing"), Stop) == (victims == 1)
+
+
 def is_stuck(sim):
     return sim.worker_group.failures[0].kind == NO_PROGRESS
 

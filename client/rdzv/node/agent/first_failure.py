@@ -40,7 +40,9 @@ def _only_victims(agent: Agent) -> bool:
     group, state = agent.worker_group, agent.desired_state
     if not agent.config.waits_for_first_failure or group is None or state is None or agent.leaving_for_good:
         return False
-    runs = group.started_at is not None and group.stop_at is None and len(group.ended) < group.assignment.slots
+    # Under --rescue a victim does not exit, but it has nothing more to print.
+    done = group.ended | (agent.rescue.answered & {it.local_rank for it in group.failures})
+    runs = group.started_at is not None and group.stop_at is None and len(done) < group.assignment.slots
     if not runs or group.store_lost:
         return False
     known: list[Failure | None] = list(group.failures)
