@@ -251,6 +251,19 @@ def test_a_dead_host_costs_the_steps_since_the_last_write(jobs):
 
 
 @SLOW
+def test_a_host_that_dies_before_the_first_write_is_named_as_the_reason_for_step_0(jobs):
+    jobs.daemon()
+    a, b = launch(jobs, "ab", "at=1")
+    reach(jobs, 1)
+    b.kill()
+    (c,) = launch(jobs, "c")
+    jobs.order("go")
+    assert [a.ends(), c.ends()] == [0, 0]
+    assert [min(it) for it in starts(jobs)] == [0, 0]
+    assert text_of([a, c]).count("a host before its first write") == 1
+
+
+@SLOW
 def test_a_hang_costs_at_most_two_steps(jobs):
     jobs.daemon()
     nodes = launch(jobs, "a", "at=7", nnodes="1", nproc=2, options=("--hang-timeout=5",))

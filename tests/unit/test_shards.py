@@ -18,7 +18,7 @@ from rdzv import worker
 from rdzv.node.launcher.slots import Slots
 from rdzv.rescue import room
 from rdzv.rescue.folder import Folder
-from rdzv.rescue.shards import copier, finding, generations, image, keeper, label, memory, pace, pressure, slots
+from rdzv.rescue.shards import copier, finding, generations, image, keeper, label, memory, pace, pressure, slots, writes
 from rdzv.rescue.shards.choice import Generations
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.keeper import SlotKeeper, Start
@@ -426,6 +426,29 @@ def test_writes_keep_their_interval_and_one_line_names_it(rank, monkeypatch, cap
         rank.keeper._writes.wait()
     assert (rank.files.labels()[0].name.step == 1) == is_once
     assert caplog.text.count("is written every" + " 60 min" * (option == "3600")) == 1
+
+
+@pytest.mark.parametrize("copy_interval", [1, 20])
+def test_a_write_begins_in_each_interval_with_a_new_copy(rank, monkeypatch, copy_interval):
+    for module in (keeper, writes):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: rank.steps))
+    monkeypatch.setenv(worker.RESCUE_JOB, '{"write_interval_s": 6}')
+    rank.keeper._pacer.interval, written = copy_interval, set()
+    for _ in range(23):
+        rank.step()
+        rank.keeper._writes.wait()
+        written |= {it.name.step for it in rank.files.labels()}
+    assert written == ({1, 7, 13, 19} if copy_interval == 1 else {1, 9, 15, 21})
+
+
+def test_a_shard_that_is_lost_before_the_first_write_is_named(rank, caplog):
+    assert (rank.found(), caplog.text) == (None, "")
+    rank.step()
+    rank.keeper.wait()
+    slot = slots.of_this_worker()[0]
+    slot.commit(replace(slot.label(), world_size=2))
+    assert rank.found() is None
+    assert "no snapshot has all its shards" in caplog.text
 
 
 def test_each_lack_of_memory_frees_the_slots_and_costs_one(rank, monkeypatch, caplog):

@@ -231,7 +231,7 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
         Argument(
             "rescue-write-interval",
             "SECONDS|auto",
-            "the pause between two background writes of a snapshot, which a dead host can cost "
+            "the time from one background write of a snapshot to the next, which a dead host can cost "
             "(auto: by the time of a write and the number of nodes)",
             ours=True,
         ),

@@ -89,6 +89,11 @@ class Search:
             if self.newest is not None and len(rejected) == 1:  # the launcher prints this if steps are lost
                 step = self.newest.plan.name.step
                 launcher.send("not resumed", text=f"no snapshot after that of step {step} has all its shards")
+            elif not rejected and other is None and found.all():
+                launcher.not_resumed(
+                    "no snapshot has all its shards: a worker was lost before its first copy, or a host before its "
+                    "first write to the folder"
+                )
             elif not rejected and other is None:
                 launcher.send("not resumed", text="no snapshot has all its shards")
 

@@ -79,6 +79,7 @@ class SlotKeeper:
         self._mark: Mark | Exception = Refused("no step has ended")
         self._safe: _FilledSlot | None = None
         self._written: _FilledSlot | None = None
+        self._wanted = 0  # the number of the copy that the next write waits for; 0: no write is due
         self._filed: Name | None = None
         self._filed_step = start.filed_step
         self._count = self._snapshot_bytes = self._copies = self._skipped = 0
@@ -113,7 +114,7 @@ class SlotKeeper:
         self._copy_s = self._reading_s = 0.0
         if self.is_due:
             self._begin_copy(step, read)
-        self.is_due = self._pacer.is_due(self._skipped + 1)
+        self.is_due = self._copies < self._wanted or self._pacer.is_due(self._skipped + 1)
 
     def wait(self, seconds: float | None = None) -> None:
         """Return when the tensors may change, or after this long."""
@@ -127,7 +128,11 @@ class SlotKeeper:
         if status.is_changed and not status.is_short:
             self._note_change()
         self._set_interval(status)
-        if not (was_writing or status.is_writing or status.is_resting):
+        if self._safe is None or was_writing or status.is_writing or status.is_resting:
+            return
+        if not self._wanted:  # the age of an older copy would add to the cost of a dead host
+            self._wanted, self._writes.due_at = self._copies + bool(self._skipped), time.monotonic()
+        if self._safe.label.name.number >= self._wanted:
             self._begin_write()
 
     def keep_now(self, step: int, read: Callable[[], dict[str, Any]]) -> bool:
@@ -314,6 +319,7 @@ class SlotKeeper:
     # ------------------------------------------------------------------------------------------------- the write
 
     def _begin_write(self) -> None:
+        self._wanted = 0
         if self._safe is not None and self._safe.label.name != self._filed:
             self._written = self._safe
             self._writes.begin(self._slots[self._safe.slot], self._safe.label)

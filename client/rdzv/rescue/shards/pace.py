@@ -87,7 +87,7 @@ def _needed(cost_s: float, step_s: float, free_s: float) -> int:
 
 
 def rest_s(took_s: float, nodes: int) -> float:
-    """Return the pause after a write to the folder: Young and Daly's interval, within the budget of the disk."""
+    """Return the time from one write to the next: Young and Daly's interval, within the budget of the disk."""
     return max(REST_S, took_s / WRITE_SHARE, math.sqrt(2 * WRITE_COST * took_s * HOST_LIFE_S / nodes))
 
 

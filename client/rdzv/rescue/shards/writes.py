@@ -26,6 +26,7 @@ class Writes:
         self._files, self._rank = files, rank
         self._thread: threading.Thread | None = None
         self._rests_until = -math.inf
+        self.due_at = time.monotonic()  # of the last write; the interval counts from there
         self.problem, self.took_s = "", 0.0  # of the last write
         self._printed_s = math.nan
 
@@ -48,12 +49,12 @@ class Writes:
         has doubled or halved, if the job needs these writes to survive a host."""
         if (rest_s := job.present().write_interval_s) is None:
             rest_s = pace.rest_s(took_s, int(os.environ.get("GROUP_WORLD_SIZE", "1")))
-        self._rests_until = time.monotonic() + (max(rest_s, pace.RETRY_S) if has_failed else rest_s)
+        self._rests_until = time.monotonic() + max(rest_s, pace.RETRY_S) if has_failed else self.due_at + rest_s
         if is_needed and not has_failed and not self._printed_s / 2 <= rest_s <= 2 * self._printed_s:
-            self._printed_s = rest_s
+            self._printed_s, every_s = rest_s, max(rest_s, took_s)
             launcher.log_on_rank_0(
-                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(rest_s + took_s)}, so a "
-                f"host that dies with the only copy of a shard costs up to {_duration(rest_s + 2 * took_s)} "
+                f"a snapshot of {size_text(label.snapshot_bytes)} is written every {_duration(every_s)}, so a "
+                f"host that dies with the only copy of a shard costs up to {_duration(every_s + took_s)} "
                 "(--rescue-write-interval)"
             )
 
