@@ -19,15 +19,18 @@ from pathlib import Path
 from types import ModuleType, SimpleNamespace
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
+from omegaconf import OmegaConf
 
 import rdzv
 from rdzv.loops.place import Loaded, LoopPlace, is_later
 from rdzv.loops.variables import Variables
 from rdzv.rescue.sharing import divide
+from rdzv.state import values
 from rdzv.state.changes import checksums
-from rdzv.state.objects import codec, decoding, reach, statics
+from rdzv.state.objects import codec, decoding, reach, statics, tables
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -150,6 +153,18 @@ KINDS = {
             and (it.append(it[0].copy()) or it[-2]["sum"][1] + it[1]["sum"][1])
         ),
     ),
+    "table": (
+        lambda _: pd.DataFrame({"sum": [0.0, 1.0], "name": ["a", "b"]}),
+        lambda it, x: put(it.loc, (1, "sum"), it["sum"][1] + x),
+    ),
+    "text in a table": (lambda _: pd.Series(["a", "b"]), lambda it, _: len(put(it, 1, it[1] + "c"))),
+    "new table": (lambda _: [pd.Series([0.0])], lambda it, x: put(it, 0, pd.concat([it[0], pd.Series([x])])).sum()),
+    "array of objects": (lambda _: np.array([[], None], object), lambda it, x: it[0].append(x) or sum(it[0])),
+    "configuration": (
+        lambda _: OmegaConf.create({"sum": 0.0, "all": [], "same": "${sum}"}),
+        lambda it, x: it.all.append({"x": put(it, "sum", it.sum + x)}) or it.same + it.all[len(it.all) // 2].x,
+    ),
+    "reversed array": (lambda _: np.zeros(3)[::-1], lambda it, x: put(it, 0, it[0] + x)),
     "of Python's queues": (lambda _: queue.PriorityQueue(), lambda it, x: it.put(x) or sum(it.queue)),
     "file": (lambda _: io.BufferedReader(io.BytesIO(bytes(range(99)))), lambda it, _: it.read(1)[0]),
 }
@@ -214,45 +229,6 @@ def test_a_late_change_of_a_constant_is_carried(job):
                 scale[0] = 0.5
 
     job.resume(run, ("backward", 11))
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda: np.ones(100_000),
-        lambda: [1.0] * 10_000,
-        lambda: dict.fromkeys(range(10_000), 1.0),
-        lambda: [[1.0] * 9 for _ in range(1000)],
-    ],
-)
-def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
-    def run(script):
-        table = make()
-        for i, _ in rdzv.batches(script.state, range(14)):
-            row = table[7] if type(table[7]) is list else table
-            script.learn(torch.rand(2, 4) * row[7])
-            if i == 10:
-                row[7] = 0.5
-
-    job.resume(run, ("backward", 11))
-
-
-def test_a_change_inside_an_item_of_a_long_list_is_named(job, caplog):
-    script, rows = Script(), [{"seen": 0} for _ in range(5000)]
-    for i, batch in rdzv.batches(script.state, script.loader):
-        script.learn(batch)
-        rows[i + 77]["seen"] += 1
-    assert "cannot save this training: `rows` gets another number inside one of its thousands of items" in caplog.text
-
-
-def test_a_data_set_may_keep_what_it_has_decoded_in_its_rows(job):
-    def run(script):
-        rows = [{"text": str(at)} for at in range(5000)]
-        for i, batch in rdzv.batches(script.state, script.loader):
-            rows[i].update(ids=list(rows[i]["text"].encode()), length=1)
-            script.learn(batch + rows[i]["ids"][0])
-
-    job.resume(run, ("backward", 5))
 
 
 def test_the_queue_of_a_thread_belongs_to_its_process(job):
@@ -433,7 +409,17 @@ def test_a_new_value_keeps_its_types(value):
     assert repr(decoding.attached(decoding.unpacked(pickle.dumps(codec.detached(value))))) == repr(value)
 
 
+def test_a_new_table_keeps_its_types():
+    days = pd.date_range("2020", periods=2, tz="Europe/Berlin")
+    columns = {"day": days, "wait": days - days[0], "n": pd.array([1, None]), "bin": pd.cut([1, 2], 2)}
+    columns |= {"text": ["a", None], "cell": [torch.ones(()), Path("a")], "odd": [pd.NaT, np.float32(1)]}
+    for table in (pd.DataFrame(columns).set_index(it) for it in ("day", ["text", "n"])):
+        pd.testing.assert_frame_equal(decoding.attached(decoding.unpacked(values.encode(codec.detached(table)))), table)
+
+
 def test_a_rescue_cannot_name_code():
+    with pytest.raises(pickle.UnpicklingError, match="no data"):
+        tables.unpacked(pickle.dumps(pd.read_pickle), [])
     with pytest.raises(pickle.UnpicklingError, match="no data"):
         decoding.unpacked(pickle.dumps(Path("a")))
     with pytest.raises(codec.Uncarried, match="cannot have a Thread"):

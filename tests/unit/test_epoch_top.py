@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
+import pandas as pd
 import pytest
 import torch
 from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
@@ -43,6 +44,19 @@ def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
         with_results_of_the_top(Script(), 30_000)
 
 
+def test_another_number_of_batches_is_not_trained(job):
+    def run(script):
+        table = torch.rand(600, 4)
+        for _ in rdzv.epochs(script.state, range(1)):
+            scores = script.model(table).detach()[:, 0]
+            for _, batch in rdzv.batches(script.state, table[scores > 0.1].split(2)):
+                script.learn(batch)
+
+    job.fail(run, Script(("backward", 4)))
+    with pytest.raises(RuntimeError, match=r"has made another `the iterable of batches\(\)` than before"):
+        run(Script())
+
+
 def of_rows(rows, scores):
     chosen = [rows[at] for at in scores.topk(12).indices]
     return DataLoader(chosen, 2, collate_fn=lambda found: torch.tensor([it["x"] for it in found]))
@@ -59,6 +73,7 @@ CHOICES = {
     "array": lambda data, scores: DataLoader(Subset(data.table, np.where(scores.numpy() > -0.1)[0]), 6, drop_last=True),
     "slice": lambda data, scores: DataLoader(data.table[int(scores[0] * 999) % 40 :][:12], 2),
     "weights": weighted,
+    "table": lambda data, scores: DataLoader(data.table, 2, sampler=pd.Series(scores.topk(12).indices.tolist())),
     "range": lambda _, scores: range(5 + int(scores[0] * 999) % 4),
 }
 

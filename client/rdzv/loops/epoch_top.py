@@ -19,8 +19,9 @@ from torch import Tensor
 from torch.utils.data import Sampler
 
 from rdzv.state import shards, tensors, values
-from rdzv.state.changes import checksums
-from rdzv.state.objects import codec, decoding
+from rdzv.state.changes import checksums, excerpt
+from rdzv.state.objects import codec, decoding, reach, tables
+from rdzv.state.objects.contents import TableContent
 from rdzv.state.objects.graph import ObjectGraph, spelled
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node
 from rdzv.state.tensors import CONSTANT
@@ -28,7 +29,8 @@ from rdzv.state.tensors import CONSTANT
 INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
 KEPT_BYTES = 64 << 20  # of tensors. Further ones may be the epoch's data, and are only compared
 ITEMS_MAX = 1 << 22  # of a container
-ALL, CHOSEN, NUMBERS = "all", "chosen", "numbers"  # what a record has of a container or an object
+# What a record has of a container or an object.
+ALL, CHOSEN, NUMBERS, TABLE, LENGTH = "all", "chosen", "numbers", "table", "length"
 
 
 class EpochTop:
@@ -41,7 +43,8 @@ class EpochTop:
         self._older = _places_of_older(graph, set(names))
         stems = tuple(it[:-1] + end for it in names if id(graph.named[it]) in self._older for end in ".[")
         self._names = [it for it in names if id(graph.named[it]) not in self._older and not it.startswith(stems)]
-        self._nodes = {it: node for it in self._names if (node := graph.node_of(graph.named[it])) is not None}
+        nodes = {it: graph.node_of(graph.named[it]) for it in self._names if not isinstance(graph.named[it], tuple)}
+        self._nodes = {name: it for name, it in nodes.items() if it is not None}
 
     def record(self, path: Path) -> bytes | int:
         """Return the record, or its checksum if it is written to this path."""
@@ -59,7 +62,10 @@ class EpochTop:
         if record not in (data, zlib.crc32(data)):
             return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
         members, contents = decoding.unpacked(data)
-        other = [it for it in members if it in self._nodes and not self._put_members(it, members[it], may_resize)]
+        lengths = self._lengths()
+        other = [name for name, it in members.items() if it[0] == LENGTH and lengths.get(name, it) != it]
+        kept = (name for name, it in members.items() if it[0] != LENGTH and name in self._nodes)
+        other += [it for it in kept if not self._put_members(it, members[it], may_resize)]
         found = self._readable(contents)
         other += [name for name, it in found.items() if not self._put_tensor(name, it, contents[name], may_resize)]
         return list(map(spelled, other))
@@ -67,6 +73,11 @@ class EpochTop:
     def _readable(self, names: Iterable[str]) -> dict[str, Tensor]:
         found = ((it, shards.local_of(self._graph.tensors.all[it])) for it in names if it in self._graph.tensors.all)
         return {name: it for name, it in found if tensors.is_readable(it)}
+
+    def _lengths(self) -> dict[str, tuple[str, Any]]:
+        """Return the records of lists of batches. Their tensors are put back, but none is added or removed."""
+        found = ((it, self._graph.named[it]) for it in self._names)
+        return {name: (LENGTH, len(it)) for name, it in found if type(it) in (list, tuple) and _begins_with_tensor(it)}
 
     def _packed(self) -> bytes:
         watch = self._graph.tensors
@@ -80,13 +91,15 @@ class EpochTop:
         contents, left = dict[str, Any](early), KEPT_BYTES
         for name, it in sorted(new.items(), key=lambda it: it[1].nbytes):
             left -= it.nbytes
-            contents[name] = it if left >= 0 else checksums([it])[0]
-        return values.encode((members, contents))
+            contents[name] = it if left >= 0 else checksums([excerpt(it)])[0]
+        return values.encode((self._lengths() | members, contents))
 
     def _members_of(self, node: Node) -> tuple[str, Any] | None:
         """A text in an attribute or a variable may belong to its process."""
         if len(place := node.place) > ITEMS_MAX:
             return None
+        if isinstance(place, TableContent):
+            return (TABLE, codec.detached(place.owner)) if tables.bytes_in(place.owner) <= KEPT_BYTES else None
         if place is self._graph.named[node.name] and place is not self._variables:
             if _are_constant(items := list(place.items() if node.is_mapping else place)):
                 return ALL, items
@@ -104,6 +117,11 @@ class EpochTop:
             present = dict(node.pairs())
             for key, value in (it for it in decoding.attached(saved) if it[0] in present):
                 node.place[key] = value
+        elif how == TABLE:
+            table, new = named[name], decoding.attached(saved)
+            if table.shape != new.shape and not (may_resize and tables.is_of_pandas(new)):
+                return False
+            tables.overwrite(table, new)
         elif not may_resize and len(saved) != len(node.place):
             return False
         elif how == CHOSEN:
@@ -114,11 +132,13 @@ class EpochTop:
             extend = node.place.update if hasattr(node.place, "update") else node.place.extend
             extend(dict(saved) if node.is_mapping else saved)
         node.begin_anew()
+        if how == TABLE or node.of_items is not None:
+            node.watch_items(self._graph.names)
         return True
 
     def _put_tensor(self, name: str, tensor: Tensor, saved: Tensor | int, may_resize: bool) -> bool:
         if not isinstance(saved, Tensor):
-            return saved in checksums([tensor])
+            return saved in checksums([excerpt(tensor)])
         if tensors.same_bits(saved := saved.to(tensor.device), tensor):
             return True
         value, fits = self._graph.named[name], saved.shape == tensor.shape
@@ -140,6 +160,12 @@ def _places_of_older(graph: ObjectGraph, new: set[str]) -> dict[int, tuple[str, 
         if name not in new and type(rows) is list and len(rows) > LONG and not _are_constant(rows[:1]):
             places |= {key: (name, at) for at, key in enumerate(map(id, rows)) if key in wanted}
     return places
+
+
+def _begins_with_tensor(value: Any, depth: int = 3) -> bool:
+    if type(value) not in (list, tuple, dict) or not depth:
+        return reach.as_tensor(value) is not None
+    return _begins_with_tensor(next(iter(value.values() if type(value) is dict else value), None), depth - 1)
 
 
 def _memory_of(tensor: Tensor) -> int:

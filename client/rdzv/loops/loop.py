@@ -249,6 +249,7 @@ class ResumableLoop:
             self.run.taken, self.steps.has_updated = None, True
         self.present, has_trained = None, self._steps_before != self.steps.count
         self.run.release_weights()
+        self.run.look_once_more()
         self.place.earlier = [*self.place.earlier, has_trained]
         if has_trained and self._outer is not None:
             self._inner.read(may_end=True)
@@ -263,8 +264,9 @@ class ResumableLoop:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""
         run, state, graph = self.run, self.run.state, self.run.state.graph
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
-        self._sources, run.iterators.epoch = tuple(sources_of(iterable)), self.place.passes
+        self._sources, run.iterators.epoch = tuple[object, ...](), self.place.passes
         with run.reading():
+            self._sources = tuple(sources_of(iterable))
             graph.leftovers = {id(it[1]): self._left_over(name, *it) for name, it in self._uncarried.items()}
             made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
             roots = ("", self._inner.values), ("the iterable of batches()", self._sources)
@@ -298,7 +300,8 @@ class ResumableLoop:
         run, way, inner = self.run, self.way_back, self._inner
         top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
         if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
-            top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
+            with run.reading():
+                top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
         record = None if way is None or top is None else way.put_top(top, path)
         with run.reading():
             inner.write()

@@ -7,6 +7,7 @@ NAME.json     which round trains; for a trainer, also what rdzv.rescue.record li
 NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
+NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.doubts
 NAME.unfit    the job and the step of a rescue that a round could not restore
 NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
@@ -41,7 +42,7 @@ HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
 _OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
-_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".batch", ".shards", ".job")
+_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job")
 
 Stamp: TypeAlias = list[int]
 

@@ -19,6 +19,7 @@ from rdzv.checkpoints import latest, layouts
 from rdzv.checkpoints.files import Incomplete
 from rdzv.rescue import choice, deletion, job, launcher, places, privacy, reading, recognition
 from rdzv.rescue.choice import Asked, Saved
+from rdzv.rescue.doubts import take_doubt
 from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.recognition import Identity, Known, Match
 from rdzv.rescue.record import checkpoints_in
@@ -213,14 +214,16 @@ def mark_unfit(folder: Folder, step: int) -> bool:
 
 
 def _take_unfit(folder: Folder, rescues: Sequence[Saved]) -> bool:
+    why = take_doubt(folder, step := rescues[0].step if rescues else None)
     with suppress(OSError, ValueError):
-        marked = folder.file(".unfit").read_text()
+        if folder.file(".unfit").read_text() == f"{job.present().uid} {step}":
+            why = f"the rescue of step {step} did not fit in the last round, so it is not used"
         folder.file(".unfit").unlink()
-        for it in (it for it in rescues if marked == f"{job.present().uid} {it.step}"):
-            launcher.not_resumed(f"the rescue of step {it.step} did not fit in the last round, so it is not used")
+    if why:
+        launcher.not_resumed(why)
+        with suppress(OSError):
             folder.drop()
-            return True
-    return False
+    return bool(why)
 
 
 def _explain(

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resumin
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.process_draws import ProcessDraws
+from rdzv.rescue.doubts import Doubts
 from rdzv.rescue.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
 from rdzv.rescue.recognition import SHARDED, Identity
@@ -35,9 +36,10 @@ from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, ShardTensors
 from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
+from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.rescue.training_state import TrainingState
 from rdzv.rescue.writer import Contents
-from rdzv.state import exchange, shards, values
+from rdzv.state import exchange, loader_private, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
 from rdzv.state.objects.graph import spelled
@@ -80,7 +82,7 @@ class Run:
         self._is_apart = False
         self._vote = ReplicaVote()
         self._draws, self._job = ProcessDraws(), job.present()
-        self._stop_calls = stopping.calls()
+        self._stop_calls, self._loader_hooks = stopping.calls(), ExitStack()
 
     @property
     def is_armed(self) -> bool:
@@ -150,6 +152,7 @@ class Run:
             if self._chosen.folder is None:
                 raise Refused(NO_PLACE)
             self.state = TrainingState(objects, self.iterators.follow)
+            self._doubts = Doubts(self.folder, self.state.graph)
             self._copied.found = self.state.large()
             self._copied.verify = lambda: self.state.check_masters()
         if (search := self._chosen.search) is not None:
@@ -165,6 +168,9 @@ class Run:
             launcher.name_obstacle(str(why))
             self._draws.close()
             return
+        hooks = TorchHooks(self._loader_hooks)
+        for kind in loader_private.FETCHERS:
+            hooks.replace(kind, "fetch", self._fetch)
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
         if self.record.is_kept:
@@ -214,6 +220,7 @@ class Run:
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         with reporting.phase(RESCUE):
+            self.look_once_more()
             return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
@@ -226,12 +233,30 @@ class Run:
                 stopping.leave()
         rehearsal.after_step(step, self._keep)
 
+    def look_once_more(self) -> None:
+        """Call this when no further step may follow; see rdzv.rescue.doubts."""
+        if self.is_armed:
+            self._doubts.look_once_more()
+
     def close(self) -> None:
+        self.look_once_more()
+        self._loader_hooks.close()
         self._draws.close()
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
         self._copied.found, self._copied.verify = {}, bool
+
+    def _fetch(self, stock: Callable[..., Any], fetcher: Any, *more: Any) -> Any:
+        """Load a batch in this process, and observe what that writes into the rows of a data set."""
+        watches = []
+        with self.reading():
+            watches = [it for it in self.state.graph.item_watches() if self.is_armed and it.observes(fetcher.dataset)]
+        batch = stock(fetcher, *more)
+        for it in watches:
+            with self.reading():
+                it.after_fetch()
+        return batch
 
     def _keep(self) -> bool:
         """Later checkpoints are not recorded, so the next round takes this step."""
@@ -265,6 +290,7 @@ class Run:
 
     def _replace_store(self, make: Callable[[], StepStore]) -> None:
         old, self.store = self.store, make()
+        self.store.look_once_more = self._doubts.look_once_more
         if old is not None:
             old.close()
 
@@ -274,7 +300,7 @@ class Run:
         sizes = {name: len(row[name]) for name in packed}
         has_no_room = self._size * (sum(sizes.values()) - sizes.get("buffers", 0)) > exchange.TABLE_BYTES_MAX // 2
         self._is_apart |= self._size > 1 and (has_no_room or sum(sizes.values()) > SENT_BYTES)
-        left_out = packed if self._is_apart else [] if with_buffers else ["buffers"]
+        left_out = packed if self._is_apart or self._size == 1 else [] if with_buffers else ["buffers"]
         return {name: it for name, it in row.items() if name not in left_out}
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:

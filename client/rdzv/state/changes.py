@@ -81,6 +81,10 @@ class Samples:
         now = [b"".join(map(bytes_of, views)) for views in others]
         return of_host == self._of_host and now == list(map(bytes_of, self._copies))
 
+    def are_those_of_host(self, tensors: Sequence[Tensor]) -> bool:
+        """The same for those in host memory."""
+        return self._of_host == b"".join(map(memoryview.tobytes, _plan_of(tensors, self._count)[0]))
+
 
 class Sampler:
     """Takes the `Samples` of the same tensors in each step. Making their views takes most of the time."""
@@ -165,8 +169,7 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return a checksum of the elements of each plain tensor. It waits for each GPU once."""
     found: list[Any] = []
     for tensor in tensors:
-        is_data = tensor.is_cpu and tensor.nbytes > SUMMED_BYTES and not tensor.requires_grad  # it may be a mapped file
-        block = (sample(tensor, AUDITED) if is_data else tensor.detach()).resolve_conj().reshape(-1).contiguous()
+        block = tensor.detach().resolve_conj().reshape(-1).contiguous()
         if not block.numel() or (block.is_cpu and block.nbytes < LARGE_BYTES):
             found.append(zlib.crc32(bytes_of(block)))
             continue
@@ -181,14 +184,17 @@ def checksums(tensors: Sequence[Tensor]) -> list[int]:
     return found
 
 
+def excerpt(tensor: Tensor, *, is_in_memory: bool = False) -> Tensor:
+    """Return what to compare of a tensor that is not carried. Huge data may be a mapped file, and is never copied."""
+    if not tensor.is_cpu or tensor.nbytes <= SUMMED_BYTES or tensor.requires_grad:
+        return tensor
+    ordered = tensor.permute(sorted(range(tensor.ndim), key=tensor.stride, reverse=True))
+    return ordered if is_in_memory and ordered.is_contiguous() else sample(tensor, AUDITED)
+
+
 def is_audit(count: int) -> bool:
     """Return whether the step with this number, from 1 on, makes checks that cost too much for each step."""
     return count & (count - 1) == 0 or count % AUDIT_EVERY == 0
-
-
-def is_due(count: int, work: int, affordable: int) -> bool:
-    """Return whether the step with this number makes a check, so that a step has `affordable` work on average."""
-    return count % (1 + work // affordable) == 0
 
 
 class _Followed:

@@ -13,6 +13,8 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import dataloader
 
+FETCHERS = (torch.utils.data._utils.fetch._MapDatasetFetcher, torch.utils.data._utils.fetch._IterableDatasetFetcher)
+
 
 class Follower(Protocol):
     def seed_of(self, processes: LoaderProcesses) -> int:

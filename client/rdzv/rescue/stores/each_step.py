@@ -75,6 +75,7 @@ class EachStep(StepStore):
         """Let the last copy end, because the step counts only if all ranks have it."""
         with suppress(Exception):  # such as a sticky error of CUDA
             self.guard.freeze()
+            self.look_once_more()
             self.keeper.wait(LAST_COPY_S)
         launcher.send("holds nothing")
 

@@ -40,6 +40,7 @@ class StepStore(ABC):
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
         self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
         self._has_advanced = False
+        self.look_once_more: Callable[[], object] = bool  # see rdzv.rescue.doubts
         self.is_odd = False  # this rank's weights differ from those of the majority
         self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
         launcher.arm(self, str(folder.stem))

@@ -2,9 +2,11 @@
 
 reach.py    which members of an object belong to the training, and which to its process
 statics.py  state in the script's classes and modules
-contents.py the items of buffers, queues and long containers
+contents.py the content of buffers, queues and tables
+items.py    notices changes inside the items of long containers, with the checksums of digests.py
 graph.py    names all objects at the beginning, and captures what has changed since
 nodes.py    notices changes of containers and attributes
 watch.py    notices changes of tensors
-codec.py    new values as data; decoding.py makes them again
+sweep.py    spreads large comparisons over the steps
+codec.py    new values as data, with tables.py; decoding.py makes them again
 """

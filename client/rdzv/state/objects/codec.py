@@ -28,7 +28,7 @@ from torch.nn import Module, Parameter
 from torch.utils.data import DataLoader
 
 from rdzv.state import shards, tensors, values
-from rdzv.state.objects import reach
+from rdzv.state.objects import reach, tables
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
@@ -183,7 +183,12 @@ class Encoder:
             return found
         is_container, members = isinstance(value, BASES), reach.members_of(value)
         is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*BASES, Mapping))
-        if isinstance(value, DataLoader) or (is_foreign and isinstance(value, Module | torch.optim.Optimizer)):
+        is_data = kind.__module__.startswith(("datasets.", "pyarrow.")) and hasattr(kind, "filter")
+        if (
+            is_data
+            or isinstance(value, DataLoader)
+            or (is_foreign and isinstance(value, Module | torch.optim.Optimizer))
+        ):
             raise Uncarried(f"a new {kind.__name__}")
         if members is None or is_foreign or (members.counts is None and not is_container):
             return KEPT
@@ -202,13 +207,10 @@ class Encoder:
         if kind.__name__ == "memmap" and value.filename and not value.flags.writeable and type(value.base) is not kind:
             return "memmap", str(value.filename), value.dtype.str, value.offset, list(value.shape)
         if kind.__name__ in ("ndarray", "memmap"):
-            if (tensor := reach.as_tensor(value)) is not None:
-                return "array", self.encode(tensor, f"{key} elements")
-            return (
-                "listed",
-                value.dtype.descr if value.dtype.names else value.dtype.str,
-                self.encode(value.tolist(), f"{key} elements"),
-            )
+            return self._array(value, key)
+        if tables.is_of_pandas(value):
+            data, others = tables.packed(value)
+            return "table", data, [self.encode(it, f"{key}[{at}]") for at, it in enumerate(others)]
         if kind is array.array:
             return "packed", value.typecode, bytes(value)
         if (functions := values.generator_functions(value)) is not None:
@@ -222,6 +224,14 @@ class Encoder:
         if isinstance(value, reach.Positioned) or reach.is_iterator(value) or reach.is_input_file(value):
             raise Uncarried("a new iterator")
         return None
+
+    def _array(self, value: Any, key: str) -> Any:
+        if (tensor := reach.as_tensor(value)) is not None:
+            return "array", self.encode(tensor, f"{key} elements")
+        if value.dtype.kind == "O":
+            return "cells", list(value.shape), self.items(value.flat, key)
+        kind = value.dtype.descr if value.dtype.names else value.dtype.str
+        return "listed", kind, self.encode(value.tolist(), f"{key} elements")
 
     def _tensor(self, value: Any, key: str) -> Any:
         if reach.is_view_of_weight(value):

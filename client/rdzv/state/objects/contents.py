@@ -1,4 +1,4 @@
-"""Notice changes of items that have no nodes: those of buffers, of queues and of long containers."""
+"""Show the content of a buffer, a queue or a table as its only member, so that a node can carry it."""
 
 from __future__ import annotations
 
@@ -7,22 +7,20 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Collection, Container, Iterator, MutableMapping
-from itertools import islice
+from collections.abc import Iterator, MutableMapping
 from operator import is_
 from typing import Any
 
-from rdzv.state.objects import reach
-from rdzv.state.tensors import CONSTANT
+from rdzv.state.objects import reach, tables
+from rdzv.state.objects.digests import Digest
 
 BUFFERS = (bytearray, array.array)
 QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
-ITEMS_MAX = 1 << 17  # of a long container, which are watched
-SLOWER = 8  # a comparison of numbers, than one of identities
-MEMBERS_MAX = 64  # of such an item
 
 
 def members_of(value: object) -> reach.Members | None:
+    if tables.is_table(value):
+        return reach.Members(TableContent(value), None)
     return reach.Members(_Content(value), None) if type(value) in (*BUFFERS, *QUEUES) else None
 
 
@@ -31,37 +29,51 @@ def size_of(place: Any) -> int:
     return 1 + len(place.seen) // 256 if type(place) is _Content else len(place)
 
 
-class ItemNumbers:
-    """The numbers in the items of a long container, such as a count or a loss of each sample. Their other changes are
-    those of a data set that keeps what it has decoded. `named`: the ids of items that have nodes."""
+class _OneMember(MutableMapping[str, Any]):
+    def __delitem__(self, name: str) -> None:
+        raise KeyError(name)
 
-    def __init__(self, items: Collection[Any], named: Container[int]) -> None:
-        chosen = list(islice(items, 0, None, 1 + len(items) // ITEMS_MAX))
-        kinds = {it for it in set(map(type, chosen)) if it in (dict, list) or not reach.is_installed(it.__module__)}
-        kinds -= {tuple, *CONSTANT}
-        found = (it for it in chosen if type(it) in kinds and id(it) not in named)
-        places = (it if type(it) in (dict, list) else getattr(reach.members_of(it), "place", ()) for it in found)
-        self._places: list[Any] = [it for it in places if type(it) in (dict, list) and len(it) <= MEMBERS_MAX]
-        self._sight, self._sizes = reach.Sight(self._places), list(map(len, self._places))
-        self._numbers, self.size = self._read(), len(self._places) + self._sight.size
+    def __iter__(self) -> Iterator[str]:
+        yield "content"
 
-    def holds(self) -> bool:
-        if self._sight.holds():
-            return True
-        self.size = SLOWER * (len(self._places) + self._sight.size)
-        return self._numbers == self._read()
-
-    def _read(self) -> list[float]:
-        """An integer under a new key is a length or a label."""
-        return [
-            it
-            for place, size in zip(self._places, self._sizes, strict=True)
-            for at, it in enumerate(place.values() if type(place) is dict else place)
-            if type(it) is float or (type(it) in (int, bool) and (at < size or type(place) is list))
-        ]
+    def __len__(self) -> int:
+        return 1
 
 
-class _Content(MutableMapping[str, Any]):
+class TableContent(_OneMember):
+    """Its member is None until `has_changed` has seen a change, and a copy of the table from then on."""
+
+    def __init__(self, owner: Any) -> None:
+        self.owner, self._copy = owner, None
+        self._digest, self._sum = Digest(()), 0
+
+    @property
+    def work(self) -> int:
+        """A table that has changed once is compared in each step, whatever that costs."""
+        return self._digest.work if self._copy is None else 0
+
+    def begin(self) -> None:
+        """Take the present cells for those that `has_changed` compares with."""
+        self._digest = Digest(())
+        self._sum = self._digest.of([self.owner])
+
+    def has_changed(self) -> bool:
+        if has_changed := self._digest.of([self.owner]) != self._sum:
+            self._copy = self.owner.copy()
+            self.begin()
+        return has_changed
+
+    def __getitem__(self, _: str) -> Any:
+        return self._copy
+
+    def __setitem__(self, _: str, content: Any) -> None:
+        if content is not None:
+            self._copy = content
+            tables.overwrite(self.owner, content.copy())
+            self.begin()
+
+
+class _Content(_OneMember):
     """A buffer or a queue, whose only member is a copy of its items. That stays the same object until they change."""
 
     def __init__(self, owner: Any) -> None:
@@ -86,15 +98,6 @@ class _Content(MutableMapping[str, Any]):
             owner.queue.clear()
             owner.queue.extend(content)
             owner.unfinished_tasks = len(content)
-
-    def __delitem__(self, name: str) -> None:
-        raise KeyError(name)
-
-    def __iter__(self) -> Iterator[str]:
-        yield "content"
-
-    def __len__(self) -> int:
-        return 1
 
 
 def _may_serve_thread(found: Any) -> bool:

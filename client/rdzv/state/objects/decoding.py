@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from rdzv.state import torch_private, values
-from rdzv.state.objects import reach
+from rdzv.state.objects import reach, tables
 from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, name_of
 from rdzv.state.tensors import CONSTANT
 
@@ -93,14 +93,6 @@ class Decoder:
                 return self._object(key, dict if name == "dict" else list, [], content, None)
             case "object", kind, attributes, content, more:
                 return self._object(key, _class(kind), attributes, content, self.decode(more))
-            case "memmap", path, kind, offset, shape:
-                return _numpy().memmap(path, kind, "r", offset, tuple(shape))
-            case "array", elements:
-                return self.decode(elements).numpy()
-            case "listed", kind, elements:
-                return _numpy().array(self.decode(elements), kind)
-            case "packed", kind, content:
-                return array.array(kind, content)
             case "generator", detail, state:
                 return values.fill_content(_generator(self.decode(detail)), self.decode(state))
             case "over", sequence, at:
@@ -109,6 +101,23 @@ class Decoder:
             case "iterator", source, state:
                 (made := self._follow(self.decode(source), "")).load_state_dict(self.decode(state))
                 return made
+            case _:
+                return self._array(key, data)
+
+    def _array(self, key: str, data: tuple[Any, ...]) -> Any:
+        match data:
+            case "memmap", path, kind, offset, shape:
+                return _numpy().memmap(path, kind, "r", offset, tuple(shape))
+            case "array", elements:
+                return self.decode(elements).numpy()
+            case "listed", kind, elements:
+                return _numpy().array(self.decode(elements), kind)
+            case "packed", kind, content:
+                return array.array(kind, content)
+            case "cells", shape, items:
+                return _numpy().fromiter(self.items(items), object).reshape(shape)
+            case "table", content, others:
+                return tables.unpacked(content, self.items(others))
             case _:
                 return self._tensor(key, data)
 

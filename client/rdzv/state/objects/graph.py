@@ -24,12 +24,15 @@ from rdzv.state import fsdp, shards, tensors, torch_private, values
 from rdzv.state.objects import codec, contents, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
+from rdzv.state.objects.digests import is_of_script
+from rdzv.state.objects.items import ItemWatch
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
-from rdzv.state.objects.watch import TensorWatch
+from rdzv.state.objects.watch import Idle, TensorWatch
 from rdzv.state.tensors import CONSTANT
 
 DEPTH = 12  # of objects in objects, below a root or a module
 STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole library
+FAMILY = 16  # members
 _REGISTRIES = ("._parameters", "._buffers", "._modules")
 
 
@@ -49,6 +52,7 @@ class _Visit(NamedTuple):
     depth: int = 0
     is_sleepy: bool = False
     static: object = None
+    family: str = ""  # the outermost container of many members that it is in
 
 
 @dataclass
@@ -77,6 +81,7 @@ class ObjectGraph:
         self.tensors = TensorWatch()
         self._follow, self._hidden = follow, {id(it): it for it in hidden}
         self._sections = {it: Section() for it in GraphPart}
+        self._sweeps = [*(it.sweep for it in self._sections.values()), self.tensors.sweep]
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
         self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
@@ -84,6 +89,7 @@ class ObjectGraph:
             it: {} for it in GraphPart
         }  # large tensors in their states
         self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
+        self._unopened: list[Node] = []  # new ones whose members get no nodes, during a walk
         self._followers: dict[int, object] = {}  # by the id of the iterator, during a walk
         self.leftovers: dict[int, reach.Leftover] = {}  # the same, for those that the caller gives up
 
@@ -153,6 +159,20 @@ class ObjectGraph:
     def uncarried(self, parts: Iterable[GraphPart]) -> dict[str, tuple[str, object]]:
         """Return what the last captures lack, by name: what it is, and the value."""
         return {name: it for part in parts for name, it in self._sections[part].uncarried().items()}
+
+    def take_late(self) -> list[str]:
+        """Return the changes since the last call that may be older than the capture which has found them."""
+        found: list[str] = []
+        for sweep in self._sweeps:
+            found, sweep.late = found + sweep.late, []
+        return found
+
+    def overlooked(self, until: float) -> list[str]:
+        """Return the changes in the host's data that the last captures have not looked for; see `Sweep`."""
+        return [name for it in self._sweeps for name in it.overlooked(until)]
+
+    def item_watches(self) -> list[ItemWatch]:
+        return [it.of_items for it in self._sections[GraphPart.OBJECTS].watching if it.of_items is not None]
 
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
@@ -232,6 +252,8 @@ class ObjectGraph:
                     if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
                         seen[id(it.value)] = it.value
                         queue.append(it)
+        while self._unopened:
+            self._unopened.pop().watch_items(self.names)
         for section in self._sections.values() if tag is not None else ():
             section.wake()
             for node in section.nodes.values():
@@ -272,7 +294,7 @@ class ObjectGraph:
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(_Visit(f"{it.name}.flat", flat, part))
-        if is_new and not isinstance(node.place, tuple):
+        if is_new and (not isinstance(node.place, tuple) or node in self._unopened[-1:]):
             self._sections[part].nodes[name] = node
             node.first = {} if part is GraphPart.MOMENTS else node.first  # so a loaded state counts as a new one
         return found
@@ -287,7 +309,8 @@ class ObjectGraph:
             is_weight = isinstance(it.value, Parameter) or (tensor.requires_grad and tensor.is_leaf)
             if own.layout is torch.strided:
                 own = own if own.grad_fn is None else own.detach()
-                self.tensors.add(it.name, own, is_weight=is_weight, is_sleepy=it.is_sleepy and not is_weight)
+                idle = Idle() if is_weight else Idle(it.is_sleepy, it.family, not isinstance(it.value, Tensor))
+                self.tensors.add(it.name, own, idle, is_weight=is_weight)
                 self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
         return []
 
@@ -295,13 +318,16 @@ class ObjectGraph:
         kind, count = type(of.value), len(node.place)
         stem = of.name if tag is None else node.name.removesuffix(tag)
         is_registry = stem.endswith(_REGISTRIES)
-        if issubclass(kind, set) or (count > LONG and not is_registry and not _is_of_weights(node.place)):
-            if is_new and count > LONG:
-                node.watch_items(self.names)
+        is_long = count > LONG and not is_registry and not _is_of_weights(node.place)
+        is_deepest = (
+            of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module) and _is_own(of.value, node)
+        )
+        if is_long or is_deepest or issubclass(kind, set) or type(node.place) is contents.TableContent:
+            self._unopened += [node] if is_new and (is_long or not issubclass(kind, set)) else []
             return []
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
-        handles = node.handles()
+        handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, []
         for at, (key, value) in enumerate(node.pairs()):
             if type(value) in CONSTANT or (key in handles and id(value) not in self.names):
@@ -315,7 +341,8 @@ class ObjectGraph:
                 continue
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
-            found.append(_Visit(name, value, part, depth, of.is_sleepy or (is_uniform and at % step > 0), of.static))
+            is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
+            found.append(_Visit(name, value, part, depth, is_sleepy, of.static, family))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
@@ -326,6 +353,11 @@ class ObjectGraph:
         if id(value) not in self._followers:
             self._followers[id(value)] = self.leftovers.get(id(value)) or self._follow(value, name)
         return self._followers[id(value)]
+
+
+def _is_own(value: object, node: Node) -> bool:
+    """Return whether this is an object of the script, or has one. Deep in a library, changes are those of caches."""
+    return any(map(is_of_script, (value, *(it for _, it in node.pairs()))))
 
 
 def _has_iterator(value: Any) -> bool:

@@ -8,22 +8,24 @@ from __future__ import annotations
 
 import zlib
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain, compress
 from operator import is_, is_not
 from typing import Any
 
 from rdzv.state import values
-from rdzv.state.changes import is_due
 from rdzv.state.objects import contents, reach
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
 from rdzv.state.objects.decoding import Decoder
+from rdzv.state.objects.items import ItemWatch
+from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
 
 LONG = 4096  # items. Until such a container has changed, not each step compares all of them
-SWEPT = 1 << 14  # members of a long container, or of all sleepy nodes, that a step compares on average
-CHANGED_ITEM = "another number inside one of its thousands of items"
+SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes that each step compares
+CHANGED_ITEM = "a change deep inside one of its items"
+ASLEEP = "*"  # the name of the comparison of all sleepy nodes
 SAMPLED = 64
 ABSENT = ("absent",)
 
@@ -49,16 +51,20 @@ class Node:
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
         self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
-        self.of_items: contents.ItemNumbers | None = None  # of a long container, whose items have no nodes
-        self._has_other_items = False
+        self.of_items: ItemWatch | None = None  # if its members have no nodes
+        self._has_other_items = self._is_stale = False
 
     def begin_anew(self) -> None:
         """Take the present members for the first ones."""
         self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
 
     def watch_items(self, names: Mapping[int, str]) -> None:
-        found = contents.ItemNumbers(self.place.values() if self.is_mapping else self.place, names)
-        self.of_items = found if found.size else None
+        """Watch the insides of the present members, which have no nodes."""
+        if isinstance(self.place, contents.TableContent):
+            self.place.begin()
+            return
+        members = self.first.values() if self.is_mapping else self.first
+        self.of_items = found if (found := ItemWatch(members, names)).work else None
 
     @property
     def is_long(self) -> bool:
@@ -91,17 +97,38 @@ class Node:
         """Call this when objects have got or lost their names."""
         self._sight, self._seen = None if self.dirty else self._sight, None
 
-    def holds(self, count: int) -> bool:
-        """Return whether the result of the last `read` is still right. `count` numbers the steps; 0: compare all."""
-        if self.of_items is not None and is_due(count, self.of_items.size, SWEPT) and not self.of_items.holds():
-            self.of_items, self._has_other_items = None, True
-            return False
-        if not self.is_long:
-            return self._sight is not None and self._sight.holds()
-        if is_due(count, len(self.first), SWEPT) or len(self.place) != len(self.first):
-            return not self.changed()
+    def holds(self) -> bool:
+        """Return whether the result of the last `read` is still right, apart from its `comparisons`."""
+        if self._is_stale or not self.is_long:
+            return not self._is_stale and self._sight is not None and self._sight.holds()
         step = len(self.first) // SAMPLED
-        return type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
+        return len(self.place) == len(self.first) and (
+            type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
+        )
+
+    def comparisons(self) -> Iterator[Comparison]:
+        """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""
+
+        def planned(tag: str, work: int, has_changed: Callable[[], object]) -> Comparison:
+            def find() -> str:
+                self._is_stale |= (found := bool(has_changed()))
+                return self.name * found
+
+            return Comparison(self.name + tag, work, find)
+
+        if type(self.place) is contents.TableContent:
+            yield planned("", self.place.work, self.place.has_changed)
+        if self.is_long and not isinstance(self.place, tuple):
+            yield planned(
+                "", len(self.first), lambda: self.is_long and (self.is_sleepy or self.holds()) and self.changed()
+            )
+        if self.of_items is not None:
+            yield planned("[]", self.of_items.work, self._compare_items)
+
+    def _compare_items(self) -> bool:
+        if has_changed := self.of_items is not None and self.of_items.has_changed():
+            self.of_items, self._has_other_items = None, True
+        return has_changed
 
     def changed(self) -> list[Any]:
         """Return the keys whose members are not the first ones."""
@@ -117,7 +144,8 @@ class Node:
         return keys + [key for key in first if key not in self.place]
 
     def read(self, encoder: Encoder, names: Mapping[int, str]) -> None:
-        if self._read_counters():
+        is_stale, self._is_stale = self._is_stale, False
+        if not is_stale and self._read_counters():
             return
         if new := [it for it in self.changed() if it not in self.dirty]:
             self.dirty |= dict.fromkeys(new)
@@ -167,6 +195,7 @@ class Node:
                 return "order", [numbers[id(it)] for it in self.place]
         try:
             items = encoder.items(self.place, self.name)
+            self.of_items, self._has_other_items, self.uncarried = None, False, {}  # they are carried whole
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
             items = [KEPT]
@@ -231,22 +260,25 @@ class Section:
         self._restless: set[Node] = set()  # that have changed since the last audit
         self._hot: list[Node] = []
         self._calm: reach.Sight | None = None  # None: all nodes must be looked at
-        self._asleep, self._asleep_size, self._captures = reach.Sight(()), 0, 0
+        self.sweep = Sweep(SWEPT)
+        self.watching: list[Node] = []  # their items
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
         self.registries: dict[int, object] = {}  # each `Node.static` that has gained code, by id
 
     def wake(self) -> None:
+        """Call this when `nodes` has changed, or their members were set."""
         self._calm = None
+        self._plan()
 
     def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
         """Return the dirty members. Small tensors are copied."""
-        self._captures += 1
         sorts = is_audit or self._calm is None or not self._calm.holds()
-        sorts = sorts or (is_due(self._captures, self._asleep_size, SWEPT) and not self._asleep.holds())
+        changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
+        sorts = sorts or any(not it.dirty or it not in self._hot for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
-        stale = dict.fromkeys(it for it in nodes if not it.holds(0 if is_audit else self._captures))
+        stale = dict.fromkeys(it for it in nodes if not it.holds())
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
@@ -267,25 +299,32 @@ class Section:
     def has_garbage(self) -> bool:
         return any(it.has_garbage for it in self._hot)
 
+    def _plan(self) -> None:
+        """Once a sleepy node has changed, its like may change in any step."""
+        nodes = self.nodes.values()
+        asleep = [it for it in nodes if it.is_sleepy and not it.dirty and not it.is_long]
+        sight = reach.Sight(it.place for it in asleep) if self._calm is not None else None
+        is_wary = any(it.is_sleepy and it.dirty for it in nodes)
+
+        def find() -> str:
+            return "" if sight and sight.holds() else next((it.name for it in asleep if it.changed()), "")
+
+        work = 0 if is_wary else sum(contents.size_of(it.place) for it in asleep)
+        self.sweep.plan([Comparison(ASLEEP, work, find), *chain.from_iterable(map(Node.comparisons, nodes))])
+        self.watching = [it for it in nodes if it.of_items is not None]
+
     def _sort(self, *, is_audit: bool) -> None:
         def is_hot(it: Node) -> bool:
-            return (
-                it in self._restless
-                or it.encoded.is_volatile
-                or it.is_long
-                or it.has_garbage
-                or bool(it.uncarried or it.of_items)
-            )
+            return it in self._restless or it.encoded.is_volatile or it.is_long or it.has_garbage or bool(it.uncarried)
 
-        awake = [it for it in self.nodes.values() if it.dirty or not it.is_sleepy]
-        asleep = [it.place for it in self.nodes.values() if it.is_sleepy and not it.dirty and not it.is_long]
-        self._asleep, self._asleep_size = reach.Sight(asleep), sum(map(contents.size_of, asleep))
+        awake = [it for it in self.nodes.values() if it.dirty or it.uncarried or not it.is_sleepy]
         self._hot, calm = list(filter(is_hot, awake)), [it for it in awake if not is_hot(it)]
         self._calm = reach.Sight(place for it in calm for place in (it.place, *it.encoded.places))
         data, self._large = _joined(calm)
         self._packed = zlib.compress(values.encode(data), 1)
         self._keys = {at: key for it in calm for at, key in it.encoded.keys.items()}
         self._restless = set() if is_audit else self._restless
+        self._plan()
 
 
 def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:

@@ -33,7 +33,7 @@ from rdzv.state.tensors import CONSTANT
 
 CONTAINERS = (dict, list, tuple, deque, set)
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
-_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "omegaconf", "tokenizers", "vllm", "ray", "_pytest"}
+_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "tokenizers", "vllm", "ray", "_pytest"}
 _LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
 _RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}
 _FOREIGN = (_FRAMEWORKS | _SERVICES | _LOGGERS | sys.stdlib_module_names) - _RECORDS

@@ -2,28 +2,34 @@
 
 A tensor is *idle* until it has changed, and *carried* from then on. Each step compares the stamps and some elements of
 idle tensors, and an audit compares all elements. An array has no stamp, so arrays and other data of the host are also
-compared whole, as often as their size allows.
+compared whole, as often as their size allows. Of many alike, such as a row for each sample, all are carried at once.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
-from itertools import accumulate
+from functools import partial
 
 from torch import Tensor
 
 from rdzv.state import shards, tensors, torch_private
-from rdzv.state.changes import Sampler, Samples, checksums, is_due
+from rdzv.state.changes import Sampler, Samples, checksums, excerpt
+from rdzv.state.objects.sweep import Comparison, Sweep
 
 ALARMS = 2  # new stamps without new elements, until carrying the tensor is cheaper than comparing it
-SWEPT_BYTES = 2 << 20  # of the host's idle tensors in a step, on average
+SWEPT_BYTES = 2 << 20  # of the host's idle tensors that each step compares
 TENSOR_BYTES = 64 << 10  # the least that one counts for
 
 
 @dataclass
-class _Idle:
-    is_sleepy: bool
+class Idle:
+    """What is known of a tensor that has not changed."""
+
+    is_sleepy: bool = False  # one of many, whose stamp and sample no step reads
+    family: str = ""  # the container that has those
+    is_array: bool = False
     checksum: int | None = None
     stamp: object = None
     alarms: int = 0
@@ -39,16 +45,15 @@ class TensorWatch:
         self.flat: dict[str, Tensor] = {}  # the parameters of FSDP1 whose shards are among these
         self.changes = 0  # of the members of `large`
         self._weights: set[str] = set()
-        self._idle: dict[str, _Idle] = {}
+        self._idle: dict[str, Idle] = {}
         self._awake = Sampler([])
         self._stamps: object = None
         self._samples = Samples([])
-        self._swept: list[tuple[int, Tensor, _Idle]] = []  # by size, each with the bytes of all up to it
-        self._looks = 0
+        self.sweep = Sweep(SWEPT_BYTES)
 
-    def add(self, name: str, tensor: Tensor, *, is_weight: bool, is_sleepy: bool) -> None:
+    def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool) -> None:
         """Call `look` after the last one."""
-        self.all[name], self._idle[name], self._stamps = tensor, _Idle(is_sleepy), None
+        self.all[name], self._idle[name], self._stamps = tensor, idle, None
         self._weights |= {name} if is_weight or shards.is_distributed(tensor) else set()
 
     def carry(self, names: Iterable[str], *, as_large: bool = False) -> None:
@@ -63,7 +68,7 @@ class TensorWatch:
             for name in [it for it in found if it not in names]:
                 del found[name]
                 self.changes += 1
-                self._stamps, self._awake, self._swept = None, Sampler([]), []
+                self._stamps, self._awake, self._samples = None, Sampler([]), Samples([])
 
     def follow_shards(self) -> None:
         """With offload, the first forward pass of FSDP1 moves its shards to pinned memory."""
@@ -82,27 +87,47 @@ class TensorWatch:
         has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake.tensors)
         now = self._awake.take() if has_stamps else None
         fetch(now and now.joined)
-        if now is not None and self._samples.digest() == now.digest() and self._sweep():
+        skipped, has_samples = self.sweep.skipped, now is None or self._samples.digest() == now.digest()
+        if now is not None and has_samples and not self.sweep.step():
             return
         found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
-        changed = []
-        for (name, tensor), checksum in zip(found.items(), checksums(list(found.values())), strict=True):
+        changed, unstamped = [], set[str]()
+        for (name, tensor), checksum in zip(found.items(), self._checksums(found), strict=True):
             idle, stamp = self._idle[name], torch_private.stamp(tensor)
             idle.alarms += idle.stamp not in (None, stamp)
-            changed += [name] if idle.checksum not in (None, checksum) or idle.alarms >= ALARMS else []
+            if idle.checksum not in (None, checksum) or idle.alarms >= ALARMS:
+                changed.append(name)
+                unstamped |= {name} if has_samples and (idle.is_sleepy or idle.stamp == stamp) else set()
             idle.checksum, idle.stamp = checksum, stamp
-        self.carry(changed)
-        self._awake = Sampler(
-            [it for name, it in found.items() if name in self._idle and not self._idle[name].is_sleepy]
-        )
-        self._stamps, self._samples = torch_private.stamps(self._awake.tensors), self._awake.take()
-        data = [name for name, it in found.items() if it.is_cpu and name in self._idle and name not in self._weights]
-        data.sort(key=lambda name: found[name].nbytes)
-        totals = accumulate(max(found[name].nbytes, TENSOR_BYTES) for name in data)
-        self._swept = [(total, found[name], self._idle[name]) for total, name in zip(totals, data, strict=True)]
+        self.sweep.late += [it.name for it in skipped if it.name in unstamped and self._has_its_sample(it.name)]
+        kinds = {self._kind_of(it) for it in changed if self._idle[it].family}
+        self.carry([*changed, *(it for it in found if kinds and self._kind_of(it) in kinds)])
+        self._plan({name: it for name, it in found.items() if name in self._idle})
 
-    def _sweep(self) -> bool:
-        """Return whether the tensors whose turn it is are unchanged."""
-        self._looks += 1
-        due = [it for it in self._swept if is_due(self._looks, it[0], SWEPT_BYTES) and tensors.is_readable(it[1])]
-        return not due or checksums([it[1] for it in due]) == [it[2].checksum for it in due]
+    def _plan(self, idle: dict[str, Tensor]) -> None:
+        self._awake = Sampler([it for name, it in idle.items() if not self._idle[name].is_sleepy])
+        self._stamps, self._samples = torch_private.stamps(self._awake.tensors), self._awake.take()
+        data = {
+            name: max(it.nbytes, TENSOR_BYTES) for name, it in idle.items() if it.is_cpu and name not in self._weights
+        }
+        self.sweep.plan(Comparison(it, data.get(it, math.inf), partial(self._find, it)) for it in idle)
+        self.sweep.skipped = ()
+
+    def _find(self, name: str) -> str:
+        """Return the name of a tensor of the host if only a whole comparison shows its change."""
+        if (idle := self._idle.get(name)) is None or not tensors.is_readable(it := shards.local_of(self.all[name])):
+            return ""
+        is_hidden = it.is_cpu and (idle.is_sleepy or idle.stamp == torch_private.stamp(it))
+        return name * (is_hidden and self._checksums({name: it}) != [idle.checksum] and self._has_its_sample(name))
+
+    def _has_its_sample(self, name: str) -> bool:
+        """Return whether the samples show no change. Only those of the host can be read at any time."""
+        return self._idle[name].is_sleepy or self._samples.are_those_of_host(
+            list(filter(tensors.is_readable, self._awake.tensors))
+        )
+
+    def _checksums(self, found: dict[str, Tensor]) -> list[int]:
+        return list(checksums([excerpt(it, is_in_memory=self._idle[name].is_array) for name, it in found.items()]))
+
+    def _kind_of(self, name: str) -> tuple[object, ...]:
+        return self._idle[name].family, self.all[name].dtype, self.all[name].ndim

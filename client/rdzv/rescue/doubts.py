@@ -1,0 +1,61 @@
+"""Keep the next round from a saved step that may lack a change.
+
+Not each step compares all large data, so its first change can be found late. The steps since the last audit are then
+*in doubt*. When a round breaks, the survivors compare what their last step has skipped.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+import weakref
+from contextlib import suppress
+
+from rdzv.rescue.folder import Folder
+from rdzv.state.objects.graph import ObjectGraph, spelled
+
+LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
+
+
+class Doubts:
+    """Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name."""
+
+    def __init__(self, folder: Folder, graph: ObjectGraph) -> None:
+        self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model
+        self._steps = range(0)  # that were read since the last audit
+        self._has_looked, self._looking = False, threading.Lock()
+
+    def after_read(self, step: int, *, is_audit: bool) -> None:
+        if (graph := self._graph()) is not None:
+            self._write(graph.take_late())
+        self._steps, self._has_looked = range(step + 1 if is_audit else self._steps.start, step + 1), False
+
+    def look_once_more(self) -> None:
+        """Any thread may call this while the training stands still."""
+        with self._looking, suppress(Exception):  # another thread of the script may change a container meanwhile
+            if not self._has_looked and (graph := self._graph()) is not None:
+                self._has_looked = True
+                self._write(graph.take_late() or graph.overlooked(time.monotonic() + LAST_LOOK_S))
+
+    def _write(self, names: list[str]) -> None:
+        if names and self._steps:
+            with suppress(OSError), self._folder.file(".doubts").open("a") as file:
+                file.write(json.dumps([self._steps[0], self._steps[-1], spelled(names[0])]) + "\n")
+
+
+def take_doubt(folder: Folder, step: int | None) -> str:
+    """Return why the saved state of this step must not be used, and forget all doubts. Empty: it may."""
+    lines = []
+    with suppress(OSError):
+        lines = folder.file(".doubts").read_bytes().splitlines()
+        folder.file(".doubts").unlink()
+    for line in lines:
+        with suppress(ValueError, TypeError):
+            first, last, name = json.loads(line)
+            if first <= step <= last:
+                return (
+                    f"the rescue of step {step} may lack the first change of {name}, so it is not used. Keep such "
+                    "values in one tensor, and change it without .data"
+                )
+    return ""

@@ -1,0 +1,94 @@
+"""The values of pandas as bytes, which name no code except the types of tables and what makes them."""
+
+from __future__ import annotations
+
+import io
+import pickle
+import sys
+from types import BuiltinFunctionType, FunctionType
+from typing import Any
+
+_TYPES = {"NDFrame", "Index", "ExtensionArray", "ExtensionDtype", "BaseBlockManager", "BaseOffset", "Period", "dtype"}
+_MAKERS = {
+    "builtins": {"slice", "range", "complex", "bytearray"},
+    "datetime": {"date", "time", "datetime", "timedelta", "timezone"},
+    "zoneinfo": {"ZoneInfo"},
+    "pytz": {"_UTC", "_p"},
+    "numpy": {"ndarray", "_reconstruct", "scalar"},
+    "pyarrow": {"_restore_array", "py_buffer", "type_for_alias", "chunked_array"},
+    "pandas": {"NA", "_nat_unpickle", "_timedelta_unpickle", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
+}
+PROTOCOL = 4
+
+
+def is_table(value: Any) -> bool:
+    """Return whether a value that is no tensor has cells that can be assigned."""
+    kind = type(value)
+    if kind.__name__ == "ndarray":
+        return bool(value.flags.writeable)
+    return kind.__name__ in ("DataFrame", "Series") and kind.__module__.startswith("pandas")
+
+
+def is_of_pandas(value: object) -> bool:
+    kind = type(value)
+    is_time = kind.__name__ in ("Timestamp", "Timedelta")
+    return kind.__module__.startswith("pandas") and (is_time or _is_allowed(kind.__module__, "", kind))
+
+
+def bytes_in(table: Any) -> int:
+    return int(table.memory_usage().sum() if type(table).__name__ == "DataFrame" else table.nbytes)
+
+
+def packed(value: object) -> tuple[bytes, list[object]]:
+    """Return the bytes, and the cells that they leave out, such as tensors. Raises PicklingError."""
+    (writer := _TableWriter(file := io.BytesIO(), PROTOCOL)).others = []
+    writer.dump(value)
+    return file.getvalue(), writer.others
+
+
+def unpacked(data: bytes, others: list[object]) -> Any:
+    (reader := _TableReader(io.BytesIO(data))).others = others
+    return reader.load()
+
+
+def overwrite(table: Any, other: Any) -> None:
+    if type(table).__name__ == "ndarray":
+        table[...] = other
+    else:
+        table.__setstate__(other.__getstate__())
+
+
+class _TableWriter(pickle.Pickler):
+    """`next` stands for the list of the other cells."""
+
+    others: list[object]
+
+    def reducer_override(self, obj: Any) -> Any:
+        kind = type(obj)
+        if isinstance(obj, type | FunctionType | BuiltinFunctionType) or "cython_func" in kind.__name__:
+            if obj is not next and not _is_allowed(str(obj.__module__), obj.__name__, obj):
+                raise pickle.PicklingError(f"a table with {obj.__qualname__}")
+        elif kind.__name__ == "ZoneInfo":
+            return kind, (obj.key,)
+        elif kind.__module__.partition(".")[0] not in _MAKERS:
+            self.others.append(obj)
+            return next, (len(self.others) - 1,)
+        return NotImplemented
+
+
+class _TableReader(pickle.Unpickler):
+    others: list[object]
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("builtins", "next"):
+            return self.others.__getitem__
+        if not _is_allowed(module, name, found := getattr(sys.modules.get(module), name, None)):
+            raise pickle.UnpicklingError(f"it has {module}.{name}, which is no data")
+        return found
+
+
+def _is_allowed(module: str, name: str, found: object) -> bool:
+    package = module.partition(".")[0]
+    is_type = isinstance(found, type) and any(it.__name__ in _TYPES for it in found.__mro__)
+    is_own = package in ("pandas", "numpy") and (is_type or name.startswith(("_unpickle_", "__pyx_unpickle_")))
+    return found is not None and (is_own or name in _MAKERS.get(package, ()))
