@@ -142,3 +142,54 @@ def test_a_loader_may_keep_what_it_has_decoded_in_its_rows(job, caplog):
 def test_a_change_beside_such_a_cache_is_named(job, caplog):
     with_cache(Script(), lambda it: it.update(label=1))
     assert NAMED in caplog.text
+
+
+class Caching:
+    def __init__(self, cache, noise):
+        self.cache, self.noise = cache, noise
+
+    def __len__(self):
+        return 12
+
+    def __getitem__(self, at):
+        if (self.cache.get(at) if type(self.cache) is dict else self.cache[at]) is None:
+            self.cache[at] = {"x": torch.arange(4) * at / 9 + self.noise()}
+        return self.cache[at]["x"]
+
+
+@pytest.mark.parametrize("make", [dict, lambda: [None] * 12])
+@pytest.mark.parametrize("noise", [None, "global", "own"])
+def test_a_cache_is_left_out_unless_it_has_random_numbers(job, make, noise):
+    def run(script):
+        own = torch.Generator().manual_seed(1) if noise == "own" else None
+        data = Caching(make(), lambda: torch.rand(4, generator=own) if noise else 0)
+        for _ in rdzv.epochs(script.state, range(3)):
+            for _, batch in rdzv.batches(script.state, DataLoader(data, 2)):
+                script.trained.append(repr(data.cache).count("tensor"))
+                script.learn(batch)
+
+    assert (job.resume(run, ("backward", 8)).trained[0] == 12) == bool(noise)
+
+
+@pytest.mark.parametrize("make", [lambda: {0: None}, lambda: [None]])
+def test_the_last_batch_is_no_cache(job, make):
+    def run(script):
+        def mixed(rows):
+            last[0] = torch.stack(rows) + (0 if last[0] is None else last[0] / 2)
+            return last[0]
+
+        last = make()
+        for _, batch in rdzv.batches(script.state, DataLoader(torch.rand(16, 4), 2, collate_fn=mixed)):
+            script.learn(batch)
+
+    job.resume(run, ("backward", 6))
+
+
+def test_thousands_of_new_objects_are_named_for_their_cost(job, caplog):
+    script, memory = Script(), {}
+    for i, batch in rdzv.batches(script.state, [torch.rand(2, 4)] * 4):
+        memory |= {at: [batch + 1] if at == 0 else [i] for at in range(4200)} if i == 0 else {}
+        script.learn(batch)
+    assert [it.split("`")[:2] for it in caplog.messages] == [
+        ["rdzv: each step copies thousands of objects in ", "memory"]
+    ]

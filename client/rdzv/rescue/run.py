@@ -168,9 +168,7 @@ class Run:
             launcher.name_obstacle(str(why))
             self._draws.close()
             return
-        hooks = TorchHooks(self._loader_hooks)
-        for kind in loader_private.FETCHERS:
-            hooks.replace(kind, "fetch", self._fetch)
+        TorchHooks(self._loader_hooks).replace(loader_private.MAP_FETCHER, "fetch", self._fetch)
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
         if self.record.is_kept:
@@ -248,14 +246,13 @@ class Run:
         self._copied.found, self._copied.verify = {}, bool
 
     def _fetch(self, stock: Callable[..., Any], fetcher: Any, *more: Any) -> Any:
-        """Load a batch in this process, and observe what that writes into the rows of a data set."""
-        watches = []
+        """Load a batch in this process, and find out whether that fills a cache."""
+        after_fetch: Callable[[], object] = bool
         with self.reading():
-            watches = [it for it in self.state.graph.item_watches() if self.is_armed and it.observes(fetcher.dataset)]
+            after_fetch = self.state.caches.before_fetch(fetcher.dataset) if self.is_armed else bool
         batch = stock(fetcher, *more)
-        for it in watches:
-            with self.reading():
-                it.after_fetch()
+        with self.reading():
+            after_fetch()
         return batch
 
     def _keep(self) -> bool:

@@ -24,6 +24,7 @@ from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, statics
+from rdzv.state.objects.caches import CacheFinder
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
 from rdzv.state.objects.nodes import CHANGED_ITEM
 from rdzv.state.objects.reach import Positioned
@@ -75,7 +76,7 @@ class TrainingState:
         self._probed: tuple[object, object, Sampler] = None, None, Sampler([])
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
-        self.hooks = LayerHooks()
+        self.hooks, self._has_named_cost = LayerHooks(), False
         self.add(self._roots())
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
@@ -98,6 +99,7 @@ class TrainingState:
         """Follow more objects; see `ObjectGraph.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
         names = self.graph.add(roots, [*self._stateful, *declared], tag)
+        self.caches = CacheFinder(self.graph)
         self._lenders = fsdp.lenders(self.of_kind(Module).values())
         self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
         self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
@@ -147,6 +149,12 @@ class TrainingState:
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
         """The same for a step that may be saved."""
+        if is_audit and not self._has_named_cost and (name := self.graph.costly()):
+            self._has_named_cost = True
+            launcher.log_on_rank_0(
+                f"each step copies thousands of objects in {spelled(name)}, which slows it down. Keep them in one "
+                "tensor. If they are a cache of samples, give the loader processes with num_workers"
+            )
         return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
 
     def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import dataloader
 
-FETCHERS = (torch.utils.data._utils.fetch._MapDatasetFetcher, torch.utils.data._utils.fetch._IterableDatasetFetcher)
+MAP_FETCHER = torch.utils.data._utils.fetch._MapDatasetFetcher
 
 
 class Follower(Protocol):

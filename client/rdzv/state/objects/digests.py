@@ -62,7 +62,7 @@ class Digest:
                 if "Arrow" in kind.__name__ and hasattr(kind, "take")
                 else NotImplemented
             )
-        if (members := members_of_item(value)) is None:
+        if (members := _members_of(value)) is None:
             return None if callable(value) else kind.__name__
         self._seen[id(value)] = value
         self._waiting.append([*members, *members.values()] if isinstance(members, dict) else list(members))
@@ -108,7 +108,7 @@ def is_of_script(value: object) -> bool:
     return type(value) is SimpleNamespace or (module != "builtins" and not reach.is_installed(module))
 
 
-def members_of_item(value: Any) -> Any:
+def _members_of(value: Any) -> Any:
     """Return a container, or the attributes of a record or of an object of the script. None: this is neither."""
     is_open = issubclass(type(value), reach.CONTAINERS) or is_of_script(value)
     if not is_open or (members := reach.members_of(value)) is None:

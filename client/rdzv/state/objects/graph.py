@@ -174,6 +174,20 @@ class ObjectGraph:
     def item_watches(self) -> list[ItemWatch]:
         return [it.of_items for it in self._sections[GraphPart.OBJECTS].watching if it.of_items is not None]
 
+    def leave_out(self, name: str) -> None:
+        """Follow the members of this container no further."""
+        section = self._sections[GraphPart.OBJECTS]
+        section.nodes[name] = Node(name, reach.Members(type(self.named[name])(), None), is_sleepy=False)
+        section.wake()
+
+    def drawn(self) -> list[object]:
+        """Return the states of the generators."""
+        return [_state_of(it) for it in self._stateful[GraphPart.OBJECTS].values() if reach.is_generator(it)]
+
+    def costly(self) -> str:
+        """Return the name of a member whose thousands of new objects are copied in each step. Empty: there is none."""
+        return self._sections[GraphPart.OBJECTS].costly()
+
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
         nodes = self._sections[GraphPart.OBJECTS].nodes.values()

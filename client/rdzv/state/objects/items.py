@@ -1,24 +1,22 @@
 """Notice changes inside the items of a long container. These items have no nodes, so no change can be carried.
 
-The members of all items under one key are a *column*. One that the fetches of a loader fill is a cache of its data set,
-which the next process fills by itself.
+The members of all items under one key are a *column*. One that is a cache does not count; see caches.py.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Collection, Container
 from itertools import chain, islice, repeat
 from typing import Any
 
-from rdzv.state.objects.digests import CALL_WORK, Digest, members_of_item
+from rdzv.state.objects import reach
+from rdzv.state.objects.digests import Digest, is_of_script
 from rdzv.state.tensors import CONSTANT
 
 ITEMS_MAX = 1 << 17  # of more, evenly spaced ones are watched
 COLUMN_WORK = 1 << 20  # the same for the insides of a column; see digests.py
 COLUMNS_MAX = 64
 TRIED = 64  # items, to find out how much work a column is
-FETCHES, FETCHES_MAX = 4, 64  # of each data set, which are observed
 WHOLE = ("whole",)  # the column of the items that are no records
 
 
@@ -41,29 +39,21 @@ class ItemWatch:
     """`named` has the ids of the objects that have nodes. `work` is 0 if no item can change."""
 
     def __init__(self, items: Collection[Any], named: Container[int]) -> None:
-        self._stride = 1 + len(items) // ITEMS_MAX
-        chosen = list(islice(items, 0, None, self._stride))
+        self.stride = 1 + len(items) // ITEMS_MAX
+        chosen = list(islice(items, 0, None, self.stride))
         self._items = [] if _are_fixed(chosen) else [it for it in chosen if id(it) not in named]
-        self._are_dicts = all(type(it) is dict for it in self._items)
+        self._rows = _as_records(self._items)
         self._caches: set[object] = set()
-        self._fetches: Counter[int] = Counter()
         self._has_changed = False
         self._columns = {key: _Column(it, named) for key, it in self._cells().items()}
-        self.work = sum(it.work for it in self._columns.values()) + len(self._items) * (
-            1 if self._are_dicts else CALL_WORK
-        )
+        self.work = sum(it.work for it in self._columns.values()) + len(self._items)
 
     def has_changed(self) -> bool:
         self._has_changed = self._has_changed or bool(self._changed())
         return self._has_changed
 
-    def observes(self, source: object) -> bool:
-        """Return whether `after_fetch` must follow the fetch from this data set that is about to begin."""
-        self._fetches[id(source)] += 1
-        return self._fetches[id(source)] <= min(FETCHES * self._stride, FETCHES_MAX) and not self.has_changed()
-
-    def after_fetch(self) -> None:
-        """A number that a fetch replaces is no cache, but a count."""
+    def accept_fills(self) -> None:
+        """Take the columns that have just changed for caches. One of numbers is a count."""
         self._caches |= {it for it in self._changed() if it not in self._columns or not self._columns[it].is_numeric}
 
     def _changed(self) -> set[object]:
@@ -72,15 +62,20 @@ class ItemWatch:
         return other | ((cells.keys() ^ columns.keys()) - self._caches)
 
     def _cells(self) -> dict[object, list[Any]]:
-        rows = self._items if self._are_dicts else list(map(_as_record, self._items))
-        if len(keys := set(chain.from_iterable(rows))) > COLUMNS_MAX:
+        if len(keys := set(chain.from_iterable(self._rows))) > COLUMNS_MAX:
             return {} if WHOLE in self._caches else {WHOLE: self._items}
-        return {key: list(map(dict.get, rows, repeat(key))) for key in keys - self._caches}
+        return {key: list(map(dict.get, self._rows, repeat(key))) for key in keys - self._caches}
 
 
-def _as_record(item: Any) -> dict[Any, Any]:
-    members = None if type(item) in (list, tuple) else members_of_item(item)
-    return members if isinstance(members, dict) else {WHOLE: item}
+def _as_records(items: list[Any]) -> list[dict[Any, Any]]:
+    examples = dict(zip(map(type, items), items, strict=True))
+    own = {kind for kind, it in examples.items() if is_of_script(it) and _has_only_attributes(it)}
+    return [it if isinstance(it, dict) else vars(it) if type(it) in own else {WHOLE: it} for it in items]
+
+
+def _has_only_attributes(item: object) -> bool:
+    members = reach.members_of(item)
+    return members is not None and members.place is getattr(item, "__dict__", None)
 
 
 def _are_fixed(items: list[Any]) -> bool:

@@ -296,6 +296,10 @@ class Section:
     def uncarried(self) -> dict[str, tuple[str, object]]:
         return {name: it for node in self._hot for name, it in node.uncarried.items()}
 
+    def costly(self) -> str:
+        tables = (it.encoded.table for it in self._hot if it.encoded.is_volatile)
+        return next((list(it)[len(it) // 2].partition("[")[0] for it in tables if len(it) > LONG), "")
+
     def has_garbage(self) -> bool:
         return any(it.has_garbage for it in self._hot)
 

@@ -16,7 +16,7 @@ _MAKERS = {
     "pytz": {"_UTC", "_p"},
     "numpy": {"ndarray", "_reconstruct", "scalar"},
     "pyarrow": {"_restore_array", "py_buffer", "type_for_alias", "chunked_array"},
-    "pandas": {"NA", "_nat_unpickle", "_timedelta_unpickle", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
+    "pandas": {"NA", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
 }
 PROTOCOL = 4
 
@@ -90,5 +90,5 @@ class _TableReader(pickle.Unpickler):
 def _is_allowed(module: str, name: str, found: object) -> bool:
     package = module.partition(".")[0]
     is_type = isinstance(found, type) and any(it.__name__ in _TYPES for it in found.__mro__)
-    is_own = package in ("pandas", "numpy") and (is_type or name.startswith(("_unpickle_", "__pyx_unpickle_")))
+    is_own = package in ("pandas", "numpy") and (is_type or (name.startswith("_") and "_unpickle" in name))
     return found is not None and (is_own or name in _MAKERS.get(package, ()))
