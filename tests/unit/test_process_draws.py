@@ -2,7 +2,9 @@
 
 # ruff: noqa: F811
 import itertools
+import os
 import random
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -94,3 +96,113 @@ def test_too_many_are_named_before_any_failure(job, caplog, monkeypatch):
     monkeypatch.setattr(process_draws, "PROCESSES_MAX", 1)
     runner("epochs", "shuffled", is_persistent=True)(Script())
     assert ["the 2 loader processes of this job draw" in it for it in caplog.messages] == [True]
+
+
+class Keeping:
+    """Its method `kind` makes a sample, and keeps something in the process."""
+
+    calls = 0
+
+    def __init__(self, kind):
+        self.kind, self.made, self.kept, self.visits, self.ticks = kind, None, {}, np.zeros(100), None
+
+    def __len__(self):
+        return ROWS
+
+    def __getitem__(self, index):
+        return torch.rand(4) + float(getattr(self, self.kind)(index))
+
+    def start(self, number):
+        self.own = random.Random(get_worker_info().seed)
+        self.file = Path(__file__).open("rb", buffering=16)  # noqa: SIM115
+        self.ticks = itertools.count(number) if self.kind == "iterator" else None
+
+    def lazy(self, _):
+        self.made = self.made or np.random.default_rng(self.own.getrandbits(32))
+        return self.made.random() + self.own.random()
+
+    def reseeded(self, _):
+        if self.made != os.getpid():
+            self.made = os.getpid()
+            self.own.seed(get_worker_info().seed + 1)
+        return self.own.random()
+
+    def handle(self, index):
+        self.made = self.made or os.open(__file__, os.O_RDONLY)
+        return os.pread(self.made, 1, index)[0] / 100
+
+    def cache(self, index):
+        if index not in self.kept:
+            self.file.seek(5 * index)
+            self.kept[index] = sum(self.file.read(20)) / 1000
+        Keeping.calls += 1
+        return self.kept[index]
+
+    def unseeded(self, index):
+        return self.cache(index) + np.random.default_rng().random()
+
+    def counter(self, _):
+        Keeping.calls += 1
+        return Keeping.calls
+
+    def mixup(self, index):
+        self.cache(index)
+        return sum(random.choices(list(self.kept), k=3))
+
+    def array(self, index):
+        self.visits[index] += 1
+        return self.visits.sum()
+
+    def iterator(self, _):
+        return next(self.ticks)
+
+
+def keeping(kind, is_persistent, loop="epochs", **options):
+    def run(script):
+        rows = Keeping(kind)
+        loader = DataLoader(
+            rows, 2, num_workers=2, worker_init_fn=rows.start, persistent_workers=is_persistent, **options
+        )
+        try:
+            LOOPS[loop](script, loader)
+        finally:
+            if is_persistent:
+                loader._iterator._shutdown_workers()
+
+    return run
+
+
+def first_is_fast(*kinds):
+    cases = enumerate(itertools.product(kinds, (True, False)))
+    return [pytest.param(*it, marks=pytest.mark.slow if at else ()) for at, it in cases]
+
+
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("lazy", "reseeded", "handle", "cache"))
+def test_new_generators_handles_and_caches_go_on_without_a_line(job, caplog, kind, is_persistent):
+    job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 7)))
+    job.resume(run, ("backward", 11))
+    assert ["resuming" in it for it in caplog.messages] == [True] * 2
+
+
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("mixup", "counter", "array", "iterator"))
+def test_batches_that_depend_on_earlier_ones_are_named_before_any_failure(job, caplog, kind, is_persistent):
+    job.fail(keeping(kind, is_persistent), Script(("backward", 5)))
+    assert ["the batches of its Keeping depend on" in it for it in caplog.messages] == [True]
+    keeping(kind, is_persistent)(Script())
+    assert "resuming" not in caplog.text
+
+
+@pytest.mark.slow
+def test_batches_that_no_run_repeats_are_not_named(job, caplog):
+    keeping("unseeded", is_persistent=True)(Script())
+    assert not caplog.messages
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_persistent", [False, True])
+@pytest.mark.parametrize("loop", LOOPS)
+def test_batches_with_the_same_indexes_get_their_own_numbers(job, loop, is_persistent):
+    run = keeping("lazy", is_persistent, loop, sampler=[0, 1] * 7)
+    for step in (1, 6, 7, 10):
+        job.fail(run, Script(("backward", step)))
+    job.resume(run, ("backward", 13))

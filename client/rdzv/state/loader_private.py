@@ -157,6 +157,16 @@ class LoaderProcesses:
         return int(self._batches()._send_idx)
 
     @property
+    def number(self) -> int:
+        """That of the batch whose indexes were just taken, with those that torchdata or the sampler has skipped."""
+        return int(vars(self._batches()).get("_sampler_iter_yielded", self.asked + 1) + (self.skipped or 0))
+
+    @property
+    def skipped(self) -> int | None:
+        """The batches that the sampler has left out so far. None: it does not count them."""
+        return it if type(it := getattr(self._batches()._index_sampler, "skip_batches", None)) is int else None
+
+    @property
     def outstanding(self) -> int:
         """Those of them that the iterator has not returned."""
         return 0 if (batches := self._batches()) is None else int(batches._send_idx - batches._rcvd_idx)
@@ -170,8 +180,8 @@ class LoaderProcesses:
         return found
 
 
-def around_loads(call: Callable[[Callable[[], object], list[object]], object]) -> None:
-    """In a loader's process, let a function stand for the load of each batch. It gets the data set and the collator."""
+def around_loads(call: Callable[[Callable[[object], object], object, list[object]], object]) -> None:
+    """In a loader's process, let a function stand for each load. It gets that, the indexes, data set and collator."""
     module = torch.utils.data._utils.fetch
     for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):
-        kind.fetch = lambda it, at, stock=kind.fetch: call(partial(stock, it, at), [it.dataset, it.collate_fn])
+        kind.fetch = lambda it, at, stock=kind.fetch: call(partial(stock, it), at, [it.dataset, it.collate_fn])

@@ -35,6 +35,7 @@ class Batches(BatchSampler):  # type: ignore[misc]  # it has no types here
         super().__init__(sampler, batch_size, drop_last)
         self.limit: int | None = None  # batches of an epoch
         self.seed: int | None = None  # of the present epoch; None: it is not shuffled
+        self.skip_batches = 0  # of the present iteration; see `LoaderProcesses.skipped`
         self._resumed: tuple[int | None, int] | None = None
 
     def resume(self, seed: int | None, trained: int) -> None:
@@ -54,14 +55,14 @@ class Batches(BatchSampler):  # type: ignore[misc]  # it has no types here
 
     def __iter__(self) -> Iterator[list[int]]:
         # This runs at the first batch, which matters because a loader also makes iterators that it does not use.
-        (self.seed, trained), self._resumed = self._resumed or (self.next_seed(), 0), None
+        (self.seed, self.skip_batches), self._resumed = self._resumed or (self.next_seed(), 0), None
         is_distributed = type(self.sampler) is DistributedSampler
         rank, workers = (self.sampler.rank, self.sampler.num_replicas) if is_distributed else (0, 1)
         samples = len(self.sampler.dataset if is_distributed else self.sampler)
         mine = torch.arange(rank, len(self.sampler) * workers, workers) % max(1, samples)  # the first ones fill up
         if self.seed is not None:
             mine = torch.randperm(samples, generator=torch.Generator().manual_seed(self.seed))[mine]
-        yield from islice(BatchSampler(mine.tolist(), self.batch_size, self.drop_last), trained, len(self))
+        yield from islice(BatchSampler(mine.tolist(), self.batch_size, self.drop_last), self.skip_batches, len(self))
 
 
 def with_batches(loader: Any, batch_size: int) -> Any:

@@ -12,7 +12,7 @@ class _RestOfEpoch:
     """Stands for Accelerate's sampler that skips batches. That hides the original one, which then misses its epoch."""
 
     def __init__(self, skipping: Any) -> None:
-        self._skipping = skipping
+        self._skipping, self.skip_batches = skipping, skipping.skip_batches
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._skipping)

@@ -3,6 +3,7 @@
 Each batch brings along the state that its process had after it. A saved step has the process and the state with which
 each batch around it began. The next round recognises these batches by their indexes, however it has skipped to them.
 The states are taken off when they are unpickled, so neither the loader nor the script sees them.
+All else that a process changes is lost, so the first one checks at doubling intervals that its batches do not need it.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import itertools
 import os
 import weakref
 import zlib
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict
@@ -21,16 +22,22 @@ from typing import Any, NamedTuple, TypedDict
 from torch.utils.data import IterableDataset
 
 from rdzv.rescue import launcher
+from rdzv.rescue.data.fresh_copy import FreshCopy
 from rdzv.rescue.data.samplers import length_of
-from rdzv.state import exchange, generators, values
+from rdzv.state import changes, exchange, generators, tensors, values
 from rdzv.state.generators import States
 from rdzv.state.loader_private import LoaderProcesses, around_loads, follow_processes, stop_following
-from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects import codec, decoding, reach, statics
 
 PROCESSES_MAX = 512  # of a job: all ranks get up to 10 kB of each one in each step
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
 SEARCHED = 2048  # objects of a data set and its collator, for generators of their own
 MEMBERS_MAX = 64  # a longer container has samples
+CHECKED = 4  # first batches of a process
+WATCHED_MAX = 1 << 17  # items of a container whose changes are noticed
+ELEMENTS_MAX = 1 << 22  # a larger array has samples
+SETUP = "setup"  # among the states of a process: the indexes of a load that may have made or seeded generators
+DEPENDS = "depends"  # among them on their way: a new process would have made another batch
 
 
 @dataclass
@@ -39,18 +46,19 @@ class _Drawn:
 
     states: States | None = None
     holder: int | None = None  # the id of the processes that have them
+    on_dependence: Callable[[], object] = bool
     token: int = field(default_factory=itertools.count().__next__)
 
 
 class _Asked(NamedTuple):
-    digest: int  # of its indexes
+    key: tuple[int, int]  # the digest of its indexes, and its number in the iteration
     turn: int  # the number of its process
     before: _Drawn
 
 
 class _SavedLoader(TypedDict):
     seed: int
-    batches: dict[int, tuple[int, States | None]]  # by digest: the process, and its states before that batch
+    batches: dict[tuple[int, int], tuple[int, States | None]]  # by key: the process, and its states before that batch
     after: list[States | None]  # of each persistent process, for the next epoch
 
 
@@ -66,11 +74,12 @@ class _Loader:
         self.last, self.capacity = [_Drawn(it) for it in after], processes.capacity
         self.recent: deque[_Asked] = deque(maxlen=self.capacity + AHEAD)
         self.window: list[_Asked] = []  # those with which the next round may begin
+        self.has_numbers = False  # the batches of this iteration have the numbers of the saved ones
 
     def saved(self, earlier: _SavedLoader) -> _SavedLoader:
         """`earlier`: that of the iteration before. Without shuffling, it has the same indexes."""
-        batches = earlier["batches"] | {it.digest: (it.turn, it.before.states) for it in self.window}
-        batches |= {it.digest: (it.turn, it.before.states) for it in list(self.recent) if it.digest in batches}
+        batches = earlier["batches"] | {it.key: (it.turn, it.before.states) for it in self.window}
+        batches |= {it.key: (it.turn, it.before.states) for it in list(self.recent) if it.key in batches}
         is_near_end = self.processes.outstanding < self.capacity
         after = [it.states if is_near_end else None for it in self.last] if self.is_persistent else []
         return _SavedLoader(
@@ -83,9 +92,9 @@ class ProcessDraws:
 
     def __init__(self) -> None:
         self._saved: dict[str, _SavedLoader] = {}  # by the kind of loader
-        self._loaders: dict[
-            int, _Loader
-        ] = {}  # by the id of the first process, the latest last. Any thread may add one
+        self._loaders: dict[int, _Loader] = {}  # by the id of the first process, the latest last. Any thread adds
+        self._loads: Counter[str] = Counter()  # of the first process, by kind
+        self._dependent: set[str] = set()  # kinds
         self._has_arrived = self._has_warned = False
 
     def begin(self, saved: bytes | None) -> None:
@@ -114,6 +123,16 @@ class ProcessDraws:
         for it in filter(self._is_carried, list(self._loaders.values())):
             found[it.kind] = it.saved(found.get(it.kind, _NOTHING))
         return values.encode(found) if found else None
+
+    def obstacle(self) -> str:
+        """Return why the next round cannot go on with the loaders that are in an iteration. Empty: it can."""
+        for it in list(self._loaders.values()):
+            if it.kind in self._dependent and it.processes.are_alive and it.processes.outstanding:
+                return (
+                    f"the batches of its {type(it.processes.data).__name__} depend on what a loader process keeps from "
+                    "earlier ones. Compute each sample from its index and random numbers, or set num_workers=0"
+                )
+        return ""
 
     def _is_carried(self, it: _Loader) -> bool:
         if (count := len(it.last) * exchange.size()) <= PROCESSES_MAX:
@@ -158,20 +177,26 @@ class ProcessDraws:
         it.processes, indexes, is_first = processes, take(), processes.asked < processes.count
         if it.is_stream and (processes.has_state or not it.is_persistent):
             return indexes  # it loads its own state, or is read again with its seed
-        digest = processes.asked if it.is_stream else zlib.crc32(repr(indexes).encode())
+        key = (processes.asked, 0) if it.is_stream else (zlib.crc32(repr(indexes).encode()), processes.number)
         saved = {} if self._has_arrived else self._saved.get(it.kind, _NOTHING)["batches"]
-        turn = processes.turn(saved[digest][0] if digest in saved else None)
-        before = _Drawn(saved[digest][1]) if digest in saved else it.last[turn]
+        # A sampler may leave out batches without a count, so until a number fits, the indexes decide.
+        it.has_numbers = key in saved or (it.has_numbers and processes.asked > 0)
+        is_exact = it.has_numbers or processes.skipped == 0
+        same = min((at for at in saved if at[0] == key[0] and at >= key and not is_exact), default=key)
+        turn = processes.turn(saved[same][0] if same in saved else None)
+        before = _Drawn(saved[same][1]) if same in saved else it.last[turn]
         given = None if before.holder == processes.id else before.states
-        if given and saved and digest not in saved:
-            return _OnArrival(_begin, None, None, indexes)  # it is being skipped
+        if given and saved and same not in saved:
+            return _OnArrival(_begin, None, None, 0, indexes)  # it is being skipped
         if is_first or not it.is_stream:  # the next round reads a stream again from its beginning
-            it.recent.append(_Asked(digest, turn, before))
-            it.last[turn] = _Drawn(holder=processes.id)
+            it.recent.append(_Asked(key, turn, before))
+            it.last[turn] = _Drawn(holder=processes.id, on_dependence=functools.partial(self._dependent.add, it.kind))
         if is_first:
             it.window = [*it.window[-2 * (processes.count + AHEAD) :], it.recent[-1]]
         _awaited[token := it.last[turn].token] = it.last[turn]
-        return _OnArrival(_begin, token, given, indexes)
+        is_checked = not (turn or it.is_stream or (processes.has_state and values.has_state_dict(processes.data)))
+        self._loads[it.kind] += is_checked
+        return _OnArrival(_begin, token, given, is_checked * self._loads[it.kind], indexes)
 
 
 _awaited: weakref.WeakValueDictionary[int, _Drawn] = weakref.WeakValueDictionary()
@@ -189,12 +214,15 @@ class _OnArrival:
 
 def _note(token: int, states: States, batch: object) -> object:
     if (drawn := _awaited.get(token)) is not None:
+        if states.pop(DEPENDS, None) is not None:
+            drawn.on_dependence()
         drawn.states = states
     return batch
 
 
-def _begin(token: int | None, states: States | None, indexes: object) -> object:
-    _sender(os.getpid()).order = token, states
+def _begin(token: int | None, states: States | None, count: int, indexes: object) -> object:
+    """`count` numbers the batches of a process that checks them, over all epochs. 0: it checks none."""
+    _sender(os.getpid()).order = token, states, count
     return indexes
 
 
@@ -208,35 +236,85 @@ class _Sender:
     """Sets and reads the generators of a loader's process."""
 
     def __init__(self) -> None:
-        self.order: tuple[int | None, States | None] | None = None  # for the next batch
-        self._own: dict[str, Any] = {}
+        self.order: tuple[int | None, States | None, int] | None = None  # the arguments of `_begin` for the next batch
         self._first: States = {}
+        self._setup: States = {}
+        self._copy: FreshCopy | None = None
 
-    def load(self, load: Callable[[], object], sources: list[object]) -> object:
+    def load(self, load: Callable[[object], object], indexes: object, sources: list[object]) -> object:
         if self.order is None:  # the training has ended, or the data set has a loader inside
-            return load()
-        (token, given), self.order = self.order, None
-        if not self._first:
-            self._own = _generators_in(sources)
+            return load(indexes)
+        (token, given, count), self.order = self.order, None
+        if is_first := not self._first:
+            self._sources = sources
+            self._now = self._at_first = _Reached(sources, is_watched=count > 0)
             self._first = self._read()
-        generators.put(given := given or {})
-        for name in given.keys() & self._own.keys():
-            values.fill_content(self._own[name], decoding.attached(decoding.unpacked(given[name])))
-        batch, drawn = load(), {name: it for name, it in self._read().items() if self._first.get(name) != it}
-        return batch if token is None else _OnArrival(_note, token, drawn, batch)
+            with suppress(OSError, EOFError):  # no memory for a fork
+                self._copy = FreshCopy(functools.partial(self._load_with, load)) if count else None
+        copy, fresh, reached = self._copy, None, self._now
+        is_due = not (given or is_first) and (0 < count <= CHECKED or count.bit_count() == 1)
+        if copy is not None and is_due and self._at_first.has_changed():
+            fresh = copy.digest(indexes, before := self._read() | self._setup)  # first: a shared value may change
+        batch = self._load_with(load, indexes, given or {})
+        drawn = {name: it for name, it in self._read().items() if self._first.get(name) != it}
+        is_setup = self._now is not reached and (is_first or self._now.generators.keys() - reached.generators.keys())
+        if is_setup and not (isinstance(sources[0], IterableDataset) or values.has_state_dict(sources[0])):
+            with suppress(codec.Uncarried):
+                self._setup = {SETUP: values.encode(codec.detached(indexes))}
+        if copy is not None and fresh is not None and copy.differs(batch, fresh, indexes, before):
+            drawn[DEPENDS] = b""
+        return batch if token is None else _OnArrival(_note, token, drawn | self._setup, batch)
+
+    def _load_with(self, load: Callable[[object], object], indexes: object, given: States) -> object:
+        if SETUP in given and not self._setup:
+            generators.put(given := self._read() | given)
+            with suppress(Exception):  # these samples may be gone
+                load(decoding.attached(decoding.unpacked(given[SETUP])))
+            self._now = _Reached(self._sources)
+        generators.put(given)
+        for name in given.keys() & self._now.generators.keys():
+            values.fill_content(self._now.generators[name], decoding.attached(decoding.unpacked(given[name])))
+        return load(indexes)
 
     def _read(self) -> States:
-        own = {name: values.encode(codec.detached(values.read_content(it))) for name, it in self._own.items()}
+        if not self._now.sight.holds():
+            self._now = _Reached(self._sources)
+        found = self._now.generators
+        own = {name: values.encode(codec.detached(values.read_content(it))) for name, it in found.items()}
         return generators.of_host() | own
 
 
-def _generators_in(found: list[Any]) -> dict[str, Any]:
-    seen, own = set(map(id, found)), list[object]()
-    for it in itertools.islice(found, SEARCHED):
-        if reach.is_generator(it):
-            own.append(it)
-        elif (members := reach.members_of(it)) is not None and len(place := members.place) <= MEMBERS_MAX:
-            new = {id(at): at for at in (place.values() if hasattr(place, "values") else place) if id(at) not in seen}
+class _Reached:
+    """What a data set and its collator reach now. `generators` has those by path, and is right while `sight` holds."""
+
+    def __init__(self, sources: list[object], *, is_watched: bool = False) -> None:
+        found: list[tuple[str, Any]] = [(f"own {at}", it) for at, it in enumerate(sources)]
+        seen, places, self.generators = set(map(id, sources)), [], dict[str, Any]()
+        self._arrays, self._has_iterator, beside = [], False, []
+        for name, it in itertools.islice(found, SEARCHED):
+            self._has_iterator |= reach.is_iterator(it)
+            beside += statics.beside(it, name)
+            inner: list[tuple[str, Any]] = []
+            if reach.is_generator(it):
+                self.generators |= {name: it} if str(getattr(it, "device", "cpu")) == "cpu" else {}
+            elif (array := reach.as_tensor(it)) is not None:
+                self._arrays += [array] if is_watched and array.is_cpu and tensors.is_readable(array) else []
+            elif (members := reach.members_of(it)) is not None:
+                places.append(place := members.place)
+                if len(place) <= MEMBERS_MAX or members.counts is not None:
+                    pairs = list(place.items() if isinstance(place, Mapping) else enumerate(place))
+                    pairs = [at for at in pairs if type(it) is not reach.Members or not it.counts or it.counts(*at)]
+                    inner = [(codec.path_of(name, key, {}), at) for key, at in pairs]
+            if it is found[-1][1]:  # global variables come last, because they reach much else
+                inner, beside = inner + beside, []
+            new = {id(at[1]): at for at in inner if id(at[1]) not in seen and type(at[1]) not in tensors.CONSTANT}
             seen |= new.keys()
             found += new.values()
-    return {f"own {at}": it for at, it in enumerate(own)}
+        self.sight = reach.Sight(it for it in places if len(it) <= SEARCHED)
+        self._all = reach.Sight(it for it in places if is_watched and len(it) <= WATCHED_MAX)
+        self._arrays = [it for it in self._arrays if it.numel() <= ELEMENTS_MAX][:MEMBERS_MAX]
+        self._sums = changes.checksums(self._arrays)
+
+    def has_changed(self) -> bool:
+        """Return whether more than the state of a generator may have changed. This needs `is_watched`."""
+        return self._has_iterator or not self._all.holds() or self._sums != changes.checksums(self._arrays)

@@ -106,14 +106,16 @@ class Skipping:
 
     def __init__(self, sampler: Iterable[Any], first: int, end: int) -> None:
         self._sampler, self._first, self._end = sampler, first, end
-        self.is_active = True
+        self.is_active, self.skip_batches = True, 0  # left out of this iteration so far; the name is Accelerate's
 
     def __len__(self) -> int:
         return len(self._sampler)  # type: ignore[arg-type]  # it raises TypeError as the loader would
 
     def __iter__(self) -> Iterator[Any]:
+        self.skip_batches = getattr(self._sampler, "skip_batches", 0)
         return self._rest(iter(self._sampler)) if self.is_active else iter(self._sampler)
 
     def _rest(self, indexes: Iterator[Any]) -> Iterator[Any]:
         yield from islice(indexes, self._first)
+        self.skip_batches += self._end - self._first
         yield from islice(indexes, self._end - self._first, None)
