@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811
 import itertools
+import multiprocessing
 import os
 import random
 from pathlib import Path
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
 from rdzv.rescue.data import process_draws
+from rdzv.rescue.data.fresh_copy import FreshCopy
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -186,7 +188,7 @@ def test_new_generators_handles_and_caches_go_on_without_a_line(job, caplog, kin
 
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("mixup", "counter", "array", "iterator"))
 def test_batches_that_depend_on_earlier_ones_are_named_before_any_failure(job, caplog, kind, is_persistent):
-    job.fail(keeping(kind, is_persistent), Script(("backward", 5)))
+    job.fail(keeping(kind, is_persistent), Script(("backward", 7)))
     assert ["the batches of its Keeping depend on" in it for it in caplog.messages] == [True]
     keeping(kind, is_persistent)(Script())
     assert "resuming" not in caplog.text
@@ -206,3 +208,19 @@ def test_batches_with_the_same_indexes_get_their_own_numbers(job, loop, is_persi
     for step in (1, 6, 7, 10):
         job.fail(run, Script(("backward", step)))
     job.resume(run, ("backward", 13))
+
+
+def test_the_fork_that_checks_a_batch_changes_no_shared_counter():
+    def load(step):
+        with counter.get_lock():
+            counter.value += step
+            return counter.value + tensor.add_(step).item()
+
+    def check():
+        copy = FreshCopy(load)
+        assert (copy.differs(12, 1), copy.differs(10, 1)) == (False, True)
+
+    counter, tensor = multiprocessing.Value("i", 5), torch.tensor(5).share_memory_()
+    (process := multiprocessing.get_context("fork").Process(target=check)).start()
+    process.join()
+    assert (process.exitcode, counter.value, tensor.item()) == (0, 5, 5)

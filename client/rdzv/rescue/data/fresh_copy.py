@@ -5,9 +5,12 @@ Nothing else tells a cache of decoded samples, which the next round fills again,
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
+import mmap
 import os
 import pickle
+import re
 import signal
 from collections.abc import Callable
 from contextlib import suppress
@@ -19,6 +22,9 @@ from rdzv.state import tensors
 from rdzv.state.objects import reach
 
 PATIENCE_S = 10  # for one batch. A copy lacks the threads of its process, and may wait for them
+UNSHARED_BYTES = 1 << 20  # of shared memory with counters or locks. A larger block has samples
+_MAP_FIXED = 0x10
+_SHARED = re.compile(rb"^(\w+)-(\w+) rw-s .*(?:/dev/shm/|/dev/zero|/pymp-)", re.MULTILINE)
 REPEATS = 4  # of a load with another result, which may come from a clock or a generator without a seed
 
 
@@ -36,6 +42,7 @@ class FreshCopy:
                         signal.signal(signal.SIGALRM, signal.SIG_DFL)
                         signal.alarm(PATIENCE_S)
                         _isolate(other.fileno())
+                        _unshare_memory()
                         other.send(_digest(load(*arguments)))
                         os._exit(0)
                     if os.waitpid(trial, 0)[1]:
@@ -47,17 +54,21 @@ class FreshCopy:
         util.Finalize(None, os.waitpid, (child, 0), exitpriority=0)
         self._pipe.recv()
 
-    def digest(self, *arguments: object) -> bytes | None:
+    def _digest(self, *arguments: object) -> bytes | None:
         """Return the digest of what `load` returns. None: this or an earlier load has failed."""
         with suppress(EOFError, OSError):
             self._pipe.send(arguments)
             return bytes(self._pipe.recv())
         return None
 
-    def differs(self, batch: object, first: bytes, *arguments: object) -> bool:
-        """Return whether each load gives the digest `first`, and that is not the one of this batch."""
+    def differs(self, batch: object, *arguments: object) -> bool:
+        """Return whether each load gives the same batch, but not this one. Its process has loaded that already, so the
+        fork finds the files of a cache on the disk, and does not write them."""
         with suppress(Exception):  # a batch may have any kind of object
-            return _digest(batch) != first and all(self.digest(*arguments) == first for _ in range(REPEATS))
+            first = self._digest(*arguments)
+            return first not in (None, _digest(batch)) and all(
+                self._digest(*arguments) == first for _ in range(REPEATS)
+            )
         return False
 
 
@@ -70,6 +81,18 @@ def _isolate(spared: int) -> None:
                 os.lseek(new, os.lseek(number, 0, os.SEEK_CUR), os.SEEK_SET)
             os.dup2(new, number)
             os.close(new)
+
+
+def _unshare_memory() -> None:
+    """Give this fork its own copies of shared counters and locks, so that it changes nothing for the training."""
+    remap, flags = ctypes.CDLL(None).mmap, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | _MAP_FIXED
+    remap.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long
+    for begin, end in _SHARED.findall(Path("/proc/self/maps").read_bytes()):
+        if (size := int(end, 16) - (address := int(begin, 16))) <= UNSHARED_BYTES:
+            content = ctypes.string_at(address, size)
+            if remap(address, size, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0) == -1:
+                raise MemoryError
+            ctypes.memmove(address, content, size)
 
 
 class _ValuePickler(pickle.Pickler):

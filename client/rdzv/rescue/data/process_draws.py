@@ -240,6 +240,7 @@ class _Sender:
         self._first: States = {}
         self._setup: States = {}
         self._copy: FreshCopy | None = None
+        self._differences = self._more_checks = 0
 
     def load(self, load: Callable[[object], object], indexes: object, sources: list[object]) -> object:
         if self.order is None:  # the training has ended, or the data set has a loader inside
@@ -251,18 +252,20 @@ class _Sender:
             self._first = self._read()
             with suppress(OSError, EOFError):  # no memory for a fork
                 self._copy = FreshCopy(functools.partial(self._load_with, load)) if count else None
-        copy, fresh, reached = self._copy, None, self._now
-        is_due = not (given or is_first) and (0 < count <= CHECKED or count.bit_count() == 1)
-        if copy is not None and is_due and self._at_first.has_changed():
-            fresh = copy.digest(indexes, before := self._read() | self._setup)  # first: a shared value may change
+        copy, reached, self._more_checks = self._copy, self._now, self._more_checks - 1
+        is_due = not (given or is_first) and (0 < count <= CHECKED or count.bit_count() == 1 or self._more_checks >= 0)
+        before = self._read() | self._setup if copy is not None and is_due and self._at_first.has_changed() else None
         batch = self._load_with(load, indexes, given or {})
         drawn = {name: it for name, it in self._read().items() if self._first.get(name) != it}
         is_setup = self._now is not reached and (is_first or self._now.generators.keys() - reached.generators.keys())
         if is_setup and not (isinstance(sources[0], IterableDataset) or values.has_state_dict(sources[0])):
             with suppress(codec.Uncarried):
                 self._setup = {SETUP: values.encode(codec.detached(indexes))}
-        if copy is not None and fresh is not None and copy.differs(batch, fresh, indexes, before):
-            drawn[DEPENDS] = b""
+        if copy is not None and before is not None and copy.differs(batch, indexes, before):
+            # Once may be chance: the script can set a shared value, such as the epoch, between the two loads.
+            self._differences, self._more_checks = self._differences + 1, CHECKED
+            if self._differences > 1:
+                drawn[DEPENDS], self._copy = b"", None
         return batch if token is None else _OnArrival(_note, token, drawn | self._setup, batch)
 
     def _load_with(self, load: Callable[[object], object], indexes: object, given: States) -> object:
