@@ -402,7 +402,13 @@ def test_only_variables_that_a_later_line_reads_are_followed():
     [
         {(1, 2): {3}, "when": datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc), "path": Path("a")},
         [Stage.LATE, Pair(1, np.float32(2)), Slotted(3), frozenset("a"), 1j, range(3), bytearray(b"a"), 1 << 70],
-        OrderedDict(counts=Counter("aab"), kind=torch.float16, shape=torch.Size([2]), call=torch.nn.functional.relu),
+        OrderedDict(
+            cell=np.dtype("f2"),
+            counts=Counter("aab"),
+            kind=torch.float16,
+            shape=torch.Size([2]),
+            call=torch.nn.functional.relu,
+        ),
     ],
 )
 def test_a_new_value_keeps_its_types(value):
@@ -413,6 +419,7 @@ def test_a_new_table_keeps_its_types():
     days = pd.date_range("2020", periods=2, tz="Europe/Berlin")
     columns = {"day": days, "wait": days - days[0], "n": pd.array([1, None]), "bin": pd.cut([1, 2], 2)}
     columns |= {"text": ["a", None], "cell": [torch.ones(()), Path("a")], "odd": [pd.NaT, np.float32(1)]}
+    columns |= {"code": [torch.nn.ReLU, pd.Interval(0, 1)], "sparse": pd.arrays.SparseArray([0, 1])}
     for table in (pd.DataFrame(columns).set_index(it) for it in ("day", ["text", "n"])):
         pd.testing.assert_frame_equal(decoding.attached(decoding.unpacked(values.encode(codec.detached(table)))), table)
 
@@ -420,6 +427,8 @@ def test_a_new_table_keeps_its_types():
 def test_a_rescue_cannot_name_code():
     with pytest.raises(pickle.UnpicklingError, match="no data"):
         tables.unpacked(pickle.dumps(pd.read_pickle), [])
+    with pytest.raises(pickle.UnpicklingError, match="no data"):
+        tables.unpacked(pickle.dumps(None), [print])
     with pytest.raises(pickle.UnpicklingError, match="no data"):
         decoding.unpacked(pickle.dumps(Path("a")))
     with pytest.raises(codec.Uncarried, match="cannot have a Thread"):

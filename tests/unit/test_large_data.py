@@ -1,6 +1,7 @@
 """A change in data that is too large for each step is carried or named. No rescue that lacks it is used."""
 
 # ruff: noqa: F811
+import sys
 from functools import reduce
 from types import SimpleNamespace
 
@@ -8,10 +9,12 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv import stopping
+from rdzv.rescue import training_state
 from rdzv.state import changes
+from rdzv.state.objects.contents import TableContent
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -97,14 +100,34 @@ def test_each_step_may_change_another_one_of_many_rows(job, make):
     ("make", "change"),
     [
         (lambda: {"seen": 0}, lambda it: it.update(seen=1)),
-        (lambda: {"label": "cat"}, lambda it: it.update(label="dog")),
-        (dict, lambda it: it.update(label=3)),
+        (lambda: SimpleNamespace(label="cat"), lambda it: setattr(it, "label", "horse")),
+        (dict, lambda it: it.update(cached=torch.ones(2))),
+        (lambda: {"text": ""}, lambda it: it.pop("text")),
+        pytest.param(lambda: {"losses": []}, lambda it: it["losses"].append(1), marks=pytest.mark.slow),
+    ],
+)
+def test_a_change_inside_the_rows_of_a_long_list_is_carried(job, make, change):
+    def run(script):
+        rows = [make() for _ in range(4200)]
+        for _ in rdzv.epochs(script.state, range(2)):
+            rows.reverse()
+            for i, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * len(repr(rows[:9] + rows[-9:])))
+                change(rows[i])
+
+    job.fail(run, Script(("backward", 3)))
+    job.resume(run, ("backward", 9))
+
+
+@pytest.mark.parametrize(
+    ("make", "change"),
+    [
         (lambda: ("a", {"losses": []}), lambda it: it[1]["losses"].append(1)),
-        (lambda: SimpleNamespace(mean=np.zeros(2)), lambda it: it.mean.fill(1)),
+        (lambda: np.zeros(2), lambda it: it.fill(1)),
         (lambda: torch.zeros(2, dtype=torch.int8), lambda it: it.add_(1)),
     ],
 )
-def test_a_change_inside_an_item_of_a_long_list_is_named(job, caplog, make, change):
+def test_a_change_inside_other_items_is_named(job, caplog, make, change):
     script, rows = Script(), tuple(make() for _ in range(4200))
     for i, batch in rdzv.batches(script.state, script.loader):
         script.learn(batch)
@@ -112,84 +135,86 @@ def test_a_change_inside_an_item_of_a_long_list_is_named(job, caplog, make, chan
     assert NAMED in caplog.text
 
 
-def test_a_change_at_the_end_of_a_long_chain_is_named(job, caplog):
-    script, chain = Script(), reduce(lambda it, _: SimpleNamespace(next=it), range(30), [])
-    for _, batch in rdzv.batches(script.state, script.loader):
-        script.learn(batch)
-        reduce(getattr, ["next"] * 30, chain).append(1)
-    assert "cannot save this training: `chain.next.next" in caplog.text
-
-
-def with_cache(script, change=id):
-    def decode(found):
-        for it in found:
-            it.update(ids=list(it["text"].encode()), length=1)
-        return torch.tensor([[it["ids"][0] / 99] * 4 for it in found])
-
-    totals = {"steps": 0}
-    rows = [{"text": str(at), "totals": totals} for at in range(4200)]
-    for i, batch in rdzv.batches(script.state, DataLoader(rows, 2, sampler=range(20), collate_fn=decode)):
-        script.learn(batch)
-        totals["steps"] += 1
-        change(rows[i])
-
-
-def test_a_loader_may_keep_what_it_has_decoded_in_its_rows(job, caplog):
-    job.resume(with_cache, ("backward", 6))
-    assert len(caplog.messages) == 1
-
-
-def test_a_change_beside_such_a_cache_is_named(job, caplog):
-    with_cache(Script(), lambda it: it.update(label=1))
-    assert NAMED in caplog.text
-
-
-class Caching:
-    def __init__(self, cache, noise):
-        self.cache, self.noise = cache, noise
-
-    def __len__(self):
-        return 12
-
-    def __getitem__(self, at):
-        if (self.cache.get(at) if type(self.cache) is dict else self.cache[at]) is None:
-            self.cache[at] = {"x": torch.arange(4) * at / 9 + self.noise()}
-        return self.cache[at]["x"]
-
-
-@pytest.mark.parametrize("make", [dict, lambda: [None] * 12])
-@pytest.mark.parametrize("noise", [None, "global", "own"])
-def test_a_cache_is_left_out_unless_it_has_random_numbers(job, make, noise):
+def test_a_change_at_the_end_of_a_long_chain_is_carried(job):
     def run(script):
-        own = torch.Generator().manual_seed(1) if noise == "own" else None
-        data = Caching(make(), lambda: torch.rand(4, generator=own) if noise else 0)
-        for _ in rdzv.epochs(script.state, range(3)):
-            for _, batch in rdzv.batches(script.state, DataLoader(data, 2)):
-                script.trained.append(repr(data.cache).count("tensor"))
-                script.learn(batch)
+        chain = reduce(lambda it, _: SimpleNamespace(next=it), range(30), [])
+        for _, batch in rdzv.batches(script.state, script.loader):
+            reduce(getattr, ["next"] * 30, chain).append(1)
+            script.learn(batch * len(repr(chain)))
 
-    assert (job.resume(run, ("backward", 8)).trained[0] == 12) == bool(noise)
+    job.resume(run, ("backward", 3))
 
 
-@pytest.mark.parametrize("make", [lambda: {0: None}, lambda: [None]])
-def test_the_last_batch_is_no_cache(job, make):
+def test_an_old_tensor_of_a_growing_list_may_change(job):
     def run(script):
-        def mixed(rows):
-            last[0] = torch.stack(rows) + (0 if last[0] is None else last[0] / 2)
-            return last[0]
+        log = []
+        for _ in rdzv.batches(script.state, range(14)):
+            log.extend(torch.zeros(()) for _ in range(20))
+            script.learn(torch.rand(2, 4) * log[0].add_(1))
 
-        last = make()
-        for _, batch in rdzv.batches(script.state, DataLoader(torch.rand(16, 4), 2, collate_fn=mixed)):
-            script.learn(batch)
-
-    job.resume(run, ("backward", 6))
+    job.resume(run, ("backward", 12))
 
 
-def test_thousands_of_new_objects_are_named_for_their_cost(job, caplog):
-    script, memory = Script(), {}
-    for i, batch in rdzv.batches(script.state, [torch.rand(2, 4)] * 4):
-        memory |= {at: [batch + 1] if at == 0 else [i] for at in range(4200)} if i == 0 else {}
-        script.learn(batch)
-    assert [it.split("`")[:2] for it in caplog.messages] == [
-        ["rdzv: each step copies thousands of objects in ", "memory"]
+def test_an_array_that_each_epoch_makes_raises_no_doubt(job):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(4)):
+            losses = np.zeros(4_000_000)
+            for i, batch in rdzv.batches(script.state, script.loader):
+                losses[i + 7] = 1
+                script.learn(batch * losses[:20].sum())
+
+    job.resume(run, ("backward", 21))
+
+
+def test_a_stop_waits_for_a_step_that_has_the_change(job, monkeypatch):
+    first, calls, run = Script(), [], with_change(LARGE["array"], 9)
+    with monkeypatch.context() as patch:
+        patch.setattr(stopping, "calls", lambda: len(calls))
+        patch.setattr(stopping, "should_stop", lambda: calls.append(1) or first.state.step >= 10)
+        patch.setattr(stopping, "leave", sys.exit)
+        with pytest.raises(SystemExit):
+            run(first)
+    job.restart()
+    run(second := Script())
+    assert second.trained[0] == 11
+
+
+def test_reading_a_table_is_no_change():
+    days = pd.date_range("2020", periods=2, tz="UTC")
+    table = pd.DataFrame({"day": days, "n": pd.array([1, None]), "kind": pd.Categorical(["a", "b"]), "text": "c"})
+    (content := TableContent(table)).begin()
+    table.iloc[1], table.describe(), table.sample(1), repr(table)
+    assert not content.has_changed()
+    for column, cell in {"day": days[1], "n": None, "kind": "b", "text": "d"}.items():
+        table.loc[0, column] = cell
+        assert content.has_changed()
+
+
+def test_all_cells_of_a_table_that_has_changed_are_compared():
+    (content := TableContent(table := pd.Series([[] for _ in range(9000)]))).begin()
+    for at in (0, 1):
+        table[at].append(1)
+        assert content.has_changed()
+
+
+def test_a_view_of_a_column_stays_one(job):
+    def run(script):
+        table = pd.DataFrame({"weight": np.ones(9)})
+        view = table["weight"].to_numpy()
+        for i, batch in rdzv.batches(script.state, script.loader):
+            table.iloc[i, 0] = 2.0
+            script.learn(batch * view.sum())
+
+    job.resume(run, ("backward", 3))
+
+
+def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, caplog, monkeypatch):
+    monkeypatch.setattr(training_state, "SLOW_OBJECTS", 1)
+    monkeypatch.setattr(training_state, "OBJECTS_MAX", 4)
+    script, cache = Script(), {}
+    for i, _ in rdzv.batches(script.state, range(10)):
+        script.learn(cache.setdefault(i, torch.rand(2, 4)))
+    assert [it.split(", ")[0] for it in caplog.messages] == [
+        "rdzv: each step copies 3 objects in `cache`",
+        "rdzv: --rescue cannot save this training: each step copies 7 objects in `cache`",
     ]

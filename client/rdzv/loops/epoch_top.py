@@ -21,6 +21,7 @@ from torch.utils.data import Sampler
 from rdzv.state import shards, tensors, values
 from rdzv.state.changes import checksums, excerpt
 from rdzv.state.objects import codec, decoding, reach, tables
+from rdzv.state.objects.columns import Columns
 from rdzv.state.objects.contents import TableContent
 from rdzv.state.objects.graph import ObjectGraph, spelled
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node
@@ -43,7 +44,9 @@ class EpochTop:
         self._older = _places_of_older(graph, set(names))
         stems = tuple(it[:-1] + end for it in names if id(graph.named[it]) in self._older for end in ".[")
         self._names = [it for it in names if id(graph.named[it]) not in self._older and not it.startswith(stems)]
-        nodes = {it: graph.node_of(graph.named[it]) for it in self._names if not isinstance(graph.named[it], tuple)}
+        nodes = {
+            it: graph.node_of(graph.named[it]) for it in self._names if not isinstance(graph.named[it], tuple | Columns)
+        }
         self._nodes = {name: it for name, it in nodes.items() if it is not None}
 
     def record(self, path: Path) -> bytes | int:
@@ -121,7 +124,9 @@ class EpochTop:
             table, new = named[name], decoding.attached(saved)
             if table.shape != new.shape and not (may_resize and tables.is_of_pandas(new)):
                 return False
-            tables.overwrite(table, new)
+            if not getattr(table, "equals", lambda _: False)(new):
+                tables.overwrite(table, new)
+            node.place.begin()
         elif not may_resize and len(saved) != len(node.place):
             return False
         elif how == CHOSEN:
@@ -132,8 +137,9 @@ class EpochTop:
             extend = node.place.update if hasattr(node.place, "update") else node.place.extend
             extend(dict(saved) if node.is_mapping else saved)
         node.begin_anew()
-        if how == TABLE or node.of_items is not None:
-            node.watch_items(self._graph.names)
+        if node.columns is not None:
+            node.columns.reset(node.first_members())
+            node.columns.begin(self._graph.names)
         return True
 
     def _put_tensor(self, name: str, tensor: Tensor, saved: Tensor | int, may_resize: bool) -> bool:

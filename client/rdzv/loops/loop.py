@@ -332,6 +332,7 @@ class ResumableLoop:
             self._inner.read()
             steps.read_gradients()
             self._position = {"pass": codec.detached(present.position())}
+        run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
         run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._points))
 

@@ -85,8 +85,7 @@ class LoopRun(run.Run):
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
-            small = self.state.of_step(PARTS, is_audit=is_audit)
-            self._doubts.after_read(step, is_audit=is_audit)
+            small = self._read_step(step, PARTS, is_audit=is_audit)
             uncarried = self.state.graph.uncarried(PARTS).items()
             self.state.require_carried({name: it for name, it in uncarried if name not in remade})
             point.large, point.probe = self.state.settled(keeps_addresses=self.is_copied)
@@ -155,7 +154,6 @@ class LoopRun(run.Run):
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last point stays in the slots until another training needs them."""
         self.taken = None
-        self._loader_hooks.close()
         self._draws.close()
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():

@@ -24,19 +24,21 @@ class Doubts:
     def __init__(self, folder: Folder, graph: ObjectGraph) -> None:
         self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model
         self._steps = range(0)  # that were read since the last audit
-        self._has_looked, self._looking = False, threading.Lock()
+        self._overlooked: list[str] | None = None  # by the last step. None: that is not known
+        self._looking = threading.Lock()
 
     def after_read(self, step: int, *, is_audit: bool) -> None:
         if (graph := self._graph()) is not None:
             self._write(graph.take_late())
-        self._steps, self._has_looked = range(step + 1 if is_audit else self._steps.start, step + 1), False
+        self._steps, self._overlooked = range(step + 1 if is_audit else self._steps.start, step + 1), None
 
-    def look_once_more(self) -> None:
-        """Any thread may call this while the training stands still."""
+    def look_once_more(self) -> bool:
+        """Return whether the last step is in doubt. Any thread may call this while the training stands still."""
         with self._looking, suppress(Exception):  # another thread of the script may change a container meanwhile
-            if not self._has_looked and (graph := self._graph()) is not None:
-                self._has_looked = True
-                self._write(graph.take_late() or graph.overlooked(time.monotonic() + LAST_LOOK_S))
+            if self._overlooked is None and (graph := self._graph()) is not None:
+                self._overlooked = graph.take_late() or graph.overlooked(time.monotonic() + LAST_LOOK_S)
+                self._write(self._overlooked)
+        return bool(self._overlooked)
 
     def _write(self, names: list[str]) -> None:
         if names and self._steps:
@@ -56,6 +58,6 @@ def take_doubt(folder: Folder, step: int | None) -> str:
             if first <= step <= last:
                 return (
                     f"the rescue of step {step} may lack the first change of {name}, so it is not used. Keep such "
-                    "values in one tensor, and change it without .data"
+                    "values in a buffer of the model, or in a tensor or an array of the rdzv.State"
                 )
     return ""

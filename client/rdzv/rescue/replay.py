@@ -337,10 +337,9 @@ class TrainerRun(Run):
             raise Refused(self.problem)
         position = self._adapter.position()
         others = position, self.batches.leaves
-        small = self.state.of_step(
-            [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, others))
+        small = self._read_step(
+            self._step, [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, others))
         )
-        self._doubts.after_read(self._step, is_audit=is_audit(self._steps))
         if "batch" not in self._own:  # a table that is too large is read again
             self._own["batch"] = self.batches.take()
         self.state.require_carried(self.state.graph.uncarried([GraphPart.OBJECTS]))

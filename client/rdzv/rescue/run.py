@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -36,13 +36,12 @@ from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key, ShardTensors
 from rdzv.rescue.stores.at_failure import AtFailure
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
-from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.rescue.training_state import TrainingState
 from rdzv.rescue.writer import Contents
-from rdzv.state import exchange, loader_private, shards, values
+from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
-from rdzv.state.objects.graph import spelled
+from rdzv.state.objects.graph import GraphPart, spelled
 from rendezvousd.common.text import listed
 
 SENT_BYTES = 3 << 20  # of a rank's small state in each step. A larger one stays in the slots of its rank
@@ -82,7 +81,9 @@ class Run:
         self._is_apart = False
         self._vote = ReplicaVote()
         self._draws, self._job = ProcessDraws(), job.present()
-        self._stop_calls, self._loader_hooks = stopping.calls(), ExitStack()
+        self._stop_calls = stopping.calls()
+        self.must_compare_all = False  # in the next step, also if that is no audit
+        self._has_put_off = False  # a stop
 
     @property
     def is_armed(self) -> bool:
@@ -168,7 +169,6 @@ class Run:
             launcher.name_obstacle(str(why))
             self._draws.close()
             return
-        TorchHooks(self._loader_hooks).replace(loader_private.MAP_FETCHER, "fetch", self._fetch)
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
         if self.record.is_kept:
@@ -226,7 +226,7 @@ class Run:
         a callback asks `should_stop()` by itself."""
         if asks_to_stop and self.is_armed and stopping.calls() == self._stop_calls:
             self._stop_calls += 1
-            if stopping.should_stop():
+            if stopping.should_stop() and not self._puts_off_stop():
                 self.save_now()
                 stopping.leave()
         rehearsal.after_step(step, self._keep)
@@ -238,22 +238,28 @@ class Run:
 
     def close(self) -> None:
         self.look_once_more()
-        self._loader_hooks.close()
         self._draws.close()
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
         self._copied.found, self._copied.verify = {}, bool
 
-    def _fetch(self, stock: Callable[..., Any], fetcher: Any, *more: Any) -> Any:
-        """Load a batch in this process, and find out whether that fills a cache."""
-        after_fetch: Callable[[], object] = bool
-        with self.reading():
-            after_fetch = self.state.caches.before_fetch(fetcher.dataset) if self.is_armed else bool
-        batch = stock(fetcher, *more)
-        with self.reading():
-            after_fetch()
-        return batch
+    def _puts_off_stop(self) -> bool:
+        """Return whether the ranks make one more step, because this one may lack a change."""
+        if self._has_put_off:
+            return False
+        has_doubt = self._doubts.look_once_more()
+        self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
+        return self._has_put_off
+
+    def _read_step(
+        self, step: int, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
+    ) -> dict[str, Any]:
+        """See `TrainingState.of_step`."""
+        is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
+        small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
+        self._doubts.after_read(step, is_audit=is_audit)
+        return small
 
     def _keep(self) -> bool:
         """Later checkpoints are not recorded, so the next round takes this step."""

@@ -6,6 +6,7 @@ the next update. Those that are seen to change earlier, like a queue in the forw
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
 from operator import attrgetter, is_
@@ -24,12 +25,14 @@ from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, statics
-from rdzv.state.objects.caches import CacheFinder
+from rdzv.state.objects.columns import CHANGED_ITEM
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
-from rdzv.state.objects.nodes import CHANGED_ITEM
 from rdzv.state.objects.reach import Positioned
+from rendezvousd.common.text import size_text
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
+SLOW_OBJECTS, OBJECTS_MAX = 2048, 16384  # new ones in one place, which each step copies
+SLOW_BYTES = 8 << 20  # of a table
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
 _UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
@@ -99,7 +102,6 @@ class TrainingState:
         """Follow more objects; see `ObjectGraph.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
         names = self.graph.add(roots, [*self._stateful, *declared], tag)
-        self.caches = CacheFinder(self.graph)
         self._lenders = fsdp.lenders(self.of_kind(Module).values())
         self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
         self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
@@ -148,14 +150,28 @@ class TrainingState:
     def of_step(
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
-        """The same for a step that may be saved."""
-        if is_audit and not self._has_named_cost and (name := self.graph.costly()):
-            self._has_named_cost = True
-            launcher.log_on_rank_0(
-                f"each step copies thousands of objects in {spelled(name)}, which slows it down. Keep them in one "
-                "tensor. If they are a cache of samples, give the loader processes with num_workers"
-            )
+        """The same for a step that may be saved. Raises Refused."""
+        if is_audit:
+            self._check_cost()
         return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
+
+    def _check_cost(self) -> None:
+        """Name what has made the last step slow. Raises Refused if that has grown too much."""
+        section = self.graph.section(GraphPart.OBJECTS)
+        (count, owner), (size, table) = section.costliest(), section.largest_table()
+        if count <= SLOW_OBJECTS and size <= SLOW_BYTES:
+            return
+        what, name = (f"{count:,} objects", owner) if count > SLOW_OBJECTS else (size_text(size), table)
+        name = spelled(re.split(r"\[\d", name)[0])
+        line = (
+            f"each step copies {what} in {name}, which slows it down. Keep what changes in one tensor, "
+            "and a cache of samples in loader processes (num_workers)"
+        )
+        if count > OBJECTS_MAX:
+            raise Refused(line)
+        if not self._has_named_cost:
+            self._has_named_cost = True
+            launcher.log_on_rank_0(line)
 
     def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:
         small = self.graph.tensors.small.items()

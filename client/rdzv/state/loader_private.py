@@ -13,8 +13,6 @@ from typing import Any, Protocol
 import torch
 from torch.utils.data import dataloader
 
-MAP_FETCHER = torch.utils.data._utils.fetch._MapDatasetFetcher
-
 
 class Follower(Protocol):
     def seed_of(self, processes: LoaderProcesses) -> int:

@@ -3,8 +3,7 @@
 reach.py    which members of an object belong to the training, and which to its process
 statics.py  state in the script's classes and modules
 contents.py the content of buffers, queues and tables
-items.py    notices changes inside the items of long containers, with the checksums of digests.py
-caches.py   finds the caches of data sets, which are left out
+columns.py  the insides of the items of long containers; digests.py notices their changes, and those of tables
 graph.py    names all objects at the beginning, and captures what has changed since
 nodes.py    notices changes of containers and attributes
 watch.py    notices changes of tensors

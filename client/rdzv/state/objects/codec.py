@@ -13,6 +13,7 @@ import decimal
 import fractions
 import operator
 import pathlib
+import pickle
 import sys
 import types
 import zlib
@@ -27,7 +28,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 from torch.utils.data import DataLoader
 
-from rdzv.state import shards, tensors, values
+from rdzv.state import shards, tensors, torch_private, values
 from rdzv.state.objects import reach, tables
 from rdzv.state.tensors import CONSTANT
 
@@ -68,6 +69,11 @@ class Log:
     items: list[Any] = field(default_factory=list)
     chunks: list[tuple[str, bytes]] = field(default_factory=list)
     sights: list[reach.Sight] = field(default_factory=list)
+    tensors: list[Tensor] = field(default_factory=list)
+    versions: list[int] = field(default_factory=list)
+
+    def holds(self) -> bool:
+        return all(it.holds() for it in self.sights) and self.versions == list(map(torch_private.version, self.tensors))
 
 
 class Encoder:
@@ -121,7 +127,7 @@ class Encoder:
     def _sealed(self, found: list[Any], key: str) -> Log:
         log = self.logs.get(key)
         is_valid = log is not None and log.length <= len(found) and all(map(operator.is_, log.items, found))
-        if log is None or not is_valid or not all(it.holds() for it in log.sights):
+        if log is None or not is_valid or not log.holds():
             log = self.logs[key] = Log(len(found))
         while log.length < len(found) >= len(log.items) + 2 * CHUNK:
             items, encoder = found[len(log.items) :][:CHUNK], Encoder(self._named, self._names, self._is_large)
@@ -129,6 +135,8 @@ class Encoder:
             if any(it is KEPT for it in data) or encoder.result.large:
                 break
             log.items += items
+            log.tensors += (inner := [it for it in encoder.result.alive if isinstance(it, Tensor)])
+            log.versions += map(torch_private.version, inner)
             log.chunks.append(("chunk", zlib.compress(values.encode((data, encoder.result.table)), 1)))
             log.sights += [reach.Sight(encoder.result.places)] if encoder.result.places else []
         self.result.is_volatile |= bool(log.chunks)
@@ -176,6 +184,8 @@ class Encoder:
         if kind in (dict, list):
             result.places.append(value)
             return kind.__name__, self._pairs(value.items(), key) if kind is dict else self.items(value, key)
+        if kind is Uncarried:  # it stands for a member
+            raise Uncarried(str(value))
         if isinstance(value, Tensor):
             return self._tensor(value, key)
         if (found := self._with_position(value, key)) is not None:
@@ -209,7 +219,10 @@ class Encoder:
         if kind.__name__ in ("ndarray", "memmap"):
             return self._array(value, key)
         if tables.is_of_pandas(value):
-            data, others = tables.packed(value)
+            try:
+                data, others = tables.packed(value)
+            except pickle.PicklingError as what:
+                raise Uncarried(str(what)) from None
             return "table", data, [self.encode(it, f"{key}[{at}]") for at, it in enumerate(others)]
         if kind is array.array:
             return "packed", value.typecode, bytes(value)

@@ -7,11 +7,13 @@ import queue
 import sys
 import threading
 import traceback
-from collections.abc import Iterator, MutableMapping
+from abc import abstractmethod
+from collections.abc import Container, Iterator, MutableMapping
 from operator import is_
 from typing import Any
 
-from rdzv.state.objects import reach, tables
+from rdzv.state import values
+from rdzv.state.objects import codec, decoding, reach, tables
 from rdzv.state.objects.digests import Digest
 
 BUFFERS = (bytearray, array.array)
@@ -19,6 +21,8 @@ QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
 
 
 def members_of(value: object) -> reach.Members | None:
+    if issubclass(type(value), SweptContent):
+        return reach.Members(value, None)
     if tables.is_table(value):
         return reach.Members(TableContent(value), None)
     return reach.Members(_Content(value), None) if type(value) in (*BUFFERS, *QUEUES) else None
@@ -40,36 +44,68 @@ class _OneMember(MutableMapping[str, Any]):
         return 1
 
 
-class TableContent(_OneMember):
-    """Its member is None until `has_changed` has seen a change, and a copy of the table from then on."""
+class SweptContent(MutableMapping[Any, Any]):
+    """Stands for data whose comparison may cost too much for each step. Its members show what that has found."""
+
+    @property
+    @abstractmethod
+    def work(self) -> int:
+        """Of `has_changed`; see digests.py."""
+
+    @abstractmethod
+    def begin(self, named: Container[int]) -> None:
+        """Take the data as it is now for unchanged. `named`: the ids of the objects that have their own nodes."""
+
+    @abstractmethod
+    def has_changed(self) -> bool:
+        """Compare the data, and bring the members up to date."""
+
+    def looks_unchanged(self) -> bool:
+        """Each step can afford this."""
+        return True
+
+
+class TableContent(_OneMember, SweptContent):
+    """Its member is None until the table has changed, and has its bytes from then on."""
 
     def __init__(self, owner: Any) -> None:
-        self.owner, self._copy = owner, None
-        self._digest, self._sum = Digest(()), 0
+        self.owner, self._digest = owner, Digest(())
+        self._packed: bytes | codec.Uncarried | None = None
+        self._first = self._arrays = tables.arrays_of(owner)
 
     @property
     def work(self) -> int:
         """A table that has changed once is compared in each step, whatever that costs."""
-        return self._digest.work if self._copy is None else 0
+        return self._digest.work if self._packed is None else 0
 
-    def begin(self) -> None:
-        """Take the present cells for those that `has_changed` compares with."""
-        self._digest = Digest(())
+    def begin(self, named: Container[int] = ()) -> None:
+        self._digest, self._arrays = Digest((), reads_all_cells=self._packed is not None), tables.arrays_of(self.owner)
         self._sum = self._digest.of([self.owner])
 
+    def looks_unchanged(self) -> bool:
+        return list(map(id, self._arrays)) == list(map(id, tables.arrays_of(self.owner)))
+
     def has_changed(self) -> bool:
-        if has_changed := self._digest.of([self.owner]) != self._sum:
-            self._copy = self.owner.copy()
-            self.begin()
-        return has_changed
+        self._arrays = tables.arrays_of(self.owner)
+        if self._digest.of([self.owner]) == self._sum:
+            return False
+        places = {id(it): at for at, it in enumerate(self._first)}
+        try:
+            self._packed = values.encode((codec.detached(self.owner), [places.get(id(it)) for it in self._arrays]))
+        except codec.Uncarried as what:
+            self._packed = what
+        self.begin()
+        return True
 
     def __getitem__(self, _: str) -> Any:
-        return self._copy
+        return self._packed
 
     def __setitem__(self, _: str, content: Any) -> None:
         if content is not None:
-            self._copy = content
-            tables.overwrite(self.owner, content.copy())
+            table, places = decoding.unpacked(content)
+            first = dict(enumerate(self._first))
+            tables.overwrite(self.owner, decoding.attached(table), [first.get(at, lambda: None)() for at in places])
+            self._packed = content
             self.begin()
 
 

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from rdzv.state import tensors, torch_private
-from rdzv.state.objects import codec, reach
+from rdzv.state.objects import codec, reach, tables
 
 # The work of a checksum is counted in comparisons of two references.
 CALL_WORK = 100  # for each object that Python must look at
@@ -23,8 +23,8 @@ CELLS = 4096  # of an array of objects, whose insides are read
 class Digest:
     """Reads values with all their parts, except the `named` ones, and except the objects of libraries."""
 
-    def __init__(self, named: Container[int]) -> None:
-        self._named = named
+    def __init__(self, named: Container[int], *, reads_all_cells: bool = False) -> None:
+        self._named, self._reads_all_cells = named, reads_all_cells
         self._opaque: dict[int, object] = {}  # of the first reading. They live on, so no other object gets their ids
         self._is_first = True
         self._seen: dict[int, object] = {}
@@ -55,13 +55,10 @@ class Digest:
             return self._identity(value)
         if issubclass(kind, Tensor) or kind.__name__ == "ndarray":
             return self._elements(value)
-        is_numeric = kind.__module__.partition(".")[0] in ("numpy", "pandas") and kind.__name__ != "memmap"
-        if is_numeric or kind in codec.VALUES.values():  # a pickle would copy the memory of Arrow, which never changes
-            return (
-                self._identity(value.__arrow_array__())
-                if "Arrow" in kind.__name__ and hasattr(kind, "take")
-                else NotImplemented
-            )
+        if (package := kind.__module__.partition(".")[0]) == "pyarrow":  # it never changes
+            return self._identity(value)
+        if (package in ("numpy", "pandas") and kind.__name__ != "memmap") or kind in codec.VALUES.values():
+            return tables.memory_of(value) or NotImplemented
         if (members := _members_of(value)) is None:
             return None if callable(value) else kind.__name__
         self._seen[id(value)] = value
@@ -74,7 +71,8 @@ class Digest:
                 return self._identity(value), value.requires_grad or torch_private.version(value)
             block: Any = tensors.bytes_of(value)
         elif value.dtype.hasobject:
-            self._waiting.append(value.flat[:: 1 + value.size // CELLS].tolist())
+            cells = value.flat[:: 1 if self._reads_all_cells else 1 + value.size // CELLS].tolist()
+            self._waiting.append(cells)
             block = value.tobytes()
         else:
             block = value.ravel("K").view("u1") if value.nbytes else b""

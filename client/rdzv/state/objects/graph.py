@@ -23,9 +23,9 @@ from torch.nn import Module, Parameter
 from rdzv.state import fsdp, shards, tensors, torch_private, values
 from rdzv.state.objects import codec, contents, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
+from rdzv.state.objects.columns import Columns, columns_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.digests import is_of_script
-from rdzv.state.objects.items import ItemWatch
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
 from rdzv.state.objects.watch import Idle, TensorWatch
 from rdzv.state.tensors import CONSTANT
@@ -89,7 +89,7 @@ class ObjectGraph:
             it: {} for it in GraphPart
         }  # large tensors in their states
         self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
-        self._unopened: list[Node] = []  # new ones whose members get no nodes, during a walk
+        self._unbegun: list[contents.SweptContent] = []  # new ones, until the walk has named all objects
         self._followers: dict[int, object] = {}  # by the id of the iterator, during a walk
         self.leftovers: dict[int, reach.Leftover] = {}  # the same, for those that the caller gives up
 
@@ -171,26 +171,12 @@ class ObjectGraph:
         """Return the changes in the host's data that the last captures have not looked for; see `Sweep`."""
         return [name for it in self._sweeps for name in it.overlooked(until)]
 
-    def item_watches(self) -> list[ItemWatch]:
-        return [it.of_items for it in self._sections[GraphPart.OBJECTS].watching if it.of_items is not None]
-
-    def leave_out(self, name: str) -> None:
-        """Follow the members of this container no further."""
-        section = self._sections[GraphPart.OBJECTS]
-        section.nodes[name] = Node(name, reach.Members(type(self.named[name])(), None), is_sleepy=False)
-        section.wake()
-
-    def drawn(self) -> list[object]:
-        """Return the states of the generators."""
-        return [_state_of(it) for it in self._stateful[GraphPart.OBJECTS].values() if reach.is_generator(it)]
-
-    def costly(self) -> str:
-        """Return the name of a member whose thousands of new objects are copied in each step. Empty: there is none."""
-        return self._sections[GraphPart.OBJECTS].costly()
+    def section(self, part: GraphPart) -> Section:
+        return self._sections[part]
 
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
-        nodes = self._sections[GraphPart.OBJECTS].nodes.values()
+        nodes = (it for it in self._sections[GraphPart.OBJECTS].nodes.values() if type(it.place) is not Columns)
         return {
             (it.name, key): it.place.get(key) if it.is_mapping else len(it.place)
             for it in nodes
@@ -266,8 +252,8 @@ class ObjectGraph:
                     if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
                         seen[id(it.value)] = it.value
                         queue.append(it)
-        while self._unopened:
-            self._unopened.pop().watch_items(self.names)
+        while self._unbegun:
+            self._unbegun.pop().begin(self.names)
         for section in self._sections.values() if tag is not None else ():
             section.wake()
             for node in section.nodes.values():
@@ -308,7 +294,7 @@ class ObjectGraph:
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(_Visit(f"{it.name}.flat", flat, part))
-        if is_new and (not isinstance(node.place, tuple) or node in self._unopened[-1:]):
+        if is_new and (not isinstance(node.place, tuple) or node.columns is not None):
             self._sections[part].nodes[name] = node
             node.first = {} if part is GraphPart.MOMENTS else node.first  # so a loaded state counts as a new one
         return found
@@ -336,13 +322,18 @@ class ObjectGraph:
         is_deepest = (
             of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module) and _is_own(of.value, node)
         )
-        if is_long or is_deepest or issubclass(kind, set) or type(node.place) is contents.TableContent:
-            self._unopened += [node] if is_new and (is_long or not issubclass(kind, set)) else []
+        if isinstance(node.place, contents.SweptContent):
+            self._unbegun += [node.place] if is_new else []
             return []
+        if is_new and (is_long or is_deepest) and not issubclass(kind, set):
+            node.columns = columns_of(node.first_members())
+        columns = [] if node.columns is None else [_Visit(f"{stem}[]", node.columns, of.part)]
+        if is_long or is_deepest or issubclass(kind, set):
+            return columns
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
         is_uniform = node.place is of.value and not is_registry and of.depth > 0
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
-        depth, found = 1 if issubclass(kind, Module) else of.depth + 1, []
+        depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(node.pairs()):
             if type(value) in CONSTANT or (key in handles and id(value) not in self.names):
                 continue
@@ -385,7 +376,7 @@ def _beside(of: _Visit) -> list[_Visit]:
 
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
-    return "`" + re.sub(r"[@^*]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
+    return "`" + re.sub(r"[@^*]|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
 
 
 def _refuse(*_: object) -> NoReturn:

@@ -17,16 +17,16 @@ from typing import Any
 from rdzv.state import values
 from rdzv.state.objects import contents, reach
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
+from rdzv.state.objects.columns import Columns
 from rdzv.state.objects.decoding import Decoder
-from rdzv.state.objects.items import ItemWatch
 from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
 
 LONG = 4096  # items. Until such a container has changed, not each step compares all of them
 SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes that each step compares
-CHANGED_ITEM = "a change deep inside one of its items"
 ASLEEP = "*"  # the name of the comparison of all sleepy nodes
 SAMPLED = 64
+GLANCE = 100  # the work of a quick look at a table
 ABSENT = ("absent",)
 
 
@@ -51,20 +51,15 @@ class Node:
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
         self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
-        self.of_items: ItemWatch | None = None  # if its members have no nodes
-        self._has_other_items = self._is_stale = False
+        self.columns: Columns | None = None  # if its members have no nodes
+        self._is_stale = False
 
     def begin_anew(self) -> None:
         """Take the present members for the first ones."""
         self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
 
-    def watch_items(self, names: Mapping[int, str]) -> None:
-        """Watch the insides of the present members, which have no nodes."""
-        if isinstance(self.place, contents.TableContent):
-            self.place.begin()
-            return
-        members = self.first.values() if self.is_mapping else self.first
-        self.of_items = found if (found := ItemWatch(members, names)).work else None
+    def first_members(self) -> Any:
+        return self.first.values() if self.is_mapping else self.first
 
     @property
     def is_long(self) -> bool:
@@ -108,31 +103,28 @@ class Node:
 
     def comparisons(self) -> Iterator[Comparison]:
         """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""
-
-        def planned(tag: str, work: int, has_changed: Callable[[], object]) -> Comparison:
-            def find() -> str:
-                self._is_stale |= (found := bool(has_changed()))
-                return self.name * found
-
-            return Comparison(self.name + tag, work, find)
-
-        if type(self.place) is contents.TableContent:
-            yield planned("", self.place.work, self.place.has_changed)
-        if self.is_long and not isinstance(self.place, tuple):
-            yield planned(
+        if isinstance(content := self.place, contents.SweptContent):
+            yield self._comparison("", content.work, lambda: content.looks_unchanged() and content.has_changed())
+            yield self._comparison("?", GLANCE, lambda: not content.looks_unchanged() and content.has_changed())
+        elif self.is_long:
+            yield self._comparison(
                 "", len(self.first), lambda: self.is_long and (self.is_sleepy or self.holds()) and self.changed()
             )
-        if self.of_items is not None:
-            yield planned("[]", self.of_items.work, self._compare_items)
 
-    def _compare_items(self) -> bool:
-        if has_changed := self.of_items is not None and self.of_items.has_changed():
-            self.of_items, self._has_other_items = None, True
-        return has_changed
+    def _comparison(self, tag: str, work: int, has_changed: Callable[[], object]) -> Comparison:
+        def find() -> str:
+            if not has_changed():
+                return ""
+            self._is_stale = True
+            return self.name
+
+        return Comparison(self.name + tag, work, find)
 
     def changed(self) -> list[Any]:
         """Return the keys whose members are not the first ones."""
         first = self.first
+        if type(self.place) is Columns:
+            return list(self.place)
         if not self.is_mapping:
             return [] if len(first) == len(self.place) and all(map(is_, first, self.place)) else [None]
         if len(first) == len(self.place) > LONG and all(
@@ -151,7 +143,7 @@ class Node:
             self.dirty |= dict.fromkeys(new)
             old = map(self.first.get, new) if self.is_mapping else self.first
             self.has_garbage |= not CONSTANT.issuperset(map(type, old))
-        self.uncarried = {self.name: (CHANGED_ITEM, self.place)} if self._has_other_items else {}
+        self.uncarried = {}
         if type(self.place) is OrderedDict and not all(map(is_, self.place, self.first)):
             self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
@@ -160,11 +152,12 @@ class Node:
         else:
             self.entries = self._items(encoder) if self.dirty else None
         self.encoded = encoder.take()
+        self.encoded.is_volatile |= type(self.place) is Columns and bool(self.place)
         if self.may_drop_names and self.encoded.table:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
-        is_flat = is_stable and type(self.place) is dict and not (self.encoded.table or self.uncarried or self.of_items)
+        is_flat = is_stable and type(self.place) is dict and not (self.encoded.table or self.uncarried)
         self._seen = dict(self.place) if is_flat and all(type(it) is str for it in self.place) else None
 
     def _read_counters(self) -> bool:
@@ -195,7 +188,8 @@ class Node:
                 return "order", [numbers[id(it)] for it in self.place]
         try:
             items = encoder.items(self.place, self.name)
-            self.of_items, self._has_other_items, self.uncarried = None, False, {}  # they are carried whole
+            if self.columns is not None:  # the items are carried whole
+                self.columns.reset()
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
             items = [KEPT]
@@ -261,7 +255,6 @@ class Section:
         self._hot: list[Node] = []
         self._calm: reach.Sight | None = None  # None: all nodes must be looked at
         self.sweep = Sweep(SWEPT)
-        self.watching: list[Node] = []  # their items
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -296,9 +289,19 @@ class Section:
     def uncarried(self) -> dict[str, tuple[str, object]]:
         return {name: it for node in self._hot for name, it in node.uncarried.items()}
 
-    def costly(self) -> str:
-        tables = (it.encoded.table for it in self._hot if it.encoded.is_volatile)
-        return next((list(it)[len(it) // 2].partition("[")[0] for it in tables if len(it) > LONG), "")
+    def costliest(self) -> tuple[int, str]:
+        """Return the greatest number of new objects that each step copies for one node, and a name for them."""
+        table = max((it.encoded.table for it in self._hot), key=len, default={})
+        return len(table), list(table)[len(table) // 2] if table else ""
+
+    def largest_table(self) -> tuple[int, str]:
+        """Return the bytes and the name of the largest table that each step copies."""
+        found = [(0, "")]
+        for node in (it for it in self.nodes.values() if it.entries):
+            found += [(len(it[1]), key) for key, it in node.encoded.table.items() if it[0] == "table"]
+            if type(node.place) is contents.TableContent:
+                found.append((len(node.entries[0][1] or b""), node.name))
+        return max(found)
 
     def has_garbage(self) -> bool:
         return any(it.has_garbage for it in self._hot)
@@ -315,7 +318,6 @@ class Section:
 
         work = 0 if is_wary else sum(contents.size_of(it.place) for it in asleep)
         self.sweep.plan([Comparison(ASLEEP, work, find), *chain.from_iterable(map(Node.comparisons, nodes))])
-        self.watching = [it for it in nodes if it.of_items is not None]
 
     def _sort(self, *, is_audit: bool) -> None:
         def is_hot(it: Node) -> bool:

@@ -5,19 +5,33 @@ from __future__ import annotations
 import io
 import pickle
 import sys
+import weakref
+from collections.abc import Sequence
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
-_TYPES = {"NDFrame", "Index", "ExtensionArray", "ExtensionDtype", "BaseBlockManager", "BaseOffset", "Period", "dtype"}
+_TYPES = {"NDFrame", "Index", "ExtensionArray", "ExtensionDtype", "BaseBlockManager", "BaseOffset", "dtype"}
+_TYPES |= {"Period", "Interval", "SparseIndex"}
 _MAKERS = {
     "builtins": {"slice", "range", "complex", "bytearray"},
     "datetime": {"date", "time", "datetime", "timedelta", "timezone"},
     "zoneinfo": {"ZoneInfo"},
     "pytz": {"_UTC", "_p"},
     "numpy": {"ndarray", "_reconstruct", "scalar"},
-    "pyarrow": {"_restore_array", "py_buffer", "type_for_alias", "chunked_array"},
+    "pyarrow": {
+        "_restore_array",
+        "py_buffer",
+        "type_for_alias",
+        "chunked_array",
+        "list_",
+        "struct",
+        "field",
+        "timestamp",
+    },
     "pandas": {"NA", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
 }
+_PARTS = ("_ndarray", "categories", "_data", "_mask", "_pa_array", "_left", "_right", "sp_values")
+_SCALARS = ("Timestamp", "Timedelta", "NaTType", "NAType")
 PROTOCOL = 4
 
 
@@ -31,8 +45,9 @@ def is_table(value: Any) -> bool:
 
 def is_of_pandas(value: object) -> bool:
     kind = type(value)
-    is_time = kind.__name__ in ("Timestamp", "Timedelta")
-    return kind.__module__.startswith("pandas") and (is_time or _is_allowed(kind.__module__, "", kind))
+    return kind.__module__.startswith(("pandas", "numpy.dtypes")) and (
+        kind.__name__ in _SCALARS or _is_allowed(kind.__module__, "", kind)
+    )
 
 
 def bytes_in(table: Any) -> int:
@@ -40,26 +55,49 @@ def bytes_in(table: Any) -> int:
 
 
 def packed(value: object) -> tuple[bytes, list[object]]:
-    """Return the bytes, and the cells that they leave out, such as tensors. Raises PicklingError."""
+    """Return the bytes, and the parts that they leave out, such as arrays of objects. Raises PicklingError."""
     (writer := _TableWriter(file := io.BytesIO(), PROTOCOL)).others = []
     writer.dump(value)
     return file.getvalue(), writer.others
 
 
 def unpacked(data: bytes, others: list[object]) -> Any:
+    if any(map(callable, others)):
+        raise pickle.UnpicklingError("it has code, which is no data")
     (reader := _TableReader(io.BytesIO(data))).others = others
     return reader.load()
 
 
-def overwrite(table: Any, other: Any) -> None:
+def arrays_of(table: Any) -> list[weakref.ref[Any]]:
+    """Return the arrays with the columns of a table. Python has one such reference to each while that is kept."""
+    return [weakref.ref(it.values) for it in _blocks_of(table)]
+
+
+def memory_of(column: Any) -> list[Any]:
+    """Return what has the cells of one of pandas' own arrays, without its caches. Empty: this is something else."""
+    if not any(it.__name__ == "ExtensionArray" for it in type(column).__mro__):
+        return []
+    found = [getattr(column, it) for it in _PARTS if hasattr(column, it)]
+    return found or [column.to_numpy()]
+
+
+def overwrite(table: Any, other: Any, kept: Sequence[Any] = ()) -> None:
+    """`kept`: for each of the `arrays_of` the other table, one to fill in its place. The script may have views."""
     if type(table).__name__ == "ndarray":
         table[...] = other
-    else:
-        table.__setstate__(other.__getstate__())
+        return
+    for block, old in zip(_blocks_of(other), kept, strict=False):
+        if is_table(old) and (old.shape, old.dtype) == (block.values.shape, block.values.dtype):
+            old[...], block.values = block.values, old
+    table.__setstate__(other.__getstate__())
+
+
+def _blocks_of(table: Any) -> Sequence[Any]:
+    return getattr(getattr(table, "_mgr", None), "blocks", ())
 
 
 class _TableWriter(pickle.Pickler):
-    """`next` stands for the list of the other cells."""
+    """`next` stands for the list of the other parts."""
 
     others: list[object]
 
@@ -70,7 +108,7 @@ class _TableWriter(pickle.Pickler):
                 raise pickle.PicklingError(f"a table with {obj.__qualname__}")
         elif kind.__name__ == "ZoneInfo":
             return kind, (obj.key,)
-        elif kind.__module__.partition(".")[0] not in _MAKERS:
+        elif kind.__module__.partition(".")[0] not in _MAKERS or (kind.__name__ == "ndarray" and obj.dtype.kind == "O"):
             self.others.append(obj)
             return next, (len(self.others) - 1,)
         return NotImplemented

@@ -118,7 +118,8 @@ class TensorWatch:
         if (idle := self._idle.get(name)) is None or not tensors.is_readable(it := shards.local_of(self.all[name])):
             return ""
         is_hidden = it.is_cpu and (idle.is_sleepy or idle.stamp == torch_private.stamp(it))
-        return name * (is_hidden and self._checksums({name: it}) != [idle.checksum] and self._has_its_sample(name))
+        has_changed = is_hidden and self._checksums({name: it}) != [idle.checksum]
+        return name if has_changed and self._has_its_sample(name) else ""
 
     def _has_its_sample(self, name: str) -> bool:
         """Return whether the samples show no change. Only those of the host can be read at any time."""

@@ -1,0 +1,136 @@
+"""Carry changes inside the items of a long container, which are too many to give each one a node.
+
+The members of all items under one key are a *column*. Once one of them has changed, the whole column is carried.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterable, Iterator
+from itertools import chain, compress, islice, repeat
+from typing import Any
+
+from rdzv.state.objects import reach
+from rdzv.state.objects.codec import Uncarried
+from rdzv.state.objects.contents import SweptContent
+from rdzv.state.objects.digests import Digest, is_of_script
+from rdzv.state.tensors import CONSTANT
+
+ITEMS_MAX = 1 << 17  # of more, evenly spaced ones are watched
+COLUMN_WORK = 1 << 20  # the same for the insides of a column; see digests.py
+COLUMNS_MAX = 64
+TRIED = 64  # items, to find out how much work a column is
+WHOLE = ("whole",)  # the column of the items that are no records
+CHANGED_ITEM = "a change deep inside one of its items"
+
+
+class _Column:
+    def __init__(self, cells: list[Any], named: Container[int]) -> None:
+        (trial := Digest(named)).of(tried := cells[:: 1 + len(cells) // TRIED])
+        self._stride = 1 + trial.work * len(cells) // len(tried) // COLUMN_WORK
+        self._digest = Digest(named)
+        self._first = self._read(cells)
+        self.work = 2 * len(cells) + self._digest.work
+
+    def holds(self, cells: list[Any]) -> bool:
+        return self._read(cells) == self._first
+
+    def _read(self, cells: list[Any]) -> tuple[int, int]:
+        return hash(tuple(map(type, cells))), self._digest.of(cells[:: self._stride])
+
+
+class Columns(SweptContent):
+    """Its members are the columns that have changed: the number of all items, those that have the key, their cells."""
+
+    def __init__(self, items: Iterable[Any]) -> None:
+        self.reset(items)
+
+    def reset(self, items: Iterable[Any] = ()) -> None:
+        """Follow other items, from the next `begin` on."""
+        self._rows, self._items = list[dict[Any, Any]](), list(items)
+        self._watched: list[dict[Any, Any]] = []
+        self._idle: dict[Any, _Column] = {}
+        self._carried: dict[Any, None] = {}
+
+    @property
+    def work(self) -> int:
+        return sum(it.work for it in self._idle.values()) + len(self._watched)
+
+    def begin(self, named: Container[int]) -> None:
+        self._watched = _as_records([it for it in _spaced(self._items) if id(it) not in named])
+        self._idle = {key: _Column(it, named) for key, it in self._cells().items()}
+
+    def has_changed(self) -> bool:
+        cells, idle = self._cells(), self._idle
+        changed = [key for key in cells | idle if not (key in cells and key in idle and idle[key].holds(cells[key]))]
+        for key in changed:
+            self._carry(key)
+        return bool(changed)
+
+    def __getitem__(self, key: Any) -> Any:
+        if key not in self._carried:
+            raise KeyError(key)
+        if key == WHOLE:
+            return Uncarried(CHANGED_ITEM)
+        has_key = list(map(dict.__contains__, self._rows, repeat(key)))
+        cells = list(map(dict.get, compress(self._rows, has_key), repeat(key)))
+        indexes = range(len(cells)) if all(has_key) else list(compress(range(len(has_key)), has_key))
+        return len(has_key), indexes, cells
+
+    def __setitem__(self, key: Any, column: Any) -> None:
+        count, indexes, cells = column
+        if count != len(self._items):  # a later job has other data
+            return
+        self._carry(key)
+        found = dict(zip(indexes, cells, strict=True))
+        for at, row in enumerate(self._rows):
+            if at in found:
+                row[key] = found[at]
+            else:
+                row.pop(key, None)
+
+    def __delitem__(self, key: Any) -> None:
+        """Its first cells are not kept, so a change stays."""
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._carried)
+
+    def __len__(self) -> int:
+        return len(self._carried)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._carried
+
+    def _carry(self, key: Any) -> None:
+        self._carried[key], self._rows = None, self._rows or _as_records(self._items)
+        self._idle.pop(key, None)
+
+    def _cells(self) -> dict[Any, list[Any]]:
+        if len(keys := set(chain.from_iterable(self._watched))) > COLUMNS_MAX:
+            return {} if WHOLE in self._carried else {WHOLE: self._watched}
+        return {key: list(map(dict.get, self._watched, repeat(key))) for key in keys - self._carried.keys()}
+
+
+def columns_of(items: Collection[Any]) -> Columns | None:
+    """None: these items cannot change."""
+    return None if _are_fixed(_spaced(items)) else Columns(items)
+
+
+def _spaced(items: Collection[Any]) -> list[Any]:
+    return list(islice(items, 0, None, 1 + len(items) // ITEMS_MAX))
+
+
+def _as_records(items: list[Any]) -> list[dict[Any, Any]]:
+    examples = dict(zip(map(type, items), items, strict=True))
+    own = {kind for kind, it in examples.items() if is_of_script(it) and _has_only_attributes(it)}
+    return [it if isinstance(it, dict) else vars(it) if type(it) in own else {WHOLE: it} for it in items]
+
+
+def _has_only_attributes(item: object) -> bool:
+    members = reach.members_of(item)
+    return members is not None and members.place is getattr(item, "__dict__", None)
+
+
+def _are_fixed(items: list[Any]) -> bool:
+    kinds = set(map(type, items))
+    kinds = set(map(type, chain.from_iterable(items))) if kinds == {tuple} else kinds
+    return all(it in CONSTANT or it.__module__.startswith("pathlib") for it in kinds)
