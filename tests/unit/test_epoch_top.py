@@ -57,6 +57,18 @@ def test_another_number_of_batches_is_not_trained(job):
         run(Script())
 
 
+def test_thousands_of_rows_with_other_labels_are_not_trained(job):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(2)):
+            rows = [{"label": it} for it in script.model[0].bias.tolist() * 1100]
+            for i, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * rows[i]["label"])
+
+    job.fail(run, Script(("backward", 9)))
+    with pytest.raises(RuntimeError, match="has made another `rows` than before"):
+        run(Script())
+
+
 def of_rows(rows, scores):
     chosen = [rows[at] for at in scores.topk(12).indices]
     return DataLoader(chosen, 2, collate_fn=lambda found: torch.tensor([it["x"] for it in found]))

@@ -135,6 +135,17 @@ def test_a_change_inside_other_items_is_named(job, caplog, make, change):
     assert NAMED in caplog.text
 
 
+def test_a_row_keeps_its_key_and_its_other_owners(job):
+    def run(script):
+        rows, hard = {at: {"weight": 1} for at in range(4200)[:: 1 if script.breaks_at else -1]}, []
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch * rows[0]["weight"])
+            hard.append(rows[i])
+            hard[0]["weight"] += 1
+
+    job.resume(run, ("backward", 3))
+
+
 def test_a_change_at_the_end_of_a_long_chain_is_carried(job):
     def run(script):
         chain = reduce(lambda it, _: SimpleNamespace(next=it), range(30), [])
@@ -210,7 +221,7 @@ def test_a_view_of_a_column_stays_one(job):
 
 def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, caplog, monkeypatch):
     monkeypatch.setattr(training_state, "SLOW_OBJECTS", 1)
-    monkeypatch.setattr(training_state, "OBJECTS_MAX", 4)
+    monkeypatch.setattr(training_state, "TENSORS_MAX", 4)
     script, cache = Script(), {}
     for i, _ in rdzv.batches(script.state, range(10)):
         script.learn(cache.setdefault(i, torch.rand(2, 4)))

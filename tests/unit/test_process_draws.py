@@ -2,7 +2,6 @@
 
 # ruff: noqa: F811
 import itertools
-import multiprocessing
 import os
 import random
 from pathlib import Path
@@ -14,7 +13,6 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
 from rdzv.rescue.data import process_draws
-from rdzv.rescue.data.fresh_copy import FreshCopy
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -106,7 +104,7 @@ class Keeping:
     calls = 0
 
     def __init__(self, kind):
-        self.kind, self.made, self.kept, self.visits, self.ticks = kind, None, {}, np.zeros(100), None
+        self.kind, self.made, self.kept = kind, None, {}
 
     def __len__(self):
         return ROWS
@@ -114,10 +112,9 @@ class Keeping:
     def __getitem__(self, index):
         return torch.rand(4) + float(getattr(self, self.kind)(index))
 
-    def start(self, number):
+    def start(self, _):
         self.own = random.Random(get_worker_info().seed)
         self.file = Path(__file__).open("rb", buffering=16)  # noqa: SIM115
-        self.ticks = itertools.count(number) if self.kind == "iterator" else None
 
     def lazy(self, _):
         self.made = self.made or np.random.default_rng(self.own.getrandbits(32))
@@ -140,23 +137,9 @@ class Keeping:
         Keeping.calls += 1
         return self.kept[index]
 
-    def unseeded(self, index):
-        return self.cache(index) + np.random.default_rng().random()
-
     def counter(self, _):
         Keeping.calls += 1
         return Keeping.calls
-
-    def mixup(self, index):
-        self.cache(index)
-        return sum(random.choices(list(self.kept), k=3))
-
-    def array(self, index):
-        self.visits[index] += 1
-        return self.visits.sum()
-
-    def iterator(self, _):
-        return next(self.ticks)
 
 
 def keeping(kind, is_persistent, loop="epochs", **options):
@@ -180,24 +163,16 @@ def first_is_fast(*kinds):
 
 
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("lazy", "reseeded", "handle", "cache"))
-def test_new_generators_handles_and_caches_go_on_without_a_line(job, caplog, kind, is_persistent):
+def test_new_generators_handles_and_caches_go_on(job, caplog, kind, is_persistent):
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 7)))
     job.resume(run, ("backward", 11))
-    assert ["resuming" in it for it in caplog.messages] == [True] * 2
+    assert ["resuming" in it for it in caplog.messages if kind != "cache" or "grows" not in it] == [True] * 2
 
 
-@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("mixup", "counter", "array", "iterator"))
-def test_batches_that_depend_on_earlier_ones_are_named_before_any_failure(job, caplog, kind, is_persistent):
-    job.fail(keeping(kind, is_persistent), Script(("backward", 7)))
-    assert ["the batches of its Keeping depend on" in it for it in caplog.messages] == [True]
-    keeping(kind, is_persistent)(Script())
-    assert "resuming" not in caplog.text
-
-
-@pytest.mark.slow
-def test_batches_that_no_run_repeats_are_not_named(job, caplog):
-    keeping("unseeded", is_persistent=True)(Script())
-    assert not caplog.messages
+@pytest.mark.parametrize(("kind", "name"), [("cache", "dataset.kept"), ("counter", "Keeping.calls")])
+def test_what_grows_in_a_process_is_named_before_any_failure(job, caplog, kind, name):
+    keeping(kind, is_persistent=False)(Script())
+    assert [it.split(", ")[0] for it in caplog.messages] == [f"rdzv: `{name}` grows in the loader's processes"]
 
 
 @pytest.mark.slow
@@ -208,19 +183,3 @@ def test_batches_with_the_same_indexes_get_their_own_numbers(job, loop, is_persi
     for step in (1, 6, 7, 10):
         job.fail(run, Script(("backward", step)))
     job.resume(run, ("backward", 13))
-
-
-def test_the_fork_that_checks_a_batch_changes_no_shared_counter():
-    def load(step):
-        with counter.get_lock():
-            counter.value += step
-            return counter.value + tensor.add_(step).item()
-
-    def check():
-        copy = FreshCopy(load)
-        assert (copy.differs(12, 1), copy.differs(10, 1)) == (False, True)
-
-    counter, tensor = multiprocessing.Value("i", 5), torch.tensor(5).share_memory_()
-    (process := multiprocessing.get_context("fork").Process(target=check)).start()
-    process.join()
-    assert (process.exitcode, counter.value, tensor.item()) == (0, 5, 5)

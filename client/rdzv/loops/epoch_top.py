@@ -11,7 +11,7 @@ import os
 import zlib
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -29,9 +29,10 @@ from rdzv.state.tensors import CONSTANT
 
 INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
 KEPT_BYTES = 64 << 20  # of tensors. Further ones may be the epoch's data, and are only compared
+COMPARED_ROWS = 1024  # evenly spaced ones
 ITEMS_MAX = 1 << 22  # of a container
 # What a record has of a container or an object.
-ALL, CHOSEN, NUMBERS, TABLE, LENGTH = "all", "chosen", "numbers", "table", "length"
+ALL, CHOSEN, NUMBERS, TABLE, COMPARED = "all", "chosen", "numbers", "table", "compared"
 
 
 class EpochTop:
@@ -65,22 +66,27 @@ class EpochTop:
         if record not in (data, zlib.crc32(data)):
             return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
         members, contents = decoding.unpacked(data)
-        lengths = self._lengths()
-        other = [name for name, it in members.items() if it[0] == LENGTH and lengths.get(name, it) != it]
-        kept = (name for name, it in members.items() if it[0] != LENGTH and name in self._nodes)
-        other += [it for it in kept if not self._put_members(it, members[it], may_resize)]
+        kept = (name for name, it in members.items() if it[0] != COMPARED and name in self._nodes)
+        other = [it for it in kept if not self._put_members(it, members[it], may_resize)]
         found = self._readable(contents)
         other += [name for name, it in found.items() if not self._put_tensor(name, it, contents[name], may_resize)]
+        now = self._compared()
+        other += [name for name, it in members.items() if it[0] == COMPARED and now.get(name, it) != it]
         return list(map(spelled, other))
 
     def _readable(self, names: Iterable[str]) -> dict[str, Tensor]:
         found = ((it, shards.local_of(self._graph.tensors.all[it])) for it in names if it in self._graph.tensors.all)
         return {name: it for name, it in found if tensors.is_readable(it)}
 
-    def _lengths(self) -> dict[str, tuple[str, Any]]:
-        """Return the records of lists of batches. Their tensors are put back, but none is added or removed."""
-        found = ((it, self._graph.named[it]) for it in self._names)
-        return {name: (LENGTH, len(it)) for name, it in found if type(it) in (list, tuple) and _begins_with_tensor(it)}
+    def _compared(self) -> dict[str, tuple[str, Any]]:
+        """Return the records of what cannot be put back: the length of a list of batches, and thousands of new rows."""
+        found: dict[str, tuple[str, Any]] = {}
+        for name in self._names:
+            if type(it := self._graph.named[name]) in (list, tuple) and _begins_with_tensor(it):
+                found[name] = COMPARED, len(it)
+            elif type(it) is Columns and (rows := it.some(COMPARED_ROWS)) and id(it.item(0)) not in self._older:
+                found[name] = COMPARED, zlib.crc32(repr(list(map(_numbers_in, rows))).encode())
+        return found
 
     def _packed(self) -> bytes:
         watch = self._graph.tensors
@@ -95,7 +101,7 @@ class EpochTop:
         for name, it in sorted(new.items(), key=lambda it: it[1].nbytes):
             left -= it.nbytes
             contents[name] = it if left >= 0 else checksums([excerpt(it)])[0]
-        return values.encode((self._lengths() | members, contents))
+        return values.encode((self._compared() | members, contents))
 
     def _members_of(self, node: Node) -> tuple[str, Any] | None:
         """A text in an attribute or a variable may belong to its process."""
@@ -138,7 +144,7 @@ class EpochTop:
             extend(dict(saved) if node.is_mapping else saved)
         node.begin_anew()
         if node.columns is not None:
-            node.columns.reset(node.first_members())
+            node.columns.reset(node.first)
             node.columns.begin(self._graph.names)
         return True
 
@@ -166,6 +172,15 @@ def _places_of_older(graph: ObjectGraph, new: set[str]) -> dict[int, tuple[str, 
         if name not in new and type(rows) is list and len(rows) > LONG and not _are_constant(rows[:1]):
             places |= {key: (name, at) for at, key in enumerate(map(id, rows)) if key in wanted}
     return places
+
+
+def _numbers_in(value: Any, depth: int = 3) -> object:
+    if (tensor := reach.as_tensor(value)) is not None:
+        return tensors.is_readable(tensor) and tensors.bytes_of(tensors.sample(tensor, tensors.SAMPLE))
+    if not isinstance(value, dict | list | tuple) or not depth:
+        return value if _is_number(value) else None
+    members = value.values() if isinstance(value, dict) else value
+    return [_numbers_in(it, depth - 1) for it in islice(members, tensors.SAMPLE)]
 
 
 def _begins_with_tensor(value: Any, depth: int = 3) -> bool:

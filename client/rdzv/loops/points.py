@@ -96,7 +96,6 @@ class LoopRun(run.Run):
     def after_fetch(self, *, is_point: bool) -> None:
         """The loop has the batch of an iteration."""
         self._draws.arrive()
-        self.problem = self.problem or self._draws.obstacle()
         if is_point and self.taken is not None:
             self.taken.drawn = self._draws.position()
 

@@ -165,7 +165,6 @@ class TrainerRun(Run):
                 self._adapter.seek(self.resumed.position)
                 self._restore.put_rank_state()
         self._draws.arrive()
-        self.problem = self.problem or self._draws.obstacle()
         self._rows, self._own = None, {"drawn": self._draws.position()}
         self._draws.mark()
         if self.store is not None:

@@ -218,8 +218,9 @@ class Run:
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         with reporting.phase(RESCUE):
-            self.look_once_more()
-            return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
+            if self.store is None or (self.is_armed and self._is_in_doubt()):
+                return False
+            return self._in_store(self.store.save_now) and self.is_shared
 
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
@@ -248,9 +249,13 @@ class Run:
         """Return whether the ranks make one more step, because this one may lack a change."""
         if self._has_put_off:
             return False
-        has_doubt = self._doubts.look_once_more()
-        self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
+        self.must_compare_all = self._has_put_off = self._is_in_doubt()
         return self._has_put_off
+
+    def _is_in_doubt(self) -> bool:
+        """Return whether the last step may lack a change on any rank. All ranks call this."""
+        has_doubt = self._doubts.look_once_more()
+        return self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
 
     def _read_step(
         self, step: int, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id

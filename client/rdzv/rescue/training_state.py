@@ -31,7 +31,7 @@ from rdzv.state.objects.reach import Positioned
 from rendezvousd.common.text import size_text
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
-SLOW_OBJECTS, OBJECTS_MAX = 2048, 16384  # new ones in one place, which each step copies
+SLOW_OBJECTS, TENSORS_MAX = 2048, 16384  # new ones in one place, which each step copies
 SLOW_BYTES = 8 << 20  # of a table
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
@@ -158,16 +158,18 @@ class TrainingState:
     def _check_cost(self) -> None:
         """Name what has made the last step slow. Raises Refused if that has grown too much."""
         section = self.graph.section(GraphPart.OBJECTS)
-        (count, owner), (size, table) = section.costliest(), section.largest_table()
-        if count <= SLOW_OBJECTS and size <= SLOW_BYTES:
+        objects, (size, table) = section.costliest(), section.largest_table()
+        if (count := len(objects)) <= SLOW_OBJECTS and size <= SLOW_BYTES:
             return
-        what, name = (f"{count:,} objects", owner) if count > SLOW_OBJECTS else (size_text(size), table)
+        what, name = (
+            (f"{count:,} objects", list(objects)[count // 2]) if count > SLOW_OBJECTS else (size_text(size), table)
+        )
         name = spelled(re.split(r"\[\d", name)[0])
         line = (
             f"each step copies {what} in {name}, which slows it down. Keep what changes in one tensor, "
             "and a cache of samples in loader processes (num_workers)"
         )
-        if count > OBJECTS_MAX:
+        if sum(it[0] == "tensor" for it in objects.values()) > TENSORS_MAX:
             raise Refused(line)
         if not self._has_named_cost:
             self._has_named_cost = True

@@ -3,7 +3,7 @@
 Each batch brings along the state that its process had after it. A saved step has the process and the state with which
 each batch around it began. The next round recognises these batches by their indexes, however it has skipped to them.
 The states are taken off when they are unpickled, so neither the loader nor the script sees them.
-All else that a process changes is lost, so the first one checks at doubling intervals that its batches do not need it.
+All else that a process changes is lost, so a line names what grows with each of its first batches.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import itertools
 import os
 import weakref
 import zlib
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,9 +22,8 @@ from typing import Any, NamedTuple, TypedDict
 from torch.utils.data import IterableDataset
 
 from rdzv.rescue import launcher
-from rdzv.rescue.data.fresh_copy import FreshCopy
 from rdzv.rescue.data.samplers import length_of
-from rdzv.state import changes, exchange, generators, tensors, values
+from rdzv.state import exchange, generators, tensors, values
 from rdzv.state.generators import States
 from rdzv.state.loader_private import LoaderProcesses, around_loads, follow_processes, stop_following
 from rdzv.state.objects import codec, decoding, reach, statics
@@ -33,11 +32,9 @@ PROCESSES_MAX = 512  # of a job: all ranks get up to 10 kB of each one in each s
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
 SEARCHED = 2048  # objects of a data set and its collator, for generators of their own
 MEMBERS_MAX = 64  # a longer container has samples
-CHECKED = 4  # first batches of a process
-WATCHED_MAX = 1 << 17  # items of a container whose changes are noticed
-ELEMENTS_MAX = 1 << 22  # a larger array has samples
+CHECKED = 4  # first batches of a process, in each of which a counter or a buffer grows
 SETUP = "setup"  # among the states of a process: the indexes of a load that may have made or seeded generators
-DEPENDS = "depends"  # among them on their way: a new process would have made another batch
+GROWS = "grows"  # among them on their way: the name of such a counter or buffer
 
 
 @dataclass
@@ -46,7 +43,7 @@ class _Drawn:
 
     states: States | None = None
     holder: int | None = None  # the id of the processes that have them
-    on_dependence: Callable[[], object] = bool
+    grown: str = ""
     token: int = field(default_factory=itertools.count().__next__)
 
 
@@ -93,9 +90,7 @@ class ProcessDraws:
     def __init__(self) -> None:
         self._saved: dict[str, _SavedLoader] = {}  # by the kind of loader
         self._loaders: dict[int, _Loader] = {}  # by the id of the first process, the latest last. Any thread adds
-        self._loads: Counter[str] = Counter()  # of the first process, by kind
-        self._dependent: set[str] = set()  # kinds
-        self._has_arrived = self._has_warned = False
+        self._has_arrived = self._has_warned = self._has_named_growth = False
 
     def begin(self, saved: bytes | None) -> None:
         """`saved`: a result of `position` in an earlier round."""
@@ -110,6 +105,8 @@ class ProcessDraws:
         self._loaders = {key: it for key, it in list(self._loaders.items()) if it.processes.are_alive}
         for it in (it for it in list(self._loaders.values()) if not it.is_stream):
             it.window = list(it.recent)[-(it.processes.outstanding + AHEAD) :][: len(it.last) + AHEAD]
+            if not self._has_named_growth:
+                self._name_growth(it)
 
     def arrive(self) -> None:
         """Call this when those fetches are repeated. Only persistent processes that have yet to start stay saved."""
@@ -124,15 +121,14 @@ class ProcessDraws:
             found[it.kind] = it.saved(found.get(it.kind, _NOTHING))
         return values.encode(found) if found else None
 
-    def obstacle(self) -> str:
-        """Return why the next round cannot go on with the loaders that are in an iteration. Empty: it can."""
-        for it in list(self._loaders.values()):
-            if it.kind in self._dependent and it.processes.are_alive and it.processes.outstanding:
-                return (
-                    f"the batches of its {type(it.processes.data).__name__} depend on what a loader process keeps from "
-                    "earlier ones. Compute each sample from its index and random numbers, or set num_workers=0"
-                )
-        return ""
+    def _name_growth(self, it: _Loader) -> None:
+        """Only a restart could tell a cache from a buffer of samples to mix in."""
+        if name := next((at.grown for at in (*it.last, *(at.before for at in list(it.recent))) if at.grown), ""):
+            self._has_named_growth = True
+            launcher.log_on_rank_0(
+                f"`{name}` grows in the loader's processes, and begins again after a failure. That is right for a "
+                "cache. If samples depend on it, set num_workers=0. To find out: rdzvrun --rehearse"
+            )
 
     def _is_carried(self, it: _Loader) -> bool:
         if (count := len(it.last) * exchange.size()) <= PROCESSES_MAX:
@@ -187,16 +183,14 @@ class ProcessDraws:
         before = _Drawn(saved[same][1]) if same in saved else it.last[turn]
         given = None if before.holder == processes.id else before.states
         if given and saved and same not in saved:
-            return _OnArrival(_begin, None, None, 0, indexes)  # it is being skipped
+            return _OnArrival(_begin, None, None, indexes)  # it is being skipped
         if is_first or not it.is_stream:  # the next round reads a stream again from its beginning
             it.recent.append(_Asked(key, turn, before))
-            it.last[turn] = _Drawn(holder=processes.id, on_dependence=functools.partial(self._dependent.add, it.kind))
+            it.last[turn] = _Drawn(holder=processes.id)
         if is_first:
             it.window = [*it.window[-2 * (processes.count + AHEAD) :], it.recent[-1]]
         _awaited[token := it.last[turn].token] = it.last[turn]
-        is_checked = not (turn or it.is_stream or (processes.has_state and values.has_state_dict(processes.data)))
-        self._loads[it.kind] += is_checked
-        return _OnArrival(_begin, token, given, is_checked * self._loads[it.kind], indexes)
+        return _OnArrival(_begin, token, given, indexes)
 
 
 _awaited: weakref.WeakValueDictionary[int, _Drawn] = weakref.WeakValueDictionary()
@@ -214,15 +208,13 @@ class _OnArrival:
 
 def _note(token: int, states: States, batch: object) -> object:
     if (drawn := _awaited.get(token)) is not None:
-        if states.pop(DEPENDS, None) is not None:
-            drawn.on_dependence()
+        drawn.grown = states.pop(GROWS, b"").decode()
         drawn.states = states
     return batch
 
 
-def _begin(token: int | None, states: States | None, count: int, indexes: object) -> object:
-    """`count` numbers the batches of a process that checks them, over all epochs. 0: it checks none."""
-    _sender(os.getpid()).order = token, states, count
+def _begin(token: int | None, states: States | None, indexes: object) -> object:
+    _sender(os.getpid()).order = token, states
     return indexes
 
 
@@ -236,37 +228,39 @@ class _Sender:
     """Sets and reads the generators of a loader's process."""
 
     def __init__(self) -> None:
-        self.order: tuple[int | None, States | None, int] | None = None  # the arguments of `_begin` for the next batch
+        self.order: tuple[int | None, States | None] | None = None  # the arguments of `_begin` for the next batch
         self._first: States = {}
         self._setup: States = {}
-        self._copy: FreshCopy | None = None
-        self._differences = self._more_checks = 0
+        self._counts: list[dict[str, int]] = []  # after each of the first batches
 
     def load(self, load: Callable[[object], object], indexes: object, sources: list[object]) -> object:
         if self.order is None:  # the training has ended, or the data set has a loader inside
             return load(indexes)
-        (token, given, count), self.order = self.order, None
+        (token, given), self.order = self.order, None
         if is_first := not self._first:
             self._sources = sources
-            self._now = self._at_first = _Reached(sources, is_watched=count > 0)
+            self._now = _Reached(sources)
             self._first = self._read()
-            with suppress(OSError, EOFError):  # no memory for a fork
-                self._copy = FreshCopy(functools.partial(self._load_with, load)) if count else None
-        copy, reached, self._more_checks = self._copy, self._now, self._more_checks - 1
-        is_due = not (given or is_first) and (0 < count <= CHECKED or count.bit_count() == 1 or self._more_checks >= 0)
-        before = self._read() | self._setup if copy is not None and is_due and self._at_first.has_changed() else None
+        reached = self._now
         batch = self._load_with(load, indexes, given or {})
         drawn = {name: it for name, it in self._read().items() if self._first.get(name) != it}
         is_setup = self._now is not reached and (is_first or self._now.generators.keys() - reached.generators.keys())
-        if is_setup and not (isinstance(sources[0], IterableDataset) or values.has_state_dict(sources[0])):
-            with suppress(codec.Uncarried):
-                self._setup = {SETUP: values.encode(codec.detached(indexes))}
-        if copy is not None and before is not None and copy.differs(batch, indexes, before):
-            # Once may be chance: the script can set a shared value, such as the epoch, between the two loads.
-            self._differences, self._more_checks = self._differences + 1, CHECKED
-            if self._differences > 1:
-                drawn[DEPENDS], self._copy = b"", None
+        if not (isinstance(sources[0], IterableDataset) or values.has_state_dict(sources[0])):
+            if is_setup and self._now.generators:
+                with suppress(codec.Uncarried):
+                    self._setup = {SETUP: values.encode(codec.detached(indexes))}
+            drawn |= self._growth()
         return batch if token is None else _OnArrival(_note, token, drawn | self._setup, batch)
+
+    def _growth(self) -> States:
+        if len(counts := self._counts) == CHECKED:
+            return {}
+        counts.append((now := _Reached(self._sources)).counts)
+        for name in counts[0] if len(counts) == CHECKED else ():
+            steps = {new.get(name, 0) - old.get(name, 0) for old, new in itertools.pairwise(counts)}
+            if min(steps) > 0 and (len(steps) == 1 or name in now.containers):  # a drawn number may grow by chance
+                return {GROWS: name.replace("own 0", "dataset").replace("own 1", "collate_fn").encode(errors="replace")}
+        return {}
 
     def _load_with(self, load: Callable[[object], object], indexes: object, given: States) -> object:
         if SETUP in given and not self._setup:
@@ -290,34 +284,28 @@ class _Sender:
 class _Reached:
     """What a data set and its collator reach now. `generators` has those by path, and is right while `sight` holds."""
 
-    def __init__(self, sources: list[object], *, is_watched: bool = False) -> None:
+    def __init__(self, sources: list[object]) -> None:
         found: list[tuple[str, Any]] = [(f"own {at}", it) for at, it in enumerate(sources)]
         seen, places, self.generators = set(map(id, sources)), [], dict[str, Any]()
-        self._arrays, self._has_iterator, beside = [], False, []
+        self.counts, beside = dict[str, int](), []  # its integers, and the lengths of its containers
+        self.containers: set[str] = set()
         for name, it in itertools.islice(found, SEARCHED):
-            self._has_iterator |= reach.is_iterator(it)
             beside += statics.beside(it, name)
             inner: list[tuple[str, Any]] = []
             if reach.is_generator(it):
                 self.generators |= {name: it} if str(getattr(it, "device", "cpu")) == "cpu" else {}
-            elif (array := reach.as_tensor(it)) is not None:
-                self._arrays += [array] if is_watched and array.is_cpu and tensors.is_readable(array) else []
-            elif (members := reach.members_of(it)) is not None:
+            elif reach.as_tensor(it) is None and (members := reach.members_of(it)) is not None:
                 places.append(place := members.place)
+                self.counts[name] = len(place)
+                self.containers.add(name)
                 if len(place) <= MEMBERS_MAX or members.counts is not None:
                     pairs = list(place.items() if isinstance(place, Mapping) else enumerate(place))
                     pairs = [at for at in pairs if type(it) is not reach.Members or not it.counts or it.counts(*at)]
                     inner = [(codec.path_of(name, key, {}), at) for key, at in pairs]
+            self.counts |= {path: at for path, at in inner if type(at) is int}
             if it is found[-1][1]:  # global variables come last, because they reach much else
                 inner, beside = inner + beside, []
             new = {id(at[1]): at for at in inner if id(at[1]) not in seen and type(at[1]) not in tensors.CONSTANT}
             seen |= new.keys()
             found += new.values()
         self.sight = reach.Sight(it for it in places if len(it) <= SEARCHED)
-        self._all = reach.Sight(it for it in places if is_watched and len(it) <= WATCHED_MAX)
-        self._arrays = [it for it in self._arrays if it.numel() <= ELEMENTS_MAX][:MEMBERS_MAX]
-        self._sums = changes.checksums(self._arrays)
-
-    def has_changed(self) -> bool:
-        """Return whether more than the state of a generator may have changed. This needs `is_watched`."""
-        return self._has_iterator or not self._all.holds() or self._sums != changes.checksums(self._arrays)

@@ -83,6 +83,7 @@ class Encoder:
         self._named, self._names, self._is_large = named, names, is_large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
         self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
+        self.records: dict[str, Callable[[], Mapping[int, int]]] = {}  # by name: see `Columns.records`
         self.result = Encoded()
 
     def take(self) -> Encoded:
@@ -104,6 +105,9 @@ class Encoder:
             return "new", known
         if kind not in (dict, list) and (found := self._immutable(value, key)) is not None:
             return found
+        for owner, records in self.records.items():
+            if (index := records().get(id(value))) is not None:
+                return "item", owner, index
         key += NEW * (NEW not in key)
         while key in result.table:
             key += "'"
@@ -131,6 +135,7 @@ class Encoder:
             log = self.logs[key] = Log(len(found))
         while log.length < len(found) >= len(log.items) + 2 * CHUNK:
             items, encoder = found[len(log.items) :][:CHUNK], Encoder(self._named, self._names, self._is_large)
+            encoder.records = self.records
             data = encoder.items(items, key)
             if any(it is KEPT for it in data) or encoder.result.large:
                 break

@@ -35,7 +35,8 @@ class _Column:
         return self._read(cells) == self._first
 
     def _read(self, cells: list[Any]) -> tuple[int, int]:
-        return hash(tuple(map(type, cells))), self._digest.of(cells[:: self._stride])
+        """An assignment to a cell whose inside is not read gives it another id."""
+        return hash(tuple(map(id, cells))) if self._stride > 1 else 0, self._digest.of(cells[:: self._stride])
 
 
 class Columns(SweptContent):
@@ -46,10 +47,11 @@ class Columns(SweptContent):
 
     def reset(self, items: Iterable[Any] = ()) -> None:
         """Follow other items, from the next `begin` on."""
-        self._rows, self._items = list[dict[Any, Any]](), list(items)
+        self._rows, self._items = list[dict[Any, Any]](), _in_order(items)
         self._watched: list[dict[Any, Any]] = []
         self._idle: dict[Any, _Column] = {}
         self._carried: dict[Any, None] = {}
+        self._indexes: dict[int, int] | None = None
 
     @property
     def work(self) -> int:
@@ -58,6 +60,21 @@ class Columns(SweptContent):
     def begin(self, named: Container[int]) -> None:
         self._watched = _as_records([it for it in _spaced(self._items) if id(it) not in named])
         self._idle = {key: _Column(it, named) for key, it in self._cells().items()}
+
+    def records(self) -> dict[int, int]:
+        """Return the indexes of the items that other objects may refer to, by id. Of very many, only after a change."""
+        if self._indexes is None and (self._carried or len(self._items) <= ITEMS_MAX):
+            pairs = enumerate(zip(self._items, _as_records(self._items), strict=True))
+            self._indexes = {id(it): at for at, (it, row) in pairs if WHOLE not in row}
+        return self._indexes or {}
+
+    def item(self, index: int) -> Any:
+        if index >= len(self._items):
+            raise Uncarried("its list has fewer items")
+        return self._items[index]
+
+    def some(self, count: int) -> list[dict[Any, Any]]:
+        return _as_records(self._items[:: 1 + len(self._items) // count])
 
     def has_changed(self) -> bool:
         cells, idle = self._cells(), self._idle
@@ -112,7 +129,17 @@ class Columns(SweptContent):
 
 def columns_of(items: Collection[Any]) -> Columns | None:
     """None: these items cannot change."""
-    return None if _are_fixed(_spaced(items)) else Columns(items)
+    return None if _are_fixed(_spaced(items.values() if isinstance(items, dict) else items)) else Columns(items)
+
+
+def _in_order(items: Iterable[Any]) -> list[Any]:
+    """Another process may fill a dictionary in another order."""
+    if not isinstance(items, dict):
+        return list(items)
+    try:
+        return [items[it] for it in sorted(items)]
+    except TypeError:
+        return list(items.values())
 
 
 def _spaced(items: Collection[Any]) -> list[Any]:

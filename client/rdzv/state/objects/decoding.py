@@ -47,6 +47,8 @@ class Decoder:
                 if key not in self._made:
                     self._made[key] = self._define(key, self._table[key])
                 return self._made[key]
+            case "item", owner, index:
+                return self.decode(("named", owner)).item(index)
             case ("named" | "id") as tag, name:
                 if name not in self._named:
                     raise Uncarried(f"the script has not made {name}")

@@ -137,6 +137,7 @@ class ObjectGraph:
         section = self._sections[part]
         encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
         encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
+        encoder.records = self._sections[GraphPart.OBJECTS].records
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if not section.registries.keys() <= self._hidden.keys():  # each process fills these by itself
             self._hidden |= section.registries
@@ -326,7 +327,7 @@ class ObjectGraph:
             self._unbegun += [node.place] if is_new else []
             return []
         if is_new and (is_long or is_deepest) and not issubclass(kind, set):
-            node.columns = columns_of(node.first_members())
+            node.columns = columns_of(node.first)
         columns = [] if node.columns is None else [_Visit(f"{stem}[]", node.columns, of.part)]
         if is_long or is_deepest or issubclass(kind, set):
             return columns

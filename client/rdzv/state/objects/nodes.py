@@ -58,9 +58,6 @@ class Node:
         """Take the present members for the first ones."""
         self.first: Any = dict(self.pairs()) if self.is_mapping else list(self.place)
 
-    def first_members(self) -> Any:
-        return self.first.values() if self.is_mapping else self.first
-
     @property
     def is_long(self) -> bool:
         return len(self.first) > LONG and not self.dirty
@@ -188,7 +185,7 @@ class Node:
                 return "order", [numbers[id(it)] for it in self.place]
         try:
             items = encoder.items(self.place, self.name)
-            if self.columns is not None:  # the items are carried whole
+            if self.columns is not None and not self.columns.records():  # the items are carried whole
                 self.columns.reset()
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
@@ -255,6 +252,7 @@ class Section:
         self._hot: list[Node] = []
         self._calm: reach.Sight | None = None  # None: all nodes must be looked at
         self.sweep = Sweep(SWEPT)
+        self.records: dict[str, Callable[[], Mapping[int, int]]] = {}  # for an `Encoder`
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -289,10 +287,9 @@ class Section:
     def uncarried(self) -> dict[str, tuple[str, object]]:
         return {name: it for node in self._hot for name, it in node.uncarried.items()}
 
-    def costliest(self) -> tuple[int, str]:
-        """Return the greatest number of new objects that each step copies for one node, and a name for them."""
-        table = max((it.encoded.table for it in self._hot), key=len, default={})
-        return len(table), list(table)[len(table) // 2] if table else ""
+    def costliest(self) -> dict[str, Any]:
+        """Return the new objects of the node for which each step copies the most."""
+        return max((it.encoded.table for it in self._hot), key=len, default={})
 
     def largest_table(self) -> tuple[int, str]:
         """Return the bytes and the name of the largest table that each step copies."""
@@ -311,6 +308,7 @@ class Section:
         nodes = self.nodes.values()
         asleep = [it for it in nodes if it.is_sleepy and not it.dirty and not it.is_long]
         sight = reach.Sight(it.place for it in asleep) if self._calm is not None else None
+        self.records = {it.name: it.place.records for it in nodes if type(it.place) is Columns}
         is_wary = any(it.is_sleepy and it.dirty for it in nodes)
 
         def find() -> str:
