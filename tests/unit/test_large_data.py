@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811
 import sys
+import weakref
 from functools import reduce
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from rdzv import stopping
 from rdzv.rescue import training_state
 from rdzv.state import changes
 from rdzv.state.objects.contents import TableContent
+from rdzv.state.objects.watch import Idle, TensorWatch
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -63,6 +65,7 @@ def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     assert second.trained[0] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LARGE)
 def test_a_change_that_was_found_late_is_carried_from_then_on(job, kind):
     assert job.resume(with_change(LARGE[kind], 9), ("backward", 18)).trained[0] == 18
@@ -188,6 +191,14 @@ def test_a_stop_waits_for_a_step_that_has_the_change(job, monkeypatch):
     job.restart()
     run(second := Script())
     assert second.trained[0] == 11
+
+
+def test_a_watch_frees_its_tensors_without_a_collection():
+    (watch := TensorWatch()).add("frozen", torch.ones(9), Idle(), is_weight=True)
+    watch.look(is_audit=True)
+    frozen = weakref.ref(watch.all["frozen"])
+    del watch
+    assert frozen() is None
 
 
 def test_reading_a_table_is_no_change():

@@ -218,9 +218,10 @@ class Run:
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         with reporting.phase(RESCUE):
-            if self.store is None or (self.is_armed and self._is_in_doubt()):
+            if self.is_armed and self._is_in_doubt():
+                launcher.log_on_rank_0("this step may lack the first change of large data, so it is not rescued")
                 return False
-            return self._in_store(self.store.save_now) and self.is_shared
+            return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or

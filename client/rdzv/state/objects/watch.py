@@ -8,6 +8,7 @@ compared whole, as often as their size allows. Of many alike, such as a row for 
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -110,7 +111,8 @@ class TensorWatch:
         data = {
             name: max(it.nbytes, TENSOR_BYTES) for name, it in idle.items() if it.is_cpu and name not in self._weights
         }
-        self.sweep.plan(Comparison(it, data.get(it, math.inf), partial(self._find, it)) for it in idle)
+        find = partial(TensorWatch._find, weakref.proxy(self))  # a cycle would keep the model until a collection
+        self.sweep.plan(Comparison(it, data.get(it, math.inf), partial(find, it)) for it in idle)
         self.sweep.skipped = ()
 
     def _find(self, name: str) -> str:
