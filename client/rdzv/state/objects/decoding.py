@@ -1,5 +1,5 @@
 """Make the values of rdzv.state.objects.codec again. This imports no module that the data names, and calls no function
-that it names."""
+that it names, except the makers of tables in rdzv.state.objects.tables."""
 
 from __future__ import annotations
 
