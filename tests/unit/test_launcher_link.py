@@ -7,6 +7,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -78,32 +79,57 @@ def test_an_error_does_not_wait_if_a_worker_has_finished(connected: tuple[Channe
     assert link.broken.wait(60)
 
 
-@pytest.mark.parametrize(
-    ("work", "is_blocked"),
-    [
-        ("time.sleep(0.2)", True),
-        ("compute()", False),
-        ("threading.Thread(target=compute).start(); has_ended.acquire()", False),
-    ],
-    ids=["waits", "computes", "waits for a thread that computes"],
-)
-def test_a_collective_is_blocked_only_if_nothing_computes(work: str, is_blocked: bool) -> None:
-    code = f"""
-import hashlib, threading, time
-has_ended = threading.Lock()
-has_ended.acquire()
-def compute():
-    hashlib.pbkdf2_hmac("sha256", b"", b"", 10**6)
-    has_ended.release()
-def all_reduce():
-    {work}
+COLLECTIVES = """
+import hashlib
+def waits(running):
+    running.acquire()
+def computes(ended):
+    while not ended.is_set():
+        hashlib.pbkdf2_hmac("sha256", b"", b"", 10**6)
 """
+
+
+@contextmanager
+def thread_in_torch_that(work: str) -> Iterator[int]:
     scope: dict[str, Any] = {}
-    exec(compile(code, "/lib/torch/distributed/x.py", "exec"), scope)
-    found = set()
-    thread = threading.Thread(target=scope["all_reduce"])
-    thread.start()
-    while thread.is_alive():
-        found.add(launcher_link._position(thread.ident or 0))
-        time.sleep(0.02)
-    assert (len(found - {None}) < 3) == is_blocked
+    exec(compile(COLLECTIVES, "/lib/torch/distributed/x.py", "exec"), scope)
+    running, ended = threading.Lock(), threading.Event()
+    thread = threading.Thread(target=scope[work], args=[running if work == "waits" else ended])
+    try:
+        with running:
+            thread.start()
+            until(lambda: launcher_link._position(thread.ident), "the thread is in torch")
+            yield thread.ident
+    finally:
+        ended.set()
+        thread.join()
+
+
+def settled_position(thread: int) -> launcher_link.Position:
+    def unchanged():
+        before = launcher_link._position(thread)
+        time.sleep(2 * launcher_link.OTHERS_UNIT_S)
+        return before == launcher_link._position(thread) and before
+
+    return until(unchanged, "the position stays the same")
+
+
+def let_compute(thread: int) -> None:
+    clock = time.pthread_getcpuclockid(thread)
+    enough = time.clock_gettime(clock) + 2 * launcher_link.OTHERS_UNIT_S
+    until(lambda: time.clock_gettime(clock) > enough, "the thread has computed")
+
+
+def test_a_collective_that_waits_keeps_its_position_until_another_thread_computes() -> None:
+    with thread_in_torch_that("waits") as waiting:
+        before = settled_position(waiting)
+        with thread_in_torch_that("computes") as other:
+            let_compute(other)
+            assert launcher_link._position(waiting) not in (before, None)
+
+
+def test_a_collective_that_computes_changes_its_position() -> None:
+    with thread_in_torch_that("computes") as thread:
+        before = until(lambda: launcher_link._position(thread), "the thread is in torch")
+        let_compute(thread)
+        assert until(lambda: launcher_link._position(thread), "the thread is in torch") != before
