@@ -28,6 +28,7 @@ from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loo
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.data import samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.folder import HIDDEN
 from rdzv.rescue.replay import TrainerRun, start_workers
@@ -114,7 +115,9 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._draws: Draws | None = None  # of a stream that this process reads
         self._old: OldLoop | None = None
         self._arguments: dict[str, Any] = {}  # at the beginning
-        self._epoch_random: list[Any] = []  # of each rank: the random state, and whether the loader draws a seed
+        self._epoch_random: list[
+            Any
+        ] = []  # of each rank: the random state, whether the loader draws a seed, its samplers
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
@@ -216,17 +219,19 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._draws.begin_epoch(self._epoch, is_replayed=self.run.is_replaying)
 
     def _keep_epoch_random(self, args: Any, train_dataloader: Any) -> None:
-        """A sampler may draw its order from the default generator, as that of `group_by_length` does."""
+        """A sampler may draw its order from the default generator (`group_by_length`), or from its own (GRPO)."""
         loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.run.resumed
         is_persistent = getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
-            self._epoch_random = self.run.gather((generators.read(), draws_seed))
+            self._epoch_random = self.run.gather((generators.read(), draws_seed, samplers.read(loader)))
             return
         self._epoch_random = saved.shared["epoch_random"]
         own = self._epoch_random[args.process_index % len(self._epoch_random)]
-        states, draws_seed = own or next(filter(None, self._epoch_random))
+        states, draws_seed, *more = own or next(filter(None, self._epoch_random))
         generators.put(states)
+        order = more[0] if more else {}  # release 0.5 has not saved it
+        samplers.put(loader, {name: it for name, it in order.items() if name.endswith("sampler generator")})
         if is_persistent and loader.generator is None:  # only the start of its processes draws one
             loader.generator = torch.Generator().manual_seed(args.seed)
             if draws_seed:
