@@ -149,6 +149,20 @@ def test_a_row_keeps_its_key_and_its_other_owners(job):
     job.resume(run, ("backward", 3))
 
 
+def test_a_replay_buffer_is_carried_whole_if_the_next_round_begins_with_other_rows(job):
+    has_failed = []
+
+    def run(script):
+        rows = [{"weight": at + 7 * any(has_failed)} for at in range(4200)]
+        has_failed.append(bool(script.breaks_at))
+        for i, batch in rdzv.batches(script.state, script.loader):
+            assert rows.pop(0) == {"weight": i}
+            rows.append({"weight": -1})
+            script.learn(batch)
+
+    job.resume(run, ("backward", 3))
+
+
 def test_a_change_at_the_end_of_a_long_chain_is_carried(job):
     def run(script):
         chain = reduce(lambda it, _: SimpleNamespace(next=it), range(30), [])
@@ -230,9 +244,10 @@ def test_a_view_of_a_column_stays_one(job):
     job.resume(run, ("backward", 3))
 
 
-def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, caplog, monkeypatch):
+@pytest.mark.parametrize("limit", ["TENSORS_MAX", "OBJECTS_MAX"])
+def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, caplog, monkeypatch, limit):
     monkeypatch.setattr(training_state, "SLOW_OBJECTS", 1)
-    monkeypatch.setattr(training_state, "TENSORS_MAX", 4)
+    monkeypatch.setattr(training_state, limit, 4)
     script, cache = Script(), {}
     for i, _ in rdzv.batches(script.state, range(10)):
         script.learn(cache.setdefault(i, torch.rand(2, 4)))

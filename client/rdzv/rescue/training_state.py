@@ -31,7 +31,7 @@ from rdzv.state.objects.reach import Positioned
 from rendezvousd.common.text import size_text
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
-SLOW_OBJECTS, TENSORS_MAX = 2048, 16384  # new ones in one place, which each step copies
+SLOW_OBJECTS, TENSORS_MAX, OBJECTS_MAX = 2048, 16384, 32768  # new ones in one place, which each step copies
 SLOW_BYTES = 8 << 20  # of a table
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
@@ -169,7 +169,7 @@ class TrainingState:
             f"each step copies {what} in {name}, which slows it down. Keep what changes in one tensor, "
             "and a cache of samples in loader processes (num_workers)"
         )
-        if sum(it[0] == "tensor" for it in objects.values()) > TENSORS_MAX:
+        if count > OBJECTS_MAX or sum(it[0] == "tensor" for it in objects.values()) > TENSORS_MAX:
             raise Refused(line)
         if not self._has_named_cost:
             self._has_named_cost = True

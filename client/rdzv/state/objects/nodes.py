@@ -183,10 +183,10 @@ class Node:
             with suppress(KeyError):
                 numbers = {id(it): at for at, it in enumerate(self.first)}
                 return "order", [numbers[id(it)] for it in self.place]
+        if self.columns is not None:  # the items are carried whole: the next process may begin with other ones
+            self.columns.reset()
         try:
             items = encoder.items(self.place, self.name)
-            if self.columns is not None and not self.columns.records():  # the items are carried whole
-                self.columns.reset()
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
             items = [KEPT]
