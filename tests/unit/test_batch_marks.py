@@ -43,7 +43,7 @@ def loader(order=(0, 1, 2, 3), **more):
         (lambda: mark(loader()), None),
         (lambda: mark(loader(collate_fn=lambda _: torch.rand(2))), None),
         (lambda: mark(loader([2, 3])), "has other samples"),
-        (lambda: mark(loader(), 0.1, has_processes=True), "loader processes draw random numbers. That is harmless"),
+        (lambda: mark(loader(), 0.1, has_processes=True), "loader processes draw random numbers. The result is not"),
         (lambda: mark(loader(), 0.1), "The data has changed"),
         (lambda: mark(DataLoader(Stream(lambda _: 4), 2)), "may lose or repeat samples"),
     ],

@@ -17,7 +17,7 @@ from rendezvousd.common.text import listed
 # A checksum of the values, one of the indexes that its loaders have asked for last, and who draws random numbers.
 BatchMark: TypeAlias = tuple[int, int | None, str]
 PROCESSES, DEFAULT = "loader processes", "the default generators of the worker"
-_HARMLESS = "That is harmless, but the result is not bit-equal to that of a run without a failure"
+_NOT_EQUAL = "The result is not bit-equal to that of a run without a failure"
 
 ELEMENTS = 256  # of a tensor
 LEAVES = 32  # of a micro-batch
@@ -90,7 +90,7 @@ def is_sample_of(sample: list[Any], batch: Any) -> bool:
 def other_input(step: int, rank: int, *, has_processes: bool) -> str:
     """Return a line about the first step of a loop's round."""
     if has_processes:
-        return f"step {step} has other values than before, as when loader processes draw random numbers. {_HARMLESS}"
+        return f"step {step} has other values than before, as when loader processes draw random numbers. {_NOT_EQUAL}"
     return (
         f"step {step} on rank {rank} has another input than before, so samples may be lost or repeated. Give the "
         "rdzv.State the source of the data, with state_dict() and load_state_dict()"
@@ -137,7 +137,7 @@ def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[
     if all(new[2] for _, new in pairs.values()):
         return (
             f"{where} has the same samples with other values, as when loader processes draw random numbers. "
-            + _HARMLESS
+            + _NOT_EQUAL
         )
     return (
         f"{where} has the same indexes with other values. The data has changed, or its data set or collator has its "
