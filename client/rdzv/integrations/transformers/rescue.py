@@ -115,9 +115,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._draws: Draws | None = None  # of a stream that this process reads
         self._old: OldLoop | None = None
         self._arguments: dict[str, Any] = {}  # at the beginning
-        self._epoch_random: list[
-            Any
-        ] = []  # of each rank: the random state, whether the loader draws a seed, its samplers
+        self._epoch_random: list[Any] = []  # of each rank: random state, whether the loader draws a seed, samplers
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
