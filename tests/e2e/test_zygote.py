@@ -6,7 +6,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import select
 import signal
+import socket
+import subprocess
 import sys
 from dataclasses import replace
 from operator import le
@@ -14,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from rdzv.bare import proc_tree
+from rdzv.bare import proc_tree, wire
 from rdzv.node.processes.facts import (
     HelperEnded,
     NotPreloaded,
@@ -235,6 +238,48 @@ def test_a_module_that_initialises_cuda_is_refused_by_name(tmp_path: Path) -> No
             assert (await n.fact(NotPreloaded)).text.startswith("--preload uses_cuda: it initialises CUDA")
 
     asyncio.run(story())
+
+
+@pytest.mark.parametrize("gone", ["before the imports", "before the fork", "before the reserve's start"])
+def test_a_zygote_whose_spawner_is_gone_ends_quietly(tmp_path: Path, gone: str) -> None:
+    def connected() -> tuple[wire.Channel, socket.socket]:
+        ours, theirs = socket.socketpair()
+        return wire.Channel(ours), theirs
+
+    argv = [sys.executable, "-u", str(script(tmp_path / "worker.py", ["print('started')"]))]
+    (channel, theirs), (unread, start_fd), (read, reserve_fd) = connected(), os.pipe(), os.pipe()
+    os.close(unread)
+    # This parent stands for the spawner, which adopts the forks.
+    adopting = """if True:
+        import ctypes, os, sys
+        ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)
+        if os.fork() == 0:
+            os.dup2(0, 3)
+            os.execv(sys.executable, [sys.executable, sys.argv[1]])
+        os.close(0)
+        try:
+            while True:
+                os.wait()
+        except ChildProcessError:
+            pass"""
+    channel.send({"argv": argv, "modules": ["textwrap"], "ignored": [], "blocked": []})
+    if gone == "before the imports":
+        channel.close()
+    command = [sys.executable, "-c", adopting, str(Path(wire.__file__).with_name("zygote.py"))]
+    with theirs:
+        parent = subprocess.Popen(command, stdin=theirs, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    if gone != "before the imports":
+        while {"is": "ready"} not in [body for body, _ in channel.receive()]:
+            assert select.select([channel], [], [], LIMIT_S)[0]
+        asked, of_reserve = connected() if "reserve" in gone else (channel, theirs)
+        if asked is not channel:
+            channel.post({"reserve": True}, [of_reserve.fileno(), reserve_fd])
+        asked.post({"argv": argv}, [start_fd])
+        for it in (of_reserve, asked, channel):
+            it.close()
+    assert parent.communicate(timeout=LIMIT_S)[0].decode() == ""
+    for fd in (start_fd, read, reserve_fd):
+        os.close(fd)
 
 
 def test_a_missing_torch_is_no_error(tmp_path: Path) -> None:

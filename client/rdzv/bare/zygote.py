@@ -22,6 +22,7 @@ An intermediate process forks the new ones and exits at once, so the spawner ado
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import importlib.machinery
@@ -85,8 +86,21 @@ class Request:
         for fd in (*self.fds, self.start_fd):
             os.close(fd)
 
+    def reply(self, text: bytes) -> bool:
+        """Return False if the spawner no longer waits for this process."""
+        try:
+            os.write(self.start_fd, text)
+        except BrokenPipeError:
+            return False
+        return True
+
+    def report_start(self) -> None:
+        """Send the pid of this process, or end it if it is no longer wanted."""
+        if not self.reply(b"%d" % os.getpid()):
+            os._exit(0)
+
     def fail(self, refused: OSError) -> None:
-        os.write(self.start_fd, f"cannot fork: {refused.strerror}".encode())
+        self.reply(f"cannot fork: {refused.strerror}".encode())
 
 
 # ---------------------------------------------------------------------------------------------------- what it imports
@@ -155,7 +169,7 @@ class Imports:
                 continue
             request = Request(body, fds)
             if request.worker and (self.notes.is_late or self.importer.stamps.have_changed()):
-                os.write(request.start_fd, b"" if self.notes.is_late else CHANGED)
+                request.reply(b"" if self.notes.is_late else CHANGED)
                 request.close()
             else:
                 requests.append(request)
@@ -172,8 +186,9 @@ def serve(channel: Channel, imports: Imports) -> Forked:
     while True:
         if requests := imports.accept(channel):
             # Otherwise each process would write the buffered output again.
-            sys.stdout.flush()
-            sys.stderr.flush()
+            for stream in (sys.stdout, sys.stderr):
+                with contextlib.suppress(BrokenPipeError):
+                    stream.flush()
             _libc.fflush(None)
             forked = _fork_all(requests)
             for request in requests:
@@ -199,7 +214,7 @@ def _fork_all(requests: list[Request]) -> Forked | None:
             try:
                 if process_state.fork() == 0:
                     os.close(writer)
-                    os.write(request.start_fd, b"%d" % os.getpid())
+                    request.report_start()
                     return Forked(request, parent, reader)
             except OSError as refused:
                 request.fail(refused)
@@ -260,7 +275,7 @@ class Forked:
             select.select([channel], [], [])
         [self.request] = requests
         channel.close()
-        os.write(self.request.start_fd, b"%d" % os.getpid())
+        self.request.report_start()
 
     def wait_for_adoption(self, spawner: int) -> None:
         """Return when the spawner is the parent. From then on this process dies with it."""
@@ -340,7 +355,8 @@ def main() -> Command:
     except Gone:
         os._exit(0)
     except (Unfit, ModuleNotFoundError) as problem:
-        channel.send({"is": "failed", "text": str(problem), "missing": isinstance(problem, ModuleNotFoundError)})
+        with contextlib.suppress(Gone):
+            channel.send({"is": "failed", "text": str(problem), "missing": isinstance(problem, ModuleNotFoundError)})
         os._exit(1)
     rest = sys.path[1:] if sys.path[:1] == [prepared.path0] else list(sys.path)
     command = forked.exec_like(imports, rest, given)
