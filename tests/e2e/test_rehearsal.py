@@ -73,6 +73,22 @@ def test_the_first_difference_is_named(jobs, project, words, code, text):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "code", "text"),
+    [
+        ("workers=5", 0, "after the rescue of step 10"),
+        ("workers=5 calls", 1, "the loader's dataset.calls (2, not 6), on rank 1 in step 11"),
+        ("workers=5 mosaic", 1, "on rank 1 in step 11\n  not restored: dataset.mosaic"),
+        ("trainer", 0, PASSED),
+        ("trainer calls", 1, "the loader's dataset.calls ("),
+    ],
+)
+def test_the_state_of_a_data_set_is_compared_in_the_process_that_loads(jobs, project, words, code, text):
+    node = rehearse(jobs, project, *ALONE, SCRIPT, "data", *words.split())
+    assert (node.ends(), text in node.text(), "`state_dict()`" in node.text()) == (code, True, bool(code))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("word", "code", "text"), [("sharded", 0, PASSED), ("average", 1, "state.average, on rank 1")])
 def test_all_nodes_have_the_same_verdict(jobs, project, word, code, text):
     options = ("--nnodes=2", f"--rdzv-endpoint={jobs.daemon().endpoint}", "--rdzv-id=job")

@@ -1,15 +1,20 @@
 """The sketches, the comparison and the verdict of a rehearsal."""
 
 import math
+import random
+import zipfile
+from collections import deque
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.rehearsal import comparison, verdict
-from rdzv.rescue.rehearsal.census import CHUNK, census, sketch
-from rdzv.rescue.rehearsal.records import Moment, Take
+from rdzv.rescue.rehearsal.census import CHUNK, census, census_of_data, sketch
+from rdzv.rescue.rehearsal.recorder import is_too_early
+from rdzv.rescue.rehearsal.records import Load, Moment, Take
 
 ROW = torch.linspace(1, 2, 64)
 
@@ -115,9 +120,83 @@ def test_a_sketch_notices_each_element_and_its_place(dtype):
     assert math.dist(sketch(tensors[0]).numbers, sketch(tensors[2]).numbers) == 1
 
 
-def test_other_inputs_from_loader_processes_have_their_own_cure():
-    (then := take()).has_loader_processes = True
-    assert "num_workers=0" in verdict.differs(difference(batch=restarted), then, 8).lines[-1]
+def loaded(change, first, **changed):
+    """Return the record of a round whose data set begins with the batch `first`. `change` loads one."""
+    found = take(**changed)
+    data = SimpleNamespace(n=0, p=1.0, buffer=deque(maxlen=5), cache={}, slots=[None] * 11, counts=np.zeros(3))
+    for number in range(first, 11):
+        before = census_of_data(data, None)
+        change(data, number)
+        found.note(load := Load(str(number), before, census_of_data(data, None), number=number), is_earlier=number < 8)
+        if number >= 8:
+            found.moments[number - 8].loads.append(load)
+    return found
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda it, at: setattr(it, "n", it.n + at), "dataset.n"),
+        (lambda it, at: setattr(it, "n", it.n + np.int64(1)), "dataset.n"),
+        (lambda it, at: setattr(it, "p", it.p * 0.99), "dataset.p"),
+        (lambda it, at: it.buffer.append(at), "dataset.buffer.__len__()"),
+        (lambda it, at: np.add.at(it.counts, at % 3, 1), "dataset.counts"),
+        (lambda it, at: it.cache.update(n=it.cache.get("n", 0) + 1), "dataset.cache['n']"),
+        (lambda it, at: it.cache.update({at: ROW * at}), None),
+        (lambda it, at: it.cache.update({at % 5: it.cache.get(at % 5, random.getrandbits(20))}), None),  # handles
+        (lambda it, at: it.slots.__setitem__(at, ROW * at), None),
+        (lambda it, at: setattr(it, "n", it.n or random.getrandbits(40)), None),  # a pid
+        (lambda it, at: vars(it).update(n=it.n + random.getrandbits(40), p=it.p + random.random()), None),  # timers
+    ],
+)
+def test_lost_state_of_a_data_set_is_found_and_caches_and_timers_are_not(change, name):
+    then = loaded(change, 1)
+    assert comparison.first_difference(0, then, loaded(change, 1), None) is None
+    found = comparison.first_difference(0, then, loaded(change, 8), None)
+    assert (found and found.name) == name
+
+
+def test_other_inputs_name_the_state_of_the_data_set():
+    def change(data, number):
+        data.previous = ROW * number
+
+    found = comparison.first_difference(0, then := loaded(change, 1), loaded(change, 8, batch=restarted), None)
+    *_, names, cure = verdict.differs(found, then, 8).lines
+    assert (names, "`state_dict()`" in cure) == ("not restored: dataset.previous", True)
+
+
+def test_the_census_of_data_reaches_classes_and_globals_and_no_open_file(tmp_path):
+    class Rows:
+        calls = 0
+
+        def collate(self):
+            return ROW
+
+    with zipfile.ZipFile(tmp_path / "rows.zip", "w") as file:
+        (rows := Rows()).file = file
+        found = census_of_data(torch.utils.data.Subset(rows, range(1)), rows.collate)
+    assert found.keys() == {"Rows.calls", "ROW"}
+
+
+def test_a_cache_of_samples_is_read_by_its_keys():
+    assert census([("cache", {7: ROW, id(ROW): ROW + 1})]).keys() == {"cache[7]", "cache[1]"}
+
+
+@pytest.mark.parametrize(
+    ("processes", "epoch", "last", "step"),
+    [
+        (0, 7, math.inf, 7),
+        (2, 100, 100, 7),
+        (10, 100, 100, 20),
+        (10, 14, 14, 11),  # the compared steps are the last of the epoch
+        (2, 7, 7, 11),  # new processes would load them
+        (10, 7, 7, 7),  # no process ever loads a second batch
+        (10, 5, math.inf, 48),  # the script leaves each epoch early
+    ],
+)
+def test_the_rescue_waits_for_two_batches_of_each_loader_process(processes, epoch, last, step):
+    loads = {at: Load(processes=processes, number=(at - 1) % epoch + 1, last=last) for at in range(7, 100)}
+    assert next(at for at, it in loads.items() if not is_too_early([it], at - 7)) == step
 
 
 def test_the_census_reaches_the_attributes_of_own_classes_and_of_weights():

@@ -2,6 +2,8 @@
 
 styles  point, sharded, trainer, lightning, compiled, plain (without rdzv); the default is a loop with DDP
 faults  momentum, buffer, reader, average, counter, random, raises: rank 1 loses this in its first step of round 2
+data    a data set with harmless state, whose loader has the processes of a word such as workers=2. With the faults
+        calls and mosaic, it also has a counter or a buffer, which its load_state_dict() leaves out
 skips   rank 1 leaves out an update
 noise   the gradients round differently in each run
 """
@@ -20,6 +22,34 @@ import rdzv
 
 WORDS = set(sys.argv[1:])
 FAULTS = WORDS if (os.environ["RANK"], os.environ["RENDEZVOUSD_ROUND"]) == ("1", "2") else set()
+WORKERS = next((int(it.partition("=")[2]) for it in WORDS if it.startswith("workers=")), 0)
+
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows, self.cache, self.file, self.pid, self.took_s = rows.view(-1, 4), {}, None, 0, 0.0
+        self.calls, self.mosaic = 0, []
+
+    def __len__(self):
+        return len(self.rows)
+
+    def state_dict(self):
+        return {"calls": self.calls, "mosaic": self.mosaic}
+
+    def load_state_dict(self, state):
+        vars(self).update({name: it for name, it in state.items() if name not in FAULTS})
+
+    def __getitem__(self, at):
+        began_at = time.perf_counter()
+        if self.file is None:
+            self.file, self.pid = open(__file__), os.getpid()  # noqa: SIM115
+        row = self.cache.setdefault(at, self.rows[at].clone())
+        self.calls += "calls" in WORDS
+        if "mosaic" in WORDS:
+            self.mosaic = [*self.mosaic[-15:], at]
+            row = row + self.rows[self.mosaic[0]]
+        self.took_s += time.perf_counter() - began_at
+        return {"rows": row} if "trainer" in WORDS else row
 
 
 class Net(nn.Sequential):
@@ -75,11 +105,22 @@ def lose(state):
     torch.rand(int("random" in FAULTS))
 
 
+def epochs(model, rows):
+    ddp, optimizer = wrapped(model), torch.optim.Adam(model.parameters(), 0.01)
+    loader = torch.utils.data.DataLoader(Rows(rows), batch_size=2, num_workers=WORKERS * dist.get_rank())
+    for _, batch in rdzv.batches(rdzv.State(model=model, optimizer=optimizer), loader):
+        optimizer.zero_grad()
+        ddp(rows=batch)["loss"].backward()
+        optimizer.step()
+
+
 def trainer(model, rows):
     import transformers
 
     arguments = transformers.TrainingArguments("out", use_cpu=True, save_steps=4, report_to=[], disable_tqdm=True)
-    transformers.Trainer(model, arguments, train_dataset=[{"rows": it} for it in rows.view(-1, 4)]).train()
+    arguments.dataloader_num_workers = WORKERS
+    data = Rows(rows) if "data" in WORDS else [{"rows": it} for it in rows.view(-1, 4)]
+    transformers.Trainer(model, arguments, train_dataset=data).train()
 
 
 def lightning(model, rows):
@@ -94,7 +135,8 @@ def lightning(model, rows):
 
     (module := Module()).net = model
     fitter = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_epochs=2, accumulate_grad_batches=2)
-    fitter.fit(module, torch.utils.data.DataLoader(rows.view(-1, 4), batch_size=4, shuffle=True))
+    data = Rows(rows) if "data" in WORDS else rows.view(-1, 4)
+    fitter.fit(module, torch.utils.data.DataLoader(data, batch_size=4, shuffle=True, num_workers=WORKERS))
 
 
 if "skips" in WORDS:
@@ -103,5 +145,6 @@ if "skips" in WORDS:
     recorder.WAIT_S = 3.0
 dist.init_process_group("gloo")
 torch.manual_seed(0)
-(trainer if "trainer" in WORDS else lightning if "lightning" in WORDS else loop)(Net(), torch.randn(40, 2, 3, 4))
+train = trainer if "trainer" in WORDS else lightning if "lightning" in WORDS else epochs if "data" in WORDS else loop
+train(Net(), torch.randn(40, 2, 3, 4))
 open("finished", "w").close()

@@ -244,7 +244,11 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
-            "rehearse-after", "N", "the rehearsal takes its rescue after this many steps (7)", whole(2), ours=True
+            "rehearse-after",
+            "N",
+            "the rehearsal takes its rescue after at least this many steps (7)",
+            whole(2),
+            ours=True,
         ),
         Argument(
             "hang-timeout",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import math
 import random
 import sys
 import zlib
@@ -11,19 +12,22 @@ from collections import UserDict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
+from numbers import Integral
+from pathlib import PurePath
 from types import FunctionType, GeneratorType, MethodType, ModuleType
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from rdzv.rescue.rehearsal.records import Sketch, Sketches
+from rdzv.rescue.rehearsal.records import KEYS, LENGTH, Sketch, Sketches
 from rdzv.state.declared import State
 from rdzv.state.shards import local_of
 from rdzv.state.tensors import CONSTANT, dense, is_readable
 
 CHUNK, NUMBERS = 1 << 20, 8  # elements that are read at once, and of a sketch
 OBJECTS_MAX, ITEMS_MAX, ARRAY_MAX = 200_000, 5000, 1 << 24
+DATA_OBJECTS_MAX, DATA_ITEMS_MAX, DATA_ARRAY_MAX = 5000, 128, 1 << 21  # of a data set, which is read for each batch
 # Their objects describe the process, and not the training.
 _MACHINERY = {"rdzv", "torch", "deepspeed", "tqdm", "logging", "threading", "queue", "multiprocessing", "wandb"}
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}
@@ -66,9 +70,9 @@ def sketch(value: Any) -> Sketch | None:
 
 def _parts(name: str, value: Any) -> Iterator[tuple[str, object]]:
     if isinstance(value, dict | UserDict | list | tuple | deque):
-        items = value.items() if isinstance(value, dict | UserDict) else enumerate(value)
-        for at, (key, it) in enumerate(islice(items, ITEMS_MAX)):  # other keys may be addresses
-            yield f"{name}[{key if type(key) is str else at!r}]", it
+        for at, (key, it) in enumerate(islice(_items(value), ITEMS_MAX)):
+            is_stable = isinstance(key, str | PurePath) or (isinstance(key, Integral) and int(key) < 1 << 32)
+            yield f"{name}[{key if is_stable else at!r}]", it  # other keys may be addresses
         return
     found: dict[str, object] = {}
     if isinstance(value, GeneratorType) and value.gi_frame and _package(value.gi_frame.f_globals) not in _MACHINERY:
@@ -105,6 +109,55 @@ def census(roots: Iterable[tuple[str, object]], names: dict[int, str] | None = N
                 elif len(queue) < OBJECTS_MAX:
                     queue += (part for part in _parts(name, value) if part[1] is not None)
     return found
+
+
+def census_of_data(dataset: object, collator: object) -> Sketches:
+    """Return the sketches of a data set and its collator. An entry has the same name however full its container is."""
+    queue: list[tuple[str, Any]] = [("dataset", dataset), ("collate_fn", collator)]
+    found, seen = {}, set()
+    for name, value in islice(queue, DATA_OBJECTS_MAX):
+        if value is None or (type(value) not in CONSTANT and id(value) in seen):
+            continue
+        seen.add(id(value))
+        with suppress(Exception):  # a script may have any kind of object
+            if (is_keyed := isinstance(value, dict | UserDict)) or isinstance(value, list | tuple | deque | set):
+                found[name + (KEYS if is_keyed else LENGTH)] = Sketch("other", str(len(value)), (len(value),))
+                items = () if isinstance(value, set) else _items(value)
+                queue += ((f"{name}[{key!r}]", it) for key, it in islice(items, DATA_ITEMS_MAX))
+            elif isinstance(value, Tensor) or type(value).__module__ == "numpy":
+                # Other processes write shared memory at any time, and a forked process cannot use CUDA.
+                is_own = not isinstance(value, Tensor) or (value.is_cpu and not value.is_shared())
+                is_small = math.prod(value.shape) <= DATA_ARRAY_MAX
+                if is_own and is_small and (it := sketch(value if value.shape else value.item())):
+                    found[name] = it
+            elif (it := sketch(value)) is not None:
+                found[name] = it
+            else:
+                queue += _parts_of_data(name, value)
+    return found
+
+
+def _items(container: Any) -> Iterable[tuple[Any, object]]:
+    return container.items() if isinstance(container, dict | UserDict) else enumerate(container)
+
+
+def _parts_of_data(name: str, value: Any) -> Iterator[tuple[str, object]]:
+    """No variable of the script is a root here, so this also follows classes and the global names in their code."""
+    module = getattr(sys.modules.get((kind := type(value)).__module__), "__dict__", {})
+    if isinstance(value, MethodType | functools.partial):
+        for key in ("__self__", "func", "args", "keywords"):
+            yield f"{name}.{key}", getattr(value, key, None)
+    elif isinstance(value, FunctionType | type | ModuleType):
+        yield from _parts(name, value)
+        for it in vars(value).values() if isinstance(value, type) else [value]:
+            if isinstance(it, FunctionType) and not _is_library(it.__globals__):
+                yield from ((key, it.__globals__.get(key)) for key in it.__code__.co_names)
+    elif kind.__module__.startswith(("torch.utils.data.", "datasets.")) and _is_library(module):
+        # A stream of `datasets` writes the same position in other numbers after a resume.
+        yield from ((f"{name}.{key}", it) for key, it in vars(value).items() if not key.endswith("state_dict"))
+    elif not (hasattr(kind, "close") and _package(module) in sys.stdlib_module_names):
+        yield from _parts(name, value)  # not those of an open file, which depend on all earlier reads
+        yield from ((it.__name__, it) for it in kind.__mro__ if not _is_library(vars(sys.modules[it.__module__])))
 
 
 def _is_state(key: str, value: object) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import gc
 import inspect
 import json
 import os
@@ -11,7 +10,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -19,13 +18,13 @@ import torch
 from torch.nn import Module
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils._python_dispatch import _disable_current_modes
-from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.rescue import rehearsal
+from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
-from rdzv.rescue.rehearsal.records import COMPARED, PLAN, RELEASE, Moment, Take
-from rdzv.state import generators, modules, tensors, updates
+from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, RELEASE, Load, Moment, Take
+from rdzv.state import exchange, generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
 T = TypeVar("T")
@@ -45,6 +44,9 @@ class StepRecorder:
         self._names: dict[int, str] = {}  # by id, at the last update
         self._steps = self._updates = 0  # the second one since the end of the last step
         self._began_at, self._thread = 0.0, (os.getpid(), threading.get_ident())
+        self._loads: list[Load] = []  # since the last forward pass with gradients
+        self._has_evaluated = False  # a pass without gradients has followed them
+        loads.watch(folder, self._after_load, self._aside_of_load)
         rehearsal.listeners.append(self._after_step)
         stock = Module.__call__
 
@@ -67,11 +69,18 @@ class StepRecorder:
         Module.__call__ = call
         register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
 
+    def _after_load(self, load: Load) -> None:
+        if self._has_evaluated:
+            self._loads, self._has_evaluated = [], False
+        self._loads.append(load)
+
     def _before_forward(self, module: Module, inputs: dict[str, object]) -> None:
         """A module without weights counts if it is a loss, and not if it prepares samples."""
         is_loss = any(it.requires_grad for it in tensors.leaves(inputs))
+        self._has_evaluated = not torch.is_grad_enabled()
         if torch.is_grad_enabled() and (is_loss or next(module.parameters(), None) is not None):
             self._called[id(module)] = module
+            self._next.loads, self._loads = self._next.loads + self._loads, []
             if self._records:
                 with self._aside():
                     computed = {id(it): "" for it in tensors.leaves(inputs) if it.grad_fn is not None}
@@ -86,6 +95,8 @@ class StepRecorder:
                 (take.alone_s if self._records else take.followed_s).append(now - self._began_at)
                 self._present, self._next, self._began_at = self._next, Moment(), now
                 self._present.at = now
+                for load in self._present.loads:
+                    take.note(load, is_earlier=not self._records)
                 if self._records:
                     take.moments.append(self._read(called))
                 elif take.early is None:
@@ -130,7 +141,7 @@ class StepRecorder:
             take.step = step
             if step is not None and step == self._plan["step"]:  # it has replayed the rescued step
                 take.moments, self._next, self._called = [], Moment(), {}
-        elif not self._records and self._steps == self._plan["after"]:
+        elif not self._records and made and self._steps >= self._plan["after"] and not self._waits_for_loaders():
             callers = " ".join(f"{it.frame.f_globals.get('__name__')}:{it.function}" for it in inspect.stack(0))
             take.style = "point" if ":rescue_point" in callers else "loop" if ".loops." in callers else "trainer"
             with self._aside() as now:
@@ -139,6 +150,19 @@ class StepRecorder:
             if not self._records:
                 take.problem = "not saved"
                 self._finish()
+
+    def _waits_for_loaders(self) -> bool:
+        """Return whether the rescue is put off on all ranks, because a loader's processes have no state to lose yet."""
+        waits = is_too_early(self._present.loads, self._steps - self._plan["after"])
+        if exchange.size() == 1:
+            return waits
+        with self._aside():
+            torch.distributed.all_reduce(votes := torch.tensor([int(waits)], device=exchange.group_device()))
+            return bool(votes.item())
+
+    def _aside_of_load(self) -> AbstractContextManager[object]:
+        """A loader's process must not use CUDA, and another thread must not stop the clock of the step."""
+        return self._aside() if self._thread == (os.getpid(), threading.get_ident()) else nullcontext()
 
     @contextmanager
     def _aside(self) -> Iterator[float]:
@@ -155,8 +179,6 @@ class StepRecorder:
         """The script must not go on to save or upload a result, so none of its handlers runs."""
         is_exact = torch.are_deterministic_algorithms_enabled()
         self._take.kernels = "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
-        loaders = (it for it in gc.get_objects() if DataLoader in type(it).__mro__)
-        self._take.has_loader_processes = any(getattr(it, "num_workers", 0) for it in loaders)
         (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(self._take))
         new.rename(self._folder / os.environ["RANK"])
         took_s = time.monotonic() - [*self._take.moments, self._present][0].at
@@ -164,6 +186,20 @@ class StepRecorder:
             while not (self._folder / RELEASE).exists():
                 time.sleep(0.02)
             os._exit(0)
+
+
+def is_too_early(of_step: list[Load], waited: int) -> bool:
+    """Return whether processes that have loaded for this step are too new, or end before the next step.
+
+    In a short epoch, the compared steps are its last ones. `waited`: the steps since --rehearse-after. They are
+    limited, because an epoch may end at any batch.
+    """
+    for it in {it.loader: it for it in of_step}.values():
+        wanted, per_step = BATCHES * it.processes, sum(other.loader == it.loader for other in of_step)
+        is_inside = min(wanted, it.last - COMPARED * per_step) <= it.number < it.last
+        if not is_inside and it.last > max(it.processes, per_step) and waited <= 2 * wanted:
+            return True
+    return False
 
 
 def _inner(value: T) -> T | Module:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, TypeAlias
 
 # In a temporary folder of the launcher. A worker's record has its rank as its name.
 PLAN, WRITES, RELEASE = "plan", "writes", "release"
 COMPARED = 3  # steps
+BATCHES = 2  # of each loader process before the rescue. The first one only sets it up
+KEYS, LENGTH = ".keys()", ".__len__()"  # end the names for the size of a dictionary, and of another container
 
 
 class Sketch(NamedTuple):
@@ -22,10 +25,29 @@ Sketches: TypeAlias = dict[str, Sketch]
 
 
 @dataclass
+class Load:
+    """A data set and its collator around the load of one batch."""
+
+    key: str = ""  # the same samples have it in each round
+    before: Sketches = field(default_factory=dict)
+    after: Sketches = field(default_factory=dict)
+    loader: int = 0  # stands for its processes, or for the data set if it has none
+    processes: int = 0
+    number: int = 0  # among the batches of `loader`, from 1
+    last: float = math.inf  # the number after which the processes end
+
+    @property
+    def is_setup(self) -> bool:
+        """Whether this is the first load of its process, which may open files and note a pid."""
+        return self.number <= max(self.processes, 1)
+
+
+@dataclass
 class Moment:
     """A rank just before an update. It has the gradients of this step, and still the weights of the last one."""
 
     inputs: list[Sketches] = field(default_factory=list)  # of each outermost forward pass with gradients
+    loads: list[Load] = field(default_factory=list)  # of the batches that have arrived for these passes
     weights: Sketches = field(default_factory=dict)
     buffers: Sketches = field(default_factory=dict)
     optimizer: Sketches = field(default_factory=dict)
@@ -46,8 +68,15 @@ class Take:
     updates: int = 1  # of a step
     style: str = ""  # "loop", "point" or "trainer"
     kernels: Literal["cpu", "gpu", "deterministic"] = "cpu"
-    has_loader_processes: bool = False
+    changing: set[str] = field(default_factory=set)  # the values of data sets that a load changes after the set-up
+    earlier: set[tuple[str, str]] = field(default_factory=set)  # the names and checks that loads gave before the rescue
     problem: Literal["", "not followed", "not saved"] = ""
     followed_s: list[float] = field(default_factory=list)  # between updates, without the time to record them
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue
     save_s: float = 0.0
+
+    def note(self, load: Load, *, is_earlier: bool) -> None:
+        """An entry that only appears is no change, because a cache gains entries."""
+        changed = {name: it.check for name, it in load.after.items() if load.before.get(name, it).check != it.check}
+        self.changing.update(() if load.is_setup else changed)
+        self.earlier.update(changed.items() if is_earlier else ())

@@ -11,12 +11,13 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from rdzv.rescue.rehearsal.records import Moment, Sketch, Sketches, Take
+from rdzv.rescue.rehearsal.records import KEYS, LENGTH, Load, Moment, Sketch, Sketches, Take
 
 # The relative difference of the gradients that rounding explains. A GPU may compute in 16 bits.
 ROUNDING = {"deterministic": 0.0, "cpu": 1e-4, "gpu": 2e-2}
 DRIFT = 0.1  # the same for another value, as a part of what the compared steps change it by
-PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "variables")  # causes before effects
+PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "data", "variables")  # causes first
+KINDS = ("tensor", "int", "other", "float")
 SUSPECTS_MAX = 20
 _VARIABLE = re.compile(r"(self\.|state\.)?\w+")
 
@@ -30,6 +31,7 @@ class Difference:
     values: str = ""  # such as "3, not 10"
     owner: str = ""  # the variable with its module or optimizer
     suspects: tuple[str, ...] = ()  # variables that were not restored
+    is_in_data: bool = False  # the cause is in a data set or its collator
 
     @property
     def order(self) -> tuple[int, int, int]:
@@ -52,8 +54,10 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
     for at, part, one, other in _comparable(then, now, rounds_at, suspects):
         for name in _differing(one, other):
             is_plain = name in other and all(len(it.numbers) == 1 for it in (one[name], other[name]))
+            in_data = lost_data(then, now) if part in ("inputs", "data") else []
             if part == "inputs":  # the batch and all that is computed from it are effects
                 suspects = [it for it in suspects if then.moments[-1].variables[it].kind in ("int", "other")]
+                in_data += _unrestored_data(then, now, ("tensor", "other") if suspects else KINDS)
             return Difference(
                 moment=at,
                 part=part,
@@ -61,14 +65,55 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
                 name=name,
                 values=f"{other[name].check}, not {one[name].check}" if is_plain else "missing" * (name not in other),
                 owner=then.moments[at].owners.get(name.partition(".")[0], ""),
-                suspects=_one_of_each(suspects),
+                suspects=_one_of_each(in_data + suspects),
+                is_in_data=bool(in_data),
             )
     return None
 
 
 def harmless(then: Take, now: Take, *, is_exact: bool) -> tuple[str, ...]:
     """Return the script's own variables that were not restored. Call this if there is no difference."""
-    return tuple(filter(_VARIABLE.fullmatch, lost_variables(then, now, is_exact=is_exact)))
+    own = filter(_VARIABLE.fullmatch, lost_variables(then, now, is_exact=is_exact))
+    sizes = [name for _, one, other in _loads(then, now) for name in _differing(one.after, other.after)]
+    caches = [name for name in sizes if name in then.changing and name.endswith(KEYS)]
+    return (*own, *_one_of_each(caches + _unrestored_data(then, now, KINDS)))
+
+
+def lost_data(then: Take, now: Take) -> list[str]:
+    """Return the values of data sets that loads change, and that differ after the load of the same batch.
+
+    An entry of a dictionary may be missing, as in a cache. A number is a timer unless it is reproducible: it advances
+    by the same amounts in both rounds, or it has gone back to values that it had before the rescue.
+    """
+    lost = []
+    for name in sorted(then.changing, key=lambda it: (not it.endswith(LENGTH), it)):
+        loads = [(one, other) for _, one, other in _loads(then, now) if name in one.after and name in other.after]
+        pairs = [(one.after[name], other.after[name]) for one, other in loads]
+        if name.endswith(KEYS) or all(_is_same(*it) for it in pairs):
+            continue
+        moves = [[_distance(it.after[name], it.before.get(name)) for it in pair] for pair in loads]
+        moves = [it for it in moves if max(it) < math.inf]  # a load may make the value
+        kind, is_alike = pairs[0][0].kind, bool(moves) and all(math.isclose(*it, rel_tol=1e-4) for it in moves)
+        is_back = all([(name, it.check) in then.earlier for it in pair] == [False, True] for pair in pairs)
+        if kind in ("tensor", "other") or is_back or (is_alike and (kind == "int" or any(map(any, moves)))):
+            lost.append(name)
+    return lost
+
+
+def _unrestored_data(then: Take, now: Take, kinds: tuple[str, ...]) -> list[str]:
+    """Return the values of these kinds that loads change, and that differ before the first compared load."""
+    first = [(one.before, other.before) for _, one, other in _loads(then, now)[:1]]
+    found = [name for one, other in first for name in _differing(one, other) if one[name].kind in kinds]
+    return [name for name in found if name in then.changing and not name.endswith(KEYS)]
+
+
+def _loads(then: Take, now: Take) -> list[tuple[int, Load, Load]]:
+    """Return the loads of the same samples in both rounds, with their moment. A resume may load others before them."""
+    found = []
+    for at, moments in enumerate(zip(then.moments, now.moments, strict=True)):
+        one, other = ({it.key: it for it in moment.loads} for moment in moments)
+        found += [(at, it, other[key]) for key, it in one.items() if key in other and not it.is_setup]
+    return found
 
 
 def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
@@ -89,7 +134,7 @@ def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
             continue
         if is_exact or it.kind in ("int", "other") or _distance(first[name], again.get(name)) >= DRIFT * moved:
             lost.append(name)
-    return sorted(lost, key=lambda name: ("tensor", "int", "other", "float").index(last[name].kind))
+    return sorted(lost, key=lambda name: KINDS.index(last[name].kind))
 
 
 def _comparable(
@@ -115,6 +160,10 @@ def _comparable(
             yield at, "buffers", buffers, other.buffers
         if is_exact or (began_exact and rounding(then, now) is None):
             yield at, "gradients", one.gradients, other.gradients
+    in_data = lost_data(then, now)
+    for at, load, again_loaded in _loads(then, now):
+        both = [name for name in in_data if name in load.after and name in again_loaded.after]
+        yield at, "data", {name: load.after[name] for name in both}, again_loaded.after
     # A number inside an object, or a sum, is mostly a meter. It counts only through its effects.
     kinds = {name: ("tensor", "int") if _VARIABLE.fullmatch(name) else ("tensor",) for name in lost}
     counted = {name: last.variables[name] for name in lost if last.variables[name].kind in kinds[name]}
@@ -130,7 +179,7 @@ def _far(one: Sketches, other: Sketches, of_another_step: Sketches) -> Sketches:
 def _one_of_each(names: list[str]) -> tuple[str, ...]:
     """Return the first name in each list or dictionary."""
     groups: dict[str, str] = {}
-    for name in names:
+    for name in (it.removesuffix(KEYS).removesuffix(LENGTH) for it in names):
         groups.setdefault(name.rpartition("[")[0] or name, name)
     return tuple(groups.values())[:SUSPECTS_MAX]
 

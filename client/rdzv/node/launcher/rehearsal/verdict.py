@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from rdzv.node.launcher.rehearsal.comparison import Difference
-from rdzv.rescue.rehearsal.records import COMPARED, Take
+from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rendezvousd.common.text import listed
 
 SHOWN = 4  # names in a line
@@ -19,13 +19,14 @@ _PARTS = {
     "random": "the random state of",
     "buffers": "the buffer",
     "gradients": "the gradient",
+    "data": "the loader's",
     "variables": "the variable",
 }
 _SEE_ABOVE = 'a line above that begins with "rdzv:" has the reason'
 _LOOP = "a loop needs `for i, batch in rdzv.batches(state, loader):`"
-_PROCESSES = (
-    "rehearse with `num_workers=0`. If that passes, the loader's processes keep state of their own. Make their "
-    "generators with the data set, or seed them from the epoch and the index of each sample"
+_DATA = (
+    "return this state from `state_dict()` of the data set, and set it in `load_state_dict()`. If it is only a cache, "
+    "use `functools.cache`"
 )
 
 
@@ -47,8 +48,9 @@ def ended_early(after: int, *, has_restarted: bool) -> Verdict:
     if has_restarted:
         return _failed(f"after the restart, the script ended before it had repeated {COMPARED} steps")
     return _failed(
-        f"the script ended before --rescue had followed {after} steps, and {COMPARED} more were recorded",
-        f"cure: train for longer, or lower --rehearse-after, unless {_SEE_ABOVE}",
+        f"the script ended before --rescue had followed {after} steps and {BATCHES} batches of each loader process, "
+        f"and {COMPARED} more steps were recorded",
+        f"cure: train for longer, or lower --rehearse-after or num_workers, unless {_SEE_ABOVE}",
         _LOOP,
     )
 
@@ -99,11 +101,12 @@ def differs(it: Difference, then: Take, first_step: int | None) -> Verdict:
             )
     later = 1 + it.moment // then.updates
     step = f"step {later} after the rescue" if then.step is None else f"step {then.step + later}"
-    lines = [f"first difference: {_PARTS[it.part]} {it.name}{f' ({it.values})' * bool(it.values)}"]
+    name = f"len({it.name.removesuffix(LENGTH)})" if it.name.endswith(LENGTH) else it.name
+    lines = [f"first difference: {_PARTS[it.part]} {name}{f' ({it.values})' * bool(it.values)}"]
     lines[0] += f", on rank {it.rank} in {step}"
-    if others := [name for name in it.suspects if name != it.name]:
+    if others := [other for other in it.suspects if other != it.name.removesuffix(LENGTH)]:
         lines.append(f"not restored: {listed(others, SHOWN)}")
-    cure = _PROCESSES if it.part == "inputs" and then.has_loader_processes else _cure(it, then.style)
+    cure = _DATA if it.is_in_data else _cure(it, then.style)
     return _failed("the training differs after a rescue", *lines, f"cure: {cure}")
 
 
