@@ -65,7 +65,7 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
                 name=name,
                 values=f"{other[name].check}, not {one[name].check}" if is_plain else "missing" * (name not in other),
                 owner=then.moments[at].owners.get(name.partition(".")[0], ""),
-                suspects=_one_of_each(in_data + suspects),
+                suspects=_one_of_each(in_data if part == "data" else in_data + suspects),
                 is_in_data=bool(in_data),
             )
     return None
