@@ -1,6 +1,10 @@
 """A change in data that is too large for each step is carried or named. No rescue that lacks it is used."""
 
 # ruff: noqa: F811
+import copy
+import os
+import random
+import subprocess
 import sys
 import weakref
 from functools import reduce
@@ -17,7 +21,8 @@ from rdzv.rescue import training_state
 from rdzv.state import changes
 from rdzv.state.objects.contents import TableContent
 from rdzv.state.objects.watch import Idle, TensorWatch
-from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
+from tests.slow import slow
+from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
 NAMED = "cannot save this training: `rows` gets a change deep inside one of its items"
@@ -255,3 +260,78 @@ def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, cap
         "rdzv: each step copies 3 objects in `cache`",
         "rdzv: --rescue cannot save this training: each step copies 7 objects in `cache`",
     ]
+
+
+ROWS = {
+    "dict": lambda at: {"x": at, "tags": {"a", str(at)}},
+    "tuple": lambda at: (at, "text"),
+    "tensor": lambda at: torch.tensor([at, 0]),
+    "object": lambda at: SimpleNamespace(x=np.full(1, at)),
+    "equal": lambda at: {"x": at % 7},
+}
+
+
+def x_of(row):
+    return float(row["x"] if type(row) is dict else row.x[0] if type(row) is SimpleNamespace else row[0]) / 4200
+
+
+def with_own_checkpoint(make, change=lambda *_: 1):
+    saved = Notes()
+
+    def run(script):
+        rows, hard = saved[0] if len(saved) else list(map(make, range(4200))), []
+        for epoch in rdzv.epochs(script.state, range(3)):
+            random.Random(epoch).shuffle(rows)
+            for i, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch * x_of(rows[i]) * change(rows, i, hard))
+            if script.breaks_at:
+                saved.append(copy.deepcopy(rows))
+
+    return run
+
+
+@pytest.mark.parametrize("kind", ["tuple", *map(slow, ["dict", "tensor", "object", "equal"])])
+def test_shuffled_rows_are_found_in_the_order_of_a_checkpoint(job, caplog, kind):
+    job.resume(with_own_checkpoint(ROWS[kind]), ("backward", 9))
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("kind", ["dict", slow("equal")])
+def test_so_are_their_columns_and_their_other_owners(job, kind):
+    def change(rows, i, hard):
+        hard.append(rows[i])
+        hard[0]["seen"] = hard[0].get("seen", 0) + 1
+        if len(hard) > 6:
+            rows[5]["late"] = i
+        return sum(x_of(it) * (it.get("seen", 0) + it.get("late", 0)) for it in (*rows, *hard))
+
+    job.resume(with_own_checkpoint(ROWS[kind], change), ("backward", 9))
+
+
+@pytest.mark.parametrize("use", ["order", slow("item"), slow("column")])
+def test_other_first_rows_are_not_trained(job, use):
+    def run(script):
+        rows, hard = [{"x": at} for at in range(4200)], []
+        if not script.breaks_at:
+            rows[77:79] = [{"x": -1}, rows[78]] if use == "order" else [rows[78], rows[77]]
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch * len(hard) * len(rows))
+            rows.reverse() if use == "order" else hard.append(rows[i]) if use == "item" else rows[i].update(seen=1)
+
+    job.fail(run, Script(("backward", 3)))
+    with pytest.raises(RuntimeError, match=r"is not restored: the script has made other rows"):
+        run(Script())
+
+
+@pytest.mark.slow
+def test_a_digest_holds_in_another_process():
+    code = """if True:
+        import types, numpy, pandas, torch
+        from rdzv.state.objects.rows import Contents
+        row = types.SimpleNamespace(tags=set("abcdefg"), x=torch.ones(2), table=pandas.DataFrame({"a": ["b"]}))
+        row.own, row.texts = row, numpy.array(["a", None])
+        print(Contents({}).of(row))"""
+    found = [
+        subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": it}) for it in "12"
+    ]
+    assert found[0] == found[1]

@@ -1,54 +1,73 @@
 """Keep what the top of an epoch has computed, for the round that runs those lines again with other weights.
 
 Such results are a threshold, a mask, or the samples that the epoch trains. They stay as they are during the pass, so
-they are recorded once. The next round puts them into the objects that its own run of those lines has made.
+they are recorded once. Each one has a definition, or a digest of all its content if it is too large or the codec cannot
+make it. The next round fills the objects that its own run of those lines has made, and then compares the digests.
 """
 
 from __future__ import annotations
 
-import numbers
-import os
+import gc
 import zlib
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from itertools import chain, islice
+from enum import Enum
 from pathlib import Path
+from types import FunctionType, ModuleType
 from typing import Any
 
-from torch import Tensor
+import torch
 from torch.utils.data import Sampler
 
+from rdzv.loops.top_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
 from rdzv.state import shards, tensors, values
-from rdzv.state.changes import checksums, excerpt
 from rdzv.state.objects import codec, decoding, reach, tables
+from rdzv.state.objects.codec import KEPT, Uncarried
 from rdzv.state.objects.columns import Columns
-from rdzv.state.objects.contents import TableContent
-from rdzv.state.objects.graph import ObjectGraph, spelled
-from rdzv.state.objects.nodes import LONG, SAMPLED, Node
+from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
+from rdzv.state.objects.nodes import LONG, Node
+from rdzv.state.objects.rows import Contents
 from rdzv.state.tensors import CONSTANT
 
 INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
-KEPT_BYTES = 64 << 20  # of tensors. Further ones may be the epoch's data, and are only compared
-COMPARED_ROWS = 1024  # evenly spaced ones
-ITEMS_MAX = 1 << 22  # of a container
-# What a record has of a container or an object.
-ALL, CHOSEN, NUMBERS, TABLE, COMPARED = "all", "chosen", "numbers", "table", "compared"
+ITERABLE = "the iterable of batches()"
+ROW_DEPTH = 6  # of the parts of older rows
 
 
 class EpochTop:
-    """The objects with these `names`. Of the loop's `variables`, the top has assigned those in `assigned`."""
+    """The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
+    with their earlier values. The iterable has the objects in `held`."""
 
     def __init__(
-        self, graph: ObjectGraph, names: Collection[str], variables: dict[str, Any], assigned: Collection[str]
+        self,
+        graph: ObjectGraph,
+        names: Collection[str],
+        variables: dict[str, Any],
+        assigned: Mapping[str, Any],
+        held: tuple[object, ...],
     ) -> None:
-        self._graph, self._variables, self._assigned = graph, variables, assigned
-        self._older = _places_of_older(graph, set(names))
-        stems = tuple(it[:-1] + end for it in names if id(graph.named[it]) in self._older for end in ".[")
-        self._names = [it for it in names if id(graph.named[it]) not in self._older and not it.startswith(stems)]
-        nodes = {
-            it: graph.node_of(graph.named[it]) for it in self._names if not isinstance(graph.named[it], tuple | Columns)
-        }
-        self._nodes = {name: it for name, it in nodes.items() if it is not None}
+        self._graph, self._variables, self._assigned, self._held, own = graph, variables, assigned, held, set(names)
+        older = {at: it for at, it in graph.names.items() if it not in own}
+        self._encoder = encoder = TopEncoder(graph, older)
+        new = {name: it for name in names if name in graph.named and not _is_value(it := graph.named[name], graph)}
+        chosen = tuple(name[:-1] + end for name, it in new.items() if encoder.owner_of(it) for end in ".[")
+        self._new = {name: it for name, it in new.items() if not (encoder.owner_of(it) or name.startswith(chosen))}
+        encoder.others = {id(it): name for name, it in self._new.items()}
+        self._names = older | encoder.others
+        self._keys: dict[str, Collection[Any]] = {
+            graph.names[id(variables)]: assigned
+        }  # of mappings with other members
+        for node in (it for name, it in graph.section(GraphPart.OBJECTS).nodes.items() if name not in own):
+            keys = node.changed() if len(node.place) <= LONG and type(node.place) is not Columns else []
+            members = [(it, node.place.get(it)) for it in keys] if node.is_mapping else node.pairs() if keys else []
+            if keys := [key for key, it in members if graph.names.get(id(it)) in own]:  # it refers to these by name
+                self._new[node.name] = graph.named[node.name]
+                self._keys |= {node.name: set(keys)} if node.is_mapping and CONSTANT.issuperset(map(type, keys)) else {}
+        self._entries: dict[str, bytes] = {}  # by name: its class, and a table with its definition
+        self._parts: dict[str, dict[str, Any]] = {}  # by the same name: the objects of that table
+        self._compared: list[tuple[str, Any]] = [(ITERABLE, None)]  # a name, and a key or None
+        self._paths: dict[str, str] = {}
+        self._read()
 
     def record(self, path: Path) -> bytes | int:
         """Return the record, or its checksum if it is written to this path."""
@@ -58,153 +77,230 @@ class EpochTop:
             path.write_bytes(data)
         return zlib.crc32(data)
 
-    def put(self, record: bytes | int, path: Path, *, may_resize: bool) -> list[str]:
-        """Return the results that differ, and are not put back."""
+    def put(self, record: bytes | int, path: Path, again: Callable[[], EpochTop], *, may_resize: bool) -> list[str]:
+        """Return the results that differ, and are not put back. `again` gives all objects their names again."""
         data = record if isinstance(record, bytes) else b""
         with suppress(OSError):
             data = data or path.read_bytes()
         if record not in (data, zlib.crc32(data)):
             return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
-        members, contents = decoding.unpacked(data)
-        kept = (name for name, it in members.items() if it[0] != COMPARED and name in self._nodes)
-        other = [it for it in kept if not self._put_members(it, members[it], may_resize)]
-        found = self._readable(contents)
-        other += [name for name, it in found.items() if not self._put_tensor(name, it, contents[name], may_resize)]
-        now = self._compared()
-        other += [name for name, it in members.items() if it[0] == COMPARED and now.get(name, it) != it]
+        entries, digests, paths = decoding.unpacked(data)
+        other, now = list[str](), self
+        if not entries.items() <= self._entries.items():
+            other, fresh = self._put(entries, moved_folders(paths, self._paths), may_resize=may_resize)
+            now = again()
+            # A holder that no record has, such as the iterable, may have kept an object that was replaced.
+            other += [name for name, it in fresh.items() if now._new.get(name, it) is not it]
+        present = now._digests(digests)
+        other += [_name_of(*place) for place, it in digests.items() if present[place] != it]
         return list(map(spelled, other))
 
-    def _readable(self, names: Iterable[str]) -> dict[str, Tensor]:
-        found = ((it, shards.local_of(self._graph.tensors.all[it])) for it in names if it in self._graph.tensors.all)
-        return {name: it for name, it in found if tensors.is_readable(it)}
+    # ------------------------------------------------------------------------------------------------------ reading
 
-    def _compared(self) -> dict[str, tuple[str, Any]]:
-        """Return the records of what cannot be put back: the length of a list of batches, and thousands of new rows."""
-        found: dict[str, tuple[str, Any]] = {}
-        for name in self._names:
-            if type(it := self._graph.named[name]) in (list, tuple) and _begins_with_tensor(it):
-                found[name] = COMPARED, len(it)
-            elif type(it) is Columns and (rows := it.some(COMPARED_ROWS)) and id(it.item(0)) not in self._older:
-                found[name] = COMPARED, zlib.crc32(repr(list(map(_numbers_in, rows))).encode())
-        return found
+    def _read(self) -> None:
+        graph, watch = self._graph, self._graph.tensors
+        # A point has these too, but a sampler needs its weights before the skip.
+        samplers = (it for it in graph.named.values() if issubclass(type(it), Sampler))
+        owned = (graph.names.get(id(part), "") for it in samplers for part in vars(it).values())
+        early = {it: graph.named[it] for it in owned if it in watch.small or it in watch.large}
+        self._encoder.bytes_left += sum(map(size_of, early.values()))
+        of_large = {*map(_memory_of, watch.large.values()), None} - {0}
+        self._new |= early
+        for name, it in sorted(self._new.items(), key=lambda it: size_of(it[1])):
+            if name in early or name not in watch.all or _memory_of(watch.all[name]) not in of_large:
+                self._read_one(name, it)
+
+    def _read_one(self, name: str, value: Any) -> None:
+        encoder, node, table, parts = self._encoder, self._node_of(value), dict[str, Any](), dict[str, Any]()
+
+        def attempt(encode: Callable[..., Any], member: Any, key: Any = None) -> Any:
+            place = _name_of(name, key)
+            self._paths.update(paths_in(member, place))
+            with suppress(Uncarried, RecursionError):
+                found = encode(member, place)
+                if (size := len(values.encode((found, encoder.result.table)))) <= max(encoder.bytes_left, LONG):
+                    result, encoder.bytes_left = encoder.take(), encoder.bytes_left - size
+                    table.update(result.table)
+                    parts.update((result.keys[id(it)], it) for it in result.alive)
+                    return found
+            encoder.drop()
+            self._compared.append((name, key))
+            return KEPT
+
+        if tables.is_dataset(value):
+            self._compared.append((name, None))
+            table[name] = "indexes", attempt(encoder.encode, tables.indexes_of(value)), value._fingerprint
+        elif tables.is_image(value):
+            self._compared.append((name, None))
+            return
+        elif self._is_handle(value):
+            table[name] = KEPT
+        elif node is None or (node.place is value and name not in self._keys):
+            if (found := attempt(encoder.define, shards.local_of(value) if torch.is_tensor(value) else value)) is KEPT:
+                return
+            table[name] = found
+        else:
+            pairs = [it for it in node.pairs() if name not in self._keys or it[0] in self._keys[name]]
+            found = [(key, KEPT if self._is_handle(it) else attempt(encoder.encode, it, key)) for key, it in pairs]
+            is_whole = (
+                name not in self._keys and len(found) == len(node.place) and all(it is not KEPT for _, it in found)
+            )
+            table[name] = "object" if is_whole else "members", codec.name_of(type(value)), found, None, None
+        self._entries[name], self._parts[name] = values.encode((codec.name_of(type(value)), table)), parts
+
+    def _node_of(self, value: object) -> Node | None:
+        """The attributes of a tensor or a table do not have its cells."""
+        return None if _has_cells(value) else self._graph.node_of(value)
+
+    def _is_handle(self, value: Any) -> bool:
+        """Return whether this belongs to the process, or has a state that the point restores."""
+        kind, node = type(value), self._node_of(value)
+        if issubclass(kind, torch.Tensor):
+            return reach.is_view_of_weight(value) or shards.is_borrowed(value)
+        if kind.__name__ == "memmap":  # it stands for its file, unless it is a choice from that
+            return bool(value.flags.writeable or type(value.base) is not kind)
+        if kind in CONSTANT or _has_cells(value) or tables.is_dataset(value) or _is_value(value, self._graph):
+            return False
+        if (members := reach.members_of(value)) is not None and type(members.place) is tuple:  # such as a function
+            return False
+        if node is None:
+            return kind is not FunctionType and (members is None or id(value) in self._graph.names)
+        return reach.is_foreign(kind.__module__) and node.place is not value and not node.pairs()
 
     def _packed(self) -> bytes:
-        watch = self._graph.tensors
-        members = {name: found for name, it in self._nodes.items() if (found := self._members_of(it)) is not None}
-        of_large = set(map(_memory_of, self._readable(watch.large).values()))
-        new = {name: it for name, it in self._readable(self._names).items() if _memory_of(it) not in of_large}
-        # A point has these too, but a sampler needs its weights before the skip.
-        samplers = (it for it in self._graph.named.values() if issubclass(type(it), Sampler))
-        owned = (self._graph.names.get(id(part), "") for it in samplers for part in vars(it).values())
-        early = self._readable(it for it in owned if it in watch.small or it in watch.large)
-        contents, left = dict[str, Any](early), KEPT_BYTES
-        for name, it in sorted(new.items(), key=lambda it: it[1].nbytes):
-            left -= it.nbytes
-            contents[name] = it if left >= 0 else checksums([excerpt(it)])[0]
-        return values.encode((self._compared() | members, contents))
+        return values.encode((self._entries, self._digests(self._compared), self._paths))
 
-    def _members_of(self, node: Node) -> tuple[str, Any] | None:
-        """A text in an attribute or a variable may belong to its process."""
-        if len(place := node.place) > ITEMS_MAX:
-            return None
-        if isinstance(place, TableContent):
-            return (TABLE, codec.detached(place.owner)) if tables.bytes_in(place.owner) <= KEPT_BYTES else None
-        if place is self._graph.named[node.name] and place is not self._variables:
-            if _are_constant(items := list(place.items() if node.is_mapping else place)):
-                return ALL, items
-            if type(place) is list and all(id(it) in self._older for it in items):
-                return CHOSEN, [self._older[id(it)] for it in items]
-            if len(items) > LONG and all(type(it) is list and _are_constant(it) for it in items):
-                return (ALL, items) if sum(map(len, items)) <= ITEMS_MAX else None
-        pairs = [it for it in node.pairs() if place is not self._variables or it[0] in self._assigned]
-        found = [it for it in pairs if type(it[0]) in CONSTANT and _is_number(it[1])]
-        return (NUMBERS, codec.detached(found)) if found and not isinstance(place, set) else None
+    def _digests(self, places: Collection[tuple[str, Any]]) -> dict[tuple[str, Any], bytes]:
+        def find(name: str, key: Any) -> Any:
+            value = self._held if name == ITERABLE else self._new.get(name)
+            return value if key is None or (node := self._graph.node_of(value)) is None else node.place.get(key)
 
-    def _put_members(self, name: str, record: tuple[str, Any], may_resize: bool) -> bool:
-        node, named, (how, saved) = self._nodes[name], self._graph.named, record
-        if how == NUMBERS:
-            present = dict(node.pairs())
-            for key, value in (it for it in decoding.attached(saved) if it[0] in present):
-                node.place[key] = value
-        elif how == TABLE:
-            table, new = named[name], decoding.attached(saved)
-            if table.shape != new.shape and not (may_resize and tables.is_of_pandas(new)):
+        contents = Contents(self._names)
+        return {it: contents.of(find(*it)) for it in places}
+
+    # ------------------------------------------------------------------------------------------------------ putting
+
+    def _put(
+        self, entries: dict[str, bytes], moved: dict[str, str], *, may_resize: bool
+    ) -> tuple[list[str], dict[str, Any]]:
+        """Return the names that do not fit, and the objects that had to be made."""
+        saved = {name: decoding.unpacked(it) for name, it in entries.items()}
+        table = {key: it for _, found in saved.values() for key, it in found.items()}
+        of_older, differing = self._parts_of_older_rows(), self._differing(entries, saved)
+        made = {
+            name: it
+            for name, it in self._new.items()
+            if name not in differing or (codec.name_of(type(it)) == saved[name][0] and id(it) not in of_older)
+        }
+        arrays = TopDecoder(self._graph.named, table, dict(made), moved)
+        other, later = list[str](), list[str]()
+        for name in (it for it in entries if it in differing and it in made):
+            if self._node_of(made[name]) is not None:
+                later.append(name)
+            elif _succeeds(self._put_cells, name, arrays, may_resize):
+                made[name] = self._graph.named[name]
+            elif may_resize:
+                del made[name]
+            else:
+                other.append(name)
+        if fresh := [it for it in differing if it not in made and table[it] != KEPT]:  # any object may refer to these
+            later = [name for name, it in made.items() if name in entries and self._node_of(it) is not None]
+        for name in entries.keys() - {*differing, *later}:
+            made |= self._parts[name]
+        decoder = TopDecoder(self._graph.named, table, made, moved)
+        other += [it for it in later if not _succeeds(self._put_members, it, table[it], decoder, may_resize)]
+        return other, {it: made.get(it) for it in fresh}
+
+    def _differing(self, entries: dict[str, bytes], saved: dict[str, Any]) -> set[str]:
+        """An entry with the same bytes counts too if it refers to an unnamed part of one that differs."""
+        found, stems = set[str](), list[bytes]()
+        for name, it in entries.items():
+            if self._entries.get(name) != it or any(stem in it for stem in stems):
+                found.add(name)
+                stems += [f"{name}{end}".encode() for end in ".[" if len(saved[name][1]) > 1]
+        return found
+
+    def _parts_of_older_rows(self) -> set[int]:
+        """These have no names, so they look like results if the top has chosen them. They must not be filled."""
+        level, found = [row for it in self._encoder.columns.values() for row in it.rows.items], set[int]()
+        for _ in range(ROW_DEPTH):
+            parts = {id(it): it for it in gc.get_referents(*level) if type(it) not in CONSTANT}
+            is_new = (
+                it
+                for at, it in parts.items()
+                if at not in found and (at in self._encoder.others or at not in self._names)
+            )
+            level = [it for it in is_new if not issubclass(type(it), type | ModuleType | FunctionType)]
+            found.update(map(id, level))
+        return found
+
+    def _put_members(self, name: str, data: Any, decoder: TopDecoder, may_resize: bool) -> bool:
+        value = self._new[name]
+        if data == KEPT or (node := self._graph.node_of(value)) is None:
+            return True
+        if data[0] == "indexes":
+            if data[1] != KEPT and may_resize:  # its digest shows whether it has the same data
+                tables.put_indexes(value, decoder.decode(data[1]), data[2])
+        elif node.place is value and data[0] != "members":
+            if len(new := decoder.another(name)) != len(value) and not may_resize:
                 return False
-            if not getattr(table, "equals", lambda _: False)(new):
-                tables.overwrite(table, new)
-            node.place.begin()
-        elif not may_resize and len(saved) != len(node.place):
-            return False
-        elif how == CHOSEN:
-            with suppress(LookupError):  # this process has found one of them under another name
-                node.place[:] = [named[of] if at is None else named[of][at] for of, at in saved]
-        elif not _has_lost_file(saved):
-            node.place.clear()
-            extend = node.place.update if hasattr(node.place, "update") else node.place.extend
-            extend(dict(saved) if node.is_mapping else saved)
-        node.begin_anew()
-        if node.columns is not None:
-            node.columns.reset(node.first)
-            node.columns.begin(self._graph.names)
+            value.clear()
+            value.extend(new) if hasattr(value, "extend") else value.update(new)
+        else:
+            found = {key: it if it == KEPT else decoder.decode(it) for key, it in data[2]}
+            if value is self._variables:  # each process opens its own log file when it first needs one
+                found = {key: it for key, it in self._assigned.items() if not self._is_handle(value[key])} | found
+            for key, it in node.pairs() if name not in self._keys and may_resize else ():
+                if key not in found and not self._is_handle(it):
+                    del node.place[key]
+            node.place.update({key: it for key, it in found.items() if type(it) is not tuple or it != KEPT})
         return True
 
-    def _put_tensor(self, name: str, tensor: Tensor, saved: Tensor | int, may_resize: bool) -> bool:
-        if not isinstance(saved, Tensor):
-            return saved in checksums([excerpt(tensor)])
-        if tensors.same_bits(saved := saved.to(tensor.device), tensor):
+    def _put_cells(self, name: str, decoder: TopDecoder, may_resize: bool) -> bool:
+        value, new = self._new[name], decoder.another(name)
+        if name not in self._graph.tensors.all:
+            fits = (value.shape, getattr(value, "dtype", 0)) == (new.shape, getattr(new, "dtype", 0))
+            if can := tables.is_table(value) and (fits or (may_resize and tables.is_of_pandas(new))):
+                tables.overwrite(value, new)
+            return can
+        tensor, saved = shards.local_of(self._graph.tensors.all[name]), reach.as_tensor(new, as_bytes=True)
+        if saved is None or new.dtype != value.dtype:
+            return False
+        if tensors.same_bits(saved := saved.detach().to(tensor.device), tensor):
             return True
-        value, fits = self._graph.named[name], saved.shape == tensor.shape
-        whole = tensor.untyped_storage().nbytes() if isinstance(value, Tensor) else getattr(value.base, "nbytes", 0)
+        fits = saved.shape == tensor.shape
+        whole = tensor.untyped_storage().nbytes() if torch.is_tensor(value) else getattr(value.base, "nbytes", 0)
         if fits and whole <= tensor.nbytes:  # otherwise it may be a slice of the data
             tensors.writable(tensor).copy_(saved)
             return True
         return (fits or may_resize) and self._graph.rebind(name, saved)
 
 
-def _places_of_older(graph: ObjectGraph, new: set[str]) -> dict[int, tuple[str, int | None]]:
-    """Return the objects that the top has only chosen, by id: their name, or that of their list and their index."""
-    places: dict[int, tuple[str, int | None]] = {
-        id(it): (name, None) for name, it in graph.named.items() if name not in new
-    }
-    made = [graph.named[it] for it in new]
-    wanted = set(map(id, chain(made, *(it for it in made if type(it) is list and not _are_constant(it[:1])))))
-    for name, rows in graph.named.items():
-        if name not in new and type(rows) is list and len(rows) > LONG and not _are_constant(rows[:1]):
-            places |= {key: (name, at) for at, key in enumerate(map(id, rows)) if key in wanted}
-    return places
+def _name_of(name: str, key: Any) -> str:
+    return name if key is None else f"{name}.{key}"
 
 
-def _numbers_in(value: Any, depth: int = 3) -> object:
-    if (tensor := reach.as_tensor(value)) is not None:
-        return tensors.is_readable(tensor) and tensors.bytes_of(tensors.sample(tensor, tensors.SAMPLE))
-    if not isinstance(value, dict | list | tuple) or not depth:
-        return value if _is_number(value) else None
-    members = value.values() if isinstance(value, dict) else value
-    return [_numbers_in(it, depth - 1) for it in islice(members, tensors.SAMPLE)]
+def _succeeds(put: Callable[..., bool], *arguments: Any) -> bool:
+    with suppress(Uncarried, KeyError, TypeError, AttributeError):  # it refers to an object that cannot be made here
+        return put(*arguments)
+    return False
 
 
-def _begins_with_tensor(value: Any, depth: int = 3) -> bool:
-    if type(value) not in (list, tuple, dict) or not depth:
-        return reach.as_tensor(value) is not None
-    return _begins_with_tensor(next(iter(value.values() if type(value) is dict else value), None), depth - 1)
+def _has_cells(value: object) -> bool:
+    kind = type(value)
+    is_array = kind.__module__.partition(".")[0] in ("numpy", "pyarrow") and not reach.is_generator(value)
+    return is_array or issubclass(kind, torch.Tensor) or tables.is_of_pandas(value)
 
 
-def _memory_of(tensor: Tensor) -> int:
-    return int(tensor.untyped_storage().data_ptr())
+def _is_value(value: Any, graph: ObjectGraph) -> bool:
+    """Return whether this has no identity that matters, so that its holders have its definition."""
+    kind = type(value)
+    if kind is FunctionType:
+        return codec.find(codec.name_of(value)) is value
+    is_scalar = kind.__module__ == "numpy" and kind.__name__ != "ndarray" and getattr(value, "ndim", 1) == 0
+    is_reduced = codec.VALUES.get(kind.__name__) is kind and graph.node_of(value) is None
+    return is_scalar or is_reduced or issubclass(kind, tuple | frozenset | Enum | type | torch.dtype | Columns)
 
 
-def _has_lost_file(items: list[Any]) -> bool:
-    """Return whether these name a temporary file of the last round."""
-    parts = chain.from_iterable(it if type(it) in (tuple, list) else [it] for it in items[:SAMPLED])
-    return any(type(it) is str and it.startswith("/") and not os.path.exists(it) for it in parts)
-
-
-def _is_number(value: object) -> bool:
-    if type(value) is tuple:
-        return 0 < len(value) <= SAMPLED and all(map(_is_number, value))
-    return issubclass(type(value), numbers.Number) and type(value).__module__ in ("builtins", "numpy")
-
-
-def _are_constant(items: list[Any]) -> bool:
-    kinds = set(map(type, items))
-    return CONSTANT.issuperset(map(type, chain.from_iterable(items)) if kinds == {tuple} else kinds)
+def _memory_of(tensor: torch.Tensor) -> int | None:
+    return int(local.untyped_storage().data_ptr()) if tensors.is_readable(local := shards.local_of(tensor)) else None

@@ -25,12 +25,12 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.loops.declared import DeclaredTraining
-from rdzv.loops.epoch_top import EpochTop
+from rdzv.loops.epoch_top import ITERABLE, EpochTop
 from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.released import ReleasedWayBack
 from rdzv.loops.steps import StepWatch
-from rdzv.loops.variables import Variables
+from rdzv.loops.variables import Arguments, Variables
 from rdzv.loops.way_back import WayBack
 from rdzv.rescue import launcher, rehearsal, room
 from rdzv.rescue.adapter import Description, Objects
@@ -48,6 +48,7 @@ from rdzv.state.objects.reach import Leftover
 
 ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
+ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
 SAVES_MAX = 64  # that the record has
 SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
@@ -265,27 +266,33 @@ class ResumableLoop:
         run, state, graph = self.run, self.run.state, self.run.state.graph
         self._inner, self._inner_names = Variables([caller, self.caller]), list[str]()
         self._sources, run.iterators.epoch = tuple[object, ...](), self.place.passes
+        self._arguments = Arguments(None, {})
         with run.reading():
             self._sources = tuple(sources_of(iterable))
+            self._arguments = Arguments(None if self._outer is None else iterable, self._inner.values)
             graph.leftovers = {id(it[1]): self._left_over(name, *it) for name, it in self._uncarried.items()}
-            made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
-            roots = ("", self._inner.values), ("the iterable of batches()", self._sources)
-            self._inner_names = state.add([(*it, GraphPart.OBJECTS) for it in roots], INNER)
-            self._inner.write()
+            self._made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
+            self._name_variables()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
-            if self._outer is not None:
-                shapes, found = made | {it.shape for it in self.declared.weights}, graph.tensors.all
-                names = [it for it in self._inner_names if it in found]
-                shapes.add(torch.Size([sum(it.numel() for it in self.declared.weights)]))
-                graph.tensors.carry(it for it in names if found[it].shape in shapes)
-                own = {graph.names.get(id(it)) for it in self._inner.values.values()}
-                graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
             self.steps.find_models()
             for loader in state.of_kind(DataLoader).values():
                 if type(loader).__iter__ is not DataLoader.__iter__:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
         self._uncarried, graph.leftovers = {}, {}
         self._keep_top()
+
+    def _name_variables(self) -> None:
+        state, graph = self.run.state, self.run.state.graph
+        roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
+        self._inner_names = state.add([(*it, GraphPart.OBJECTS) for it in roots], INNER)
+        self._inner.write()
+        if self._outer is not None:
+            shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
+            names = [it for it in self._inner_names if it in found]
+            shapes.add(torch.Size([sum(it.numel() for it in self.declared.weights)]))
+            graph.tensors.carry(it for it in names if found[it].shape in shapes)
+            own = {graph.names.get(id(it)) for it in self._inner.values.values()}
+            graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
 
     def _left_over(self, name: str, what: str, iterator: Any) -> Leftover:
         def refuse() -> None:
@@ -297,17 +304,31 @@ class ResumableLoop:
         return Leftover(iterator, refuse)
 
     def _keep_top(self) -> None:
-        run, way, inner = self.run, self.way_back, self._inner
+        def read() -> EpochTop:
+            assert self._outer is not None
+            assigned = inner.assigned_since(self._outer)
+            return EpochTop(run.state.graph, self._inner_names, inner.values, assigned, arguments.held)
+
+        def again() -> EpochTop:
+            arguments.write()
+            run.state.remove([inner.values, self._sources, arguments.parts], self._inner_names)
+            self._name_variables()
+            return read()
+
+        run, way, inner, arguments = self.run, self.way_back, self._inner, self._arguments
         top, path = None, run.folder.file(f".draws-{exchange.rank()}-{self.place.passes % 2}top")
         if self._outer is not None and (way is None or len(self.place.earlier) >= len(way.place.earlier)):
             with run.reading():
-                top = EpochTop(run.state.graph, self._inner_names, inner.values, inner.assigned_since(self._outer))
-        record = None if way is None or top is None else way.put_top(top, path)
+                top = read()
+        record = None if way is None or top is None else way.put_top(top, path, again)
         with run.reading():
             inner.write()
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
                 self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
+            # The skip changes these as the last round has, so no point needs them.
+            run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
+        del self._arguments
 
     def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""

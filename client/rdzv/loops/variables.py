@@ -8,14 +8,19 @@ from __future__ import annotations
 import ctypes
 import dis
 import functools
+import gc
+import inspect
 import sys
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
-from types import CodeType, FrameType
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
 from rdzv.state.objects.reach import is_foreign
+from rdzv.state.tensors import CONSTANT
 
+WRAPPERS = 8  # around an iterable
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
@@ -57,15 +62,15 @@ class Variables:
                 names = list(place)
             self._take(place, place, names, "" if is_innermost else f"{place.get('__name__')}.")
 
-    def assigned_since(self, earlier: Variables) -> set[str]:
-        """Return the keys of the values that have been assigned since the other ones were read."""
+    def assigned_since(self, earlier: Variables) -> dict[str, Any]:
+        """Return the variables that have been assigned since the other ones were read: their value then, or KEPT."""
         old = {
             (id(earlier._places[key][0]), earlier._places[key][1]): it
             for key, it in earlier.values.items()
             if key in earlier._places
         }
         found = ((key, it, *self._places[key]) for key, it in self.values.items())
-        return {key for key, it, owner, name in found if old.get((id(owner), name)) is not it}
+        return {key: was for key, it, owner, name in found if (was := old.get((id(owner), name), KEPT)) is not it}
 
     def write(self) -> None:
         """Give the script the present `values`."""
@@ -73,10 +78,8 @@ class Variables:
             owner, name = self._places.get(key) or (self.frames[0].f_globals, key.rpartition(".")[2])
             if isinstance(owner, dict):
                 owner[name] = value
-            elif (found := owner.f_locals).get(name, self) is not value:
-                found[name] = value
-                if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
-                    ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(owner), 0)
+            else:
+                _assign(owner, name, value)
 
     def _take(self, owner: FrameType | dict[str, Any], found: Any, names: Any, prefix: str) -> None:
         for name in names:
@@ -86,6 +89,59 @@ class Variables:
                     self.values[key] = found[name]
                 else:
                     self.values.pop(key, None)
+
+
+class Arguments:
+    """What an iterable was made of, which no variable need have. `values` has the arguments of generators that have not
+    begun. `held` has all else, which cannot be replaced."""
+
+    def __init__(self, iterable: object, variables: dict[str, Any]) -> None:
+        self._shared = {(key.rpartition(".")[2], id(it)) for key, it in variables.items()}  # through closures
+        self.values: dict[str, Any] = {}
+        self._places: dict[str, tuple[FrameType, str, Any, bool]] = {}
+        self.held = tuple(self._unwrapped(iterable, WRAPPERS))
+        self.parts = self.values, self.held
+
+    def write(self) -> None:
+        for key, (frame, name, first, is_iterated) in self._places.items():
+            if (value := self.values.get(key, first)) is not first:
+                _assign(frame, name, iter(value) if is_iterated else value)
+
+    def _unwrapped(self, value: Any, depth: int) -> Iterator[object]:
+        parts, package = list[Any](), type(value).__module__.partition(".")[0]
+        if not _is_wrapper(value):
+            # The script may begin a range after its own checkpoint; see `WayBack.begin_pass`.
+            yield from [value] if type(value) not in (*CONSTANT, range) else []
+        elif package == "tqdm":
+            parts = [getattr(value, "iterable", None)]
+        elif type(value) is not GeneratorType:
+            found = gc.get_referents(value) if package in ("builtins", "itertools") else []
+            parts = [part for it in found for part in (it if type(it) is tuple and it and _is_wrapper(it[0]) else [it])]
+        elif (frame := value.gi_frame) is not None and inspect.getgeneratorstate(value) == inspect.GEN_CREATED:
+            parts = [it for name, it in list(frame.f_locals.items()) if not self._take(frame, name, it)]
+        for it in parts if depth else ():
+            yield from self._unwrapped(it, depth - 1)
+
+    def _take(self, frame: FrameType, name: str, value: Any) -> bool:
+        """Return False for a wrapper."""
+        if is_iterated := type(value) in OVER_SEQUENCES and not any(value.__reduce__()[2:]):
+            value = value.__reduce__()[1][0]
+        is_shared = name in frame.f_code.co_freevars and (name, id(value)) in self._shared
+        if not _is_wrapper(value) and not is_shared:
+            key = name + "'" * sum(it[1] == name for it in self._places.values())
+            self.values[key], self._places[key] = value, (frame, name, value, is_iterated)
+        return not _is_wrapper(value)
+
+
+def _is_wrapper(value: object) -> bool:
+    return hasattr(type(value), "__next__") or type(value).__module__.startswith("tqdm.")
+
+
+def _assign(frame: FrameType, name: str, value: object) -> None:
+    if (found := frame.f_locals).get(name, frame) is not value:
+        found[name] = value
+        if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
 
 
 def _release(found: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -47,10 +47,10 @@ class WayBack:
                     raise Refused("the script passes over its epoch")
             self._put(self._before, variables)
 
-    def put_top(self, top: EpochTop, path: Path) -> bytes | int | None:
+    def put_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
-        if record is None or not (other := top.put(record, path, may_resize=self._saved.is_of_this_job)):
+        if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
             return record
         why = f"the top of its epoch has made another {other[0]} than before"
         with self._run.restoring():

@@ -4,6 +4,7 @@ reach.py    which members of an object belong to the training, and which to its 
 statics.py  state in the script's classes and modules
 contents.py the content of buffers, queues and tables
 columns.py  the insides of the items of long containers; digests.py notices their changes, and those of tables
+rows.py     recognises those items in another process
 graph.py    names all objects at the beginning, and captures what has changed since
 nodes.py    notices changes of containers and attributes
 watch.py    notices changes of tensors

@@ -41,7 +41,7 @@ _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fractio
 _TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
 VALUES = {it.__name__: it for it in (*_REDUCED, *_TIMES)}
 BASES = (OrderedDict, defaultdict, dict, list, deque, set)
-_OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
+OVER_SEQUENCES: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 class Uncarried(Exception):
@@ -83,7 +83,7 @@ class Encoder:
         self._named, self._names, self._is_large = named, names, is_large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
         self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
-        self.records: dict[str, Callable[[], Mapping[int, int]]] = {}  # by name: see `Columns.records`
+        self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
         self.result = Encoded()
 
     def take(self) -> Encoded:
@@ -105,9 +105,11 @@ class Encoder:
             return "new", known
         if kind not in (dict, list) and (found := self._immutable(value, key)) is not None:
             return found
-        for owner, records in self.records.items():
-            if (index := records().get(id(value))) is not None:
-                return "item", owner, index
+        for owner, rows_with in self.records.items():
+            if (rows := rows_with(value)) is not None:
+                result.places.append(rows.basis)
+                mark, (number,) = rows.numbers([value])
+                return "item", owner, mark, number
         key += NEW * (NEW not in key)
         while key in result.table:
             key += "'"
@@ -234,7 +236,7 @@ class Encoder:
         if (functions := values.generator_functions(value)) is not None:
             detail = value.device.type if kind is torch.Generator else type(getattr(value, "bit_generator", value))
             return "generator", self.encode(detail, key), self.encode(functions[0](), f"{key} state")
-        if kind in _OVER_SEQUENCES:
+        if kind in OVER_SEQUENCES:
             _, (sequence,), *at = value.__reduce__()
             return "over", self.encode(sequence, f"{key} items"), (at and at[0]) or 0
         if isinstance(value, reach.Positioned) and value.source is not None:

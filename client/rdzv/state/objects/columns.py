@@ -5,21 +5,20 @@ The members of all items under one key are a *column*. Once one of them has chan
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, islice, repeat
 from typing import Any
 
-from rdzv.state.objects import reach
 from rdzv.state.objects.codec import Uncarried
 from rdzv.state.objects.contents import SweptContent
-from rdzv.state.objects.digests import Digest, is_of_script
+from rdzv.state.objects.digests import Digest
+from rdzv.state.objects.rows import WHOLE, Mark, Rows, as_records
 from rdzv.state.tensors import CONSTANT
 
 ITEMS_MAX = 1 << 17  # of more, evenly spaced ones are watched
 COLUMN_WORK = 1 << 20  # the same for the insides of a column; see digests.py
 COLUMNS_MAX = 64
 TRIED = 64  # items, to find out how much work a column is
-WHOLE = ("whole",)  # the column of the items that are no records
 CHANGED_ITEM = "a change deep inside one of its items"
 
 
@@ -40,41 +39,34 @@ class _Column:
 
 
 class Columns(SweptContent):
-    """Its members are the columns that have changed: the number of all items, those that have the key, their cells."""
+    """Its members are the columns that have changed: a mark, the numbers of the rows that have the key, their cells."""
 
     def __init__(self, items: Iterable[Any]) -> None:
+        self.rows = Rows([])
         self.reset(items)
 
     def reset(self, items: Iterable[Any] = ()) -> None:
         """Follow other items, from the next `begin` on."""
-        self._rows, self._items = list[dict[Any, Any]](), _in_order(items)
+        self.rows.basis.clear()  # so no reference to one of the old ones holds
+        self.rows = _rows_of(items)
+        self._records: tuple[Mark, list[dict[Any, Any]]] = (), []
         self._watched: list[dict[Any, Any]] = []
         self._idle: dict[Any, _Column] = {}
         self._carried: dict[Any, None] = {}
-        self._indexes: dict[int, int] | None = None
 
     @property
     def work(self) -> int:
         return sum(it.work for it in self._idle.values()) + len(self._watched)
 
     def begin(self, named: Container[int]) -> None:
-        self._watched = _as_records([it for it in _spaced(self._items) if id(it) not in named])
+        self.rows.names = dict(named) if isinstance(named, Mapping) else {}
+        self._watched = as_records([it for it in _spaced(self.rows.items) if id(it) not in named])
         self._idle = {key: _Column(it, named) for key, it in self._cells().items()}
 
-    def records(self) -> dict[int, int]:
-        """Return the indexes of the items that other objects may refer to, by id. Of very many, only after a change."""
-        if self._indexes is None and (self._carried or len(self._items) <= ITEMS_MAX):
-            pairs = enumerate(zip(self._items, _as_records(self._items), strict=True))
-            self._indexes = {id(it): at for at, (it, row) in pairs if WHOLE not in row}
-        return self._indexes or {}
-
-    def item(self, index: int) -> Any:
-        if index >= len(self._items):
-            raise Uncarried("its list has fewer items")
-        return self._items[index]
-
-    def some(self, count: int) -> list[dict[Any, Any]]:
-        return _as_records(self._items[:: 1 + len(self._items) // count])
+    def rows_with(self, value: object) -> Rows | None:
+        """Return the rows if other objects may refer to this one of them. Of very many, only after a change."""
+        is_item = (self._carried or len(self.rows.items) <= ITEMS_MAX) and id(value) in self.rows.ids
+        return self.rows if is_item and WHOLE not in as_records([value])[0] else None
 
     def has_changed(self) -> bool:
         cells, idle = self._cells(), self._idle
@@ -88,18 +80,18 @@ class Columns(SweptContent):
             raise KeyError(key)
         if key == WHOLE:
             return Uncarried(CHANGED_ITEM)
-        has_key = list(map(dict.__contains__, self._rows, repeat(key)))
-        cells = list(map(dict.get, compress(self._rows, has_key), repeat(key)))
+        mark, items = self.rows.numbered()
+        _, rows = self._records = self._records if self._records[0] == mark else (mark, as_records(items))
+        has_key = list(map(dict.__contains__, rows, repeat(key)))
+        cells = list(map(dict.get, compress(rows, has_key), repeat(key)))
         indexes = range(len(cells)) if all(has_key) else list(compress(range(len(has_key)), has_key))
-        return len(has_key), indexes, cells
+        return mark, indexes, cells
 
     def __setitem__(self, key: Any, column: Any) -> None:
-        count, indexes, cells = column
-        if count != len(self._items):  # a later job has other data
-            return
+        mark, indexes, cells = column
         self._carry(key)
         found = dict(zip(indexes, cells, strict=True))
-        for at, row in enumerate(self._rows):
+        for at, row in enumerate(as_records(self.rows.find(mark))):
             if at in found:
                 row[key] = found[at]
             else:
@@ -118,7 +110,8 @@ class Columns(SweptContent):
         return key in self._carried
 
     def _carry(self, key: Any) -> None:
-        self._carried[key], self._rows = None, self._rows or _as_records(self._items)
+        self._carried[key] = None
+        self.rows.leave_out(key)
         self._idle.pop(key, None)
 
     def _cells(self) -> dict[Any, list[Any]]:
@@ -132,29 +125,19 @@ def columns_of(items: Collection[Any]) -> Columns | None:
     return None if _are_fixed(_spaced(items.values() if isinstance(items, dict) else items)) else Columns(items)
 
 
-def _in_order(items: Iterable[Any]) -> list[Any]:
+def _rows_of(items: Iterable[Any]) -> Rows:
     """Another process may fill a dictionary in another order."""
     if not isinstance(items, dict):
-        return list(items)
+        return Rows(list(items))
     try:
-        return [items[it] for it in sorted(items)]
+        keys = sorted(items)
     except TypeError:
-        return list(items.values())
+        keys = list(items)
+    return Rows([items[it] for it in keys], keys)
 
 
 def _spaced(items: Collection[Any]) -> list[Any]:
     return list(islice(items, 0, None, 1 + len(items) // ITEMS_MAX))
-
-
-def _as_records(items: list[Any]) -> list[dict[Any, Any]]:
-    examples = dict(zip(map(type, items), items, strict=True))
-    own = {kind for kind, it in examples.items() if is_of_script(it) and _has_only_attributes(it)}
-    return [it if isinstance(it, dict) else vars(it) if type(it) in own else {WHOLE: it} for it in items]
-
-
-def _has_only_attributes(item: object) -> bool:
-    members = reach.members_of(item)
-    return members is not None and members.place is getattr(item, "__dict__", None)
 
 
 def _are_fixed(items: list[Any]) -> bool:

@@ -47,8 +47,8 @@ class Decoder:
                 if key not in self._made:
                     self._made[key] = self._define(key, self._table[key])
                 return self._made[key]
-            case "item", owner, index:
-                return self.decode(("named", owner)).item(index)
+            case "item", owner, mark, number:
+                return self.decode(("named", owner)).rows.find(mark)[number]
             case ("named" | "id") as tag, name:
                 if name not in self._named:
                     raise Uncarried(f"the script has not made {name}")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from itertools import chain, compress
 from operator import is_, is_not
 from typing import Any
@@ -19,6 +18,7 @@ from rdzv.state.objects import contents, reach
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns
 from rdzv.state.objects.decoding import Decoder
+from rdzv.state.objects.rows import Rows
 from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
 
@@ -52,6 +52,7 @@ class Node:
         self._sight: reach.Sight | None = None
         self._seen: dict[str, Any] | None = None  # all members at that sight, if none has brought new objects along
         self.columns: Columns | None = None  # if its members have no nodes
+        self._rows: Rows | None = None  # if they cannot change
         self._is_stale = False
 
     def begin_anew(self) -> None:
@@ -154,7 +155,9 @@ class Node:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
-        is_flat = is_stable and type(self.place) is dict and not (self.encoded.table or self.uncarried)
+        is_flat = (
+            is_stable and type(self.place) is dict and not (self.encoded.places or self.encoded.table or self.uncarried)
+        )
         self._seen = dict(self.place) if is_flat and all(type(it) is str for it in self.place) else None
 
     def _read_counters(self) -> bool:
@@ -178,11 +181,16 @@ class Node:
             self.uncarried[path] = str(what), value
             return key if type(key) in CONSTANT else None, KEPT
 
-    def _items(self, encoder: Encoder) -> tuple[str, list[Any]] | None:
-        if len(self.first) > LONG and type(self.first[0]) not in CONSTANT:  # such as a data set that is shuffled
-            with suppress(KeyError):
-                numbers = {id(it): at for at, it in enumerate(self.first)}
-                return "order", [numbers[id(it)] for it in self.place]
+    def _first_rows(self) -> Rows:
+        self._rows = self.columns.rows if self.columns is not None else self._rows or Rows(self.first)
+        return self._rows
+
+    def _items(self, encoder: Encoder) -> tuple[str, Any] | None:
+        is_data = len(self.first) > LONG and type(self.first[0]) not in CONSTANT
+        if is_data and (rows := self._first_rows()).ids.issuperset(map(id, self.place)):  # such as after a shuffle
+            rows.basis[0] = True
+            encoder.result.places.append(rows.basis)
+            return "order", rows.numbers(self.place)
         if self.columns is not None:  # the items are carried whole: the next process may begin with other ones
             self.columns.reset()
         try:
@@ -198,11 +206,13 @@ class Node:
             raise Uncarried("it has another type")
         if not self.is_mapping:
             how, items = entries
-            return (
-                KEPT if how == "kept" else [self.first[at] for at in items] if how == "order" else decoder.items(items)
-            )
+            if how == "order":
+                return list(map(self._first_rows().find(items[0]).__getitem__, items[1]))
+            return KEPT if how == "kept" else decoder.items(items)
         entries = [(key, KEPT if self._is_shared_here(key, it, decoder) else it) for key, it in entries]
         found = {decoder.decode(key): _mark(it) or decoder.decode(it) for key, it in entries}
+        for column in found.values() if type(self.place) is Columns else ():
+            self.place.rows.find(column[0])  # `put` must not fail
         if any(it is KEPT and self.place.get(key) is None for key, it in found.items()):
             # A flag may say that a log file is open, which this process has yet to open.
             found |= {key: KEPT for key, it in found.items() if type(it) is bool and key != "training"}
@@ -252,7 +262,7 @@ class Section:
         self._hot: list[Node] = []
         self._calm: reach.Sight | None = None  # None: all nodes must be looked at
         self.sweep = Sweep(SWEPT)
-        self.records: dict[str, Callable[[], Mapping[int, int]]] = {}  # for an `Encoder`
+        self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
@@ -267,13 +277,13 @@ class Section:
         """Return the dirty members. Small tensors are copied."""
         sorts = is_audit or self._calm is None or not self._calm.holds()
         changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
-        sorts = sorts or any(not it.dirty or it not in self._hot for it in changed)
+        sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
         stale = dict.fromkeys(it for it in nodes if not it.holds())
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
-        for node in stale:
+        for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
             node.read(encoder, names)
             if node.static is not None and (node.encoded.has_code or node.uncarried):
                 self.registries[id(node.static)] = node.static
@@ -308,7 +318,7 @@ class Section:
         nodes = self.nodes.values()
         asleep = [it for it in nodes if it.is_sleepy and not it.dirty and not it.is_long]
         sight = reach.Sight(it.place for it in asleep) if self._calm is not None else None
-        self.records = {it.name: it.place.records for it in nodes if type(it.place) is Columns}
+        self.records = {it.name: it.place.rows_with for it in nodes if type(it.place) is Columns}
         is_wary = any(it.is_sleepy and it.dirty for it in nodes)
 
         def find() -> str:

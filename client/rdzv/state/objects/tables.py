@@ -50,6 +50,26 @@ def is_of_pandas(value: object) -> bool:
     )
 
 
+def is_dataset(value: object) -> bool:
+    """Return whether this is a table of `datasets`, which has the indexes of its rows beside its data."""
+    return any(it.__module__ == "datasets.arrow_dataset" and it.__name__ == "Dataset" for it in type(value).__mro__)
+
+
+def is_image(value: object) -> bool:
+    """Return whether this is an image of Pillow, whose attributes do not have its pixels."""
+    return type(value).__module__.startswith("PIL.") and hasattr(value, "tobytes")
+
+
+def indexes_of(dataset: Any) -> Any:
+    return None if dataset._indices is None else dataset._indices.column(0).to_numpy().astype("int64")
+
+
+def put_indexes(dataset: Any, indexes: Any, fingerprint: str) -> None:
+    make = sys.modules["datasets.table"].InMemoryTable.from_pydict
+    dataset._indices = None if indexes is None else make({"indices": indexes.astype("uint64")})
+    dataset._fingerprint = fingerprint
+
+
 def bytes_in(table: Any) -> int:
     return int(table.memory_usage().sum() if type(table).__name__ == "DataFrame" else table.nbytes)
 
