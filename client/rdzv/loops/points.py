@@ -68,6 +68,7 @@ class LoopRun(run.Run):
 
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
+        self._processes.starts_late = True
         self.taken: Point | None = None  # until it is submitted
         self._submitted: tuple[Point, Future[None]] | None = None
         self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
@@ -81,7 +82,7 @@ class LoopRun(run.Run):
         next round gets by skipping to it."""
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         point = self.taken = Point(step=step, places=places, is_audit=is_audit)
-        self._draws.mark()
+        self._processes.mark()
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
@@ -95,9 +96,10 @@ class LoopRun(run.Run):
 
     def after_fetch(self, *, is_point: bool) -> None:
         """The loop has the batch of an iteration."""
-        self._draws.arrive()
+        self._processes.arrive()
         if is_point and self.taken is not None:
-            self.taken.drawn = self._draws.position()
+            with self.reading():
+                self.taken.drawn = self._processes.position()
 
     def submit(self) -> None:
         """Let the side thread store the point that was taken, if there is one."""
@@ -147,13 +149,13 @@ class LoopRun(run.Run):
         """The script has loaded a later state by itself."""
         launcher.not_resumed(f"{why}, so the rescue is not used after all")
         self.resumed = None
-        self._draws.begin(None)
+        self._processes.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
 
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last point stays in the slots until another training needs them."""
         self.taken = None
-        self._draws.close()
+        self._processes.close()
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():
             wait([self._submitted[1]], PATIENCE_S)

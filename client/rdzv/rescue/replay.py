@@ -34,6 +34,7 @@ from rdzv.rescue import launcher, reading, resuming, room
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.batch_marks import BatchMarks
+from rdzv.rescue.data.trainer_data import PARTS, TrainerData
 from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -50,6 +51,7 @@ from rdzv.state.exchange import RankStates
 from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
 from rdzv.state.objects.graph import GraphPart
+from rdzv.state.objects.reach import Members
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
@@ -86,6 +88,7 @@ class TrainerRun(Run):
         self.batches = BatchMarks()  # the framework notes each batch of the training there
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self._stage, self._put_shared = _Stage.STEPPING, put_shared
+        self._data: TrainerData | None = None
         self._restore: Restore | ReleasedRestore | None = None
         self._shared: Callable[[], dict[str, Any]] = dict
         self._rows: RankStates | None = None  # of the present update, with `_own`
@@ -132,6 +135,25 @@ class TrainerRun(Run):
             with self.restoring():
                 self._restore.put_weights()  # for the loss that the replayed step logs
 
+    def follow_data(self, loader: Any, parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
+        """Call this after `begin` with the training's DataLoader, and then `begin_epoch` for each epoch. `parts_of`:
+        see `TrainerData`."""
+        if not self.is_armed:
+            return
+        roots, names = {id(it) for _, it in self.state.objects.others}, self.state.graph.names
+
+        def is_foreign(it: object) -> bool:
+            return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
+
+        self._data = TrainerData(
+            None if self.resumed is None else self.resumed.data, parts_of, self.restoring, is_foreign
+        )
+        self._data.follow(loader)
+
+    def begin_epoch(self, loader: Any) -> bool:
+        """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
+        return self._data is not None and self._data.begin_epoch(loader)
+
     def gather(self, mine: Any) -> list[Any]:
         """Return a value of all ranks. Each step is copied with it, so it then has None except for the replicas."""
         if not self.is_armed:
@@ -160,13 +182,11 @@ class TrainerRun(Run):
             if self.state.objects.masters is None:  # otherwise the update is over
                 self._sentinel.look_ahead()
             self.state.before_update()
+        self._rows, self._own = None, self._read_data()
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.put_rank_state()
-        self._draws.arrive()
-        self._rows, self._own = None, {"drawn": self._draws.position()}
-        self._draws.mark()
         if self.store is not None:
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
@@ -297,8 +317,30 @@ class TrainerRun(Run):
     def close(self) -> None:
         self._guards.close()
         self._require_replay()
+        self._close_data()
         super().close()
         self._update, self._restore, self._large = None, None, {}
+
+    def _read_data(self) -> dict[str, Any]:
+        """Return the part of this rank's row that its loaders need."""
+        if not self.is_armed:
+            self._close_data()
+            return {}
+        found = {}
+        self._processes.arrive()
+        if self._data is not None:
+            self._data.put_update()
+        with self.reading():
+            found["drawn"] = self._processes.position()
+            found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
+        self._processes.mark()
+        return found
+
+    def _close_data(self) -> None:
+        self._processes.close()
+        if self._data is not None:
+            self._data.close()
+        self._data = None
 
     def _require_replay(self) -> None:
         """Raises RuntimeError if the trainer has ended without its replayed step, and so with wrong weights."""

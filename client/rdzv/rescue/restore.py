@@ -3,7 +3,7 @@
 step, job, is_final, place   see rdzv.rescue.resuming
 writer   the uid of its job
 ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch";
-         what its loader processes have "drawn"
+         what its loader processes have "drawn"; the "data" of a trainer
 updated  packed captures of the optimizers, if "state" does not have them
 more     what the adapter knows for all ranks
 settled  how often hooks had run since the update
@@ -83,8 +83,13 @@ class SavedStep:
 
     @property
     def drawn(self) -> bytes | None:
-        """The result of `ProcessDraws.position` on this rank. At another size, the batches are other ones."""
+        """The result of `ProcessStates.position` on this rank. At another size, the batches are other ones."""
         return self.row.get("drawn") if self.size == exchange.size() else None
+
+    @property
+    def data(self) -> bytes | None:
+        """The same for `TrainerData.at_update`."""
+        return self.row.get("data") if self.size == exchange.size() else None
 
     @property
     def writer(self) -> str | None:
@@ -128,14 +133,8 @@ class Restore:
 
     def put_small(self, small: Mapping[str, Any]) -> None:
         """Put back a result of `TrainingState.small`. Objects with large tensors wait for `put_large`."""
-        watch = self._state.graph.tensors
         self._put(small["parts"])
-        watch.carry(found := tensors.unpack([*small["tensors"], *small["buffers"]]))
-        for name in found.keys() & watch.all.keys():
-            if watch.all[name].shape == found[name].shape:
-                tensors.writable(watch.all[name]).copy_(found[name])
-            else:
-                watch.all[name].data = found[name].to(watch.all[name].device)
+        self._state.graph.tensors.put(tensors.unpack([*small["tensors"], *small["buffers"]]))
         self._state.put_learning(small["learning"])
         if "hooks" in small:
             other = self._state.hooks.put(small["hooks"], may_remove=self._saved.is_of_this_job)

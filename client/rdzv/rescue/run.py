@@ -20,7 +20,7 @@ from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data.iterators import Iterators
-from rdzv.rescue.data.process_draws import ProcessDraws
+from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.doubts import Doubts
 from rdzv.rescue.folder import HIDDEN, NO_PLACE, Folder
 from rdzv.rescue.gpu import Gpu
@@ -80,7 +80,7 @@ class Run:
         self._layout: dict[str, Any] = {}
         self._is_apart = False
         self._vote = ReplicaVote()
-        self._draws, self._job = ProcessDraws(), job.present()
+        self._processes, self._job = ProcessStates(), job.present()
         self._stop_calls = stopping.calls()
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
@@ -141,7 +141,7 @@ class Run:
         # The launcher drops a rescue after which rounds fail, but must not drop the one that `--rescue-from` names.
         if self.resumed is not None and (self.resumed.writer == self._job.uid or not self._job.adopted):
             launcher.send("resumes", text=str(self.folder.stem))
-        self._draws.begin(None if self.resumed is None else self.resumed.drawn)
+        self._processes.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
     def begin(self) -> None:
@@ -167,7 +167,7 @@ class Run:
                 with self.restoring():
                     raise
             launcher.name_obstacle(str(why))
-            self._draws.close()
+            self._processes.close()
             return
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
@@ -228,10 +228,17 @@ class Run:
         a callback asks `should_stop()` by itself."""
         if asks_to_stop and self.is_armed and stopping.calls() == self._stop_calls:
             self._stop_calls += 1
-            if stopping.should_stop() and not self._puts_off_stop():
+            if stopping.should_stop() and not self.puts_off_stop():
                 self.save_now()
                 stopping.leave()
         rehearsal.after_step(step, self._keep)
+
+    def puts_off_stop(self) -> bool:
+        """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""
+        if self._has_put_off or not self.is_armed:
+            return False
+        self.must_compare_all = self._has_put_off = self._is_in_doubt()
+        return self._has_put_off
 
     def look_once_more(self) -> None:
         """Call this when no further step may follow; see rdzv.rescue.doubts."""
@@ -240,18 +247,11 @@ class Run:
 
     def close(self) -> None:
         self.look_once_more()
-        self._draws.close()
+        self._processes.close()
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
         self._copied.found, self._copied.verify = {}, bool
-
-    def _puts_off_stop(self) -> bool:
-        """Return whether the ranks make one more step, because this one may lack a change."""
-        if self._has_put_off:
-            return False
-        self.must_compare_all = self._has_put_off = self._is_in_doubt()
-        return self._has_put_off
 
     def _is_in_doubt(self) -> bool:
         """Return whether the last step may lack a change on any rank. All ranks call this."""

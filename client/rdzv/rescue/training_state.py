@@ -167,7 +167,7 @@ class TrainingState:
         name = spelled(re.split(r"\[\d", name)[0])
         line = (
             f"each step copies {what} in {name}, which slows it down. Keep what changes in one tensor, "
-            "and a cache of samples in loader processes (num_workers)"
+            "and a cache in functools.cache"
         )
         if count > OBJECTS_MAX or sum(it[0] == "tensor" for it in objects.values()) > TENSORS_MAX:
             raise Refused(line)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache, partial, partialmethod
 from itertools import chain, cycle, islice, repeat
 from typing import Any, Protocol
 
@@ -97,6 +98,18 @@ def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
         vars(loader)[name] = own
 
 
+@contextmanager
+def without_first_iterator() -> Iterator[None]:
+    """Keep the processes that are forked in the block from calling `iter()` on their stream until their next epoch."""
+    kind = torch.utils.data._utils.fetch._IterableDatasetFetcher
+    stock = kind.__init__
+    kind.__init__ = lambda *_: setattr(kind, "__init__", stock)
+    try:
+        yield
+    finally:
+        kind.__init__ = stock
+
+
 def starts_for_good(loader: Any) -> bool:
     """Return whether the next iteration of a DataLoader starts persistent processes."""
     return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
@@ -130,7 +143,7 @@ class LoaderProcesses:
 
     def __init__(self, batches: Any) -> None:
         self._batches: Callable[[], Any] = weakref.ref(batches)
-        self.data: object = batches._dataset
+        self.data, self.collator = batches._dataset, batches._collate_fn
         self.count, self.seed = int(batches._num_workers), int(batches._base_seed)
         self.loader: int | None = vars(batches).get("rdzv_loader")  # its id
         self.has_state = hasattr(batches, "state_dict")
@@ -178,8 +191,60 @@ class LoaderProcesses:
         return found
 
 
-def around_loads(call: Callable[[Callable[[object], object], object, list[object]], object]) -> None:
-    """In a loader's process, let a function stand for each load. It gets that, the indexes, data set and collator."""
+class Load:
+    """Call this to load a batch, in the process that has the data set."""
+
+    def __init__(self, fetcher: Any, stock: Callable[[Any, object], object]) -> None:
+        self._fetcher, self._stock = fetcher, stock
+        self.data, self.collator = fetcher.dataset, fetcher.collate_fn
+        self.is_stream = hasattr(fetcher, "dataset_iter")
+
+    def __call__(self, indexes: object, on_samples: Callable[[list[object]], object] = id) -> object:
+        """`on_samples` gets what the data set has returned, before the collator does."""
+
+        def collate(found: Any) -> object:
+            on_samples(found if self._fetcher.auto_collation and type(found) is list else [found])
+            return self.collator(found)
+
+        self._fetcher.collate_fn = collate
+        try:
+            return self._stock(self._fetcher, indexes)
+        finally:
+            self._fetcher.collate_fn = self.collator
+
+    def begin_again(self) -> None:
+        """Make a new iterator of a stream."""
+        self._fetcher.dataset_iter = iter(self.data)
+
+
+def around_loads(call: Callable[[Load, object], object]) -> Callable[[], None]:
+    """Let a function stand for each load of this process. It gets that and the indexes. Return what ends this."""
+    calls, process = _load_hooks(), os.getpid()
+    calls[process] = call
+
+    def end() -> None:
+        if calls.get(process) is call:
+            del calls[process]
+
+    return end
+
+
+@cache
+def _load_hooks() -> dict[int, Callable[[Load, object], object]]:
+    """Return the stand-ins by the id of their process, because a forked one inherits them."""
+    calls: dict[int, Callable[[Load, object], object]] = {}
+
+    def fetch(fetcher: Any, indexes: object, *, stock: Callable[[Any, object], object]) -> object:
+        call = calls.get(os.getpid())
+        return stock(fetcher, indexes) if call is None else call(Load(fetcher, stock), indexes)
+
     module = torch.utils.data._utils.fetch
     for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):
-        kind.fetch = lambda it, at, stock=kind.fetch: call(partial(stock, it), at, [it.dataset, it.collate_fn])
+        kind.fetch = partialmethod(fetch, stock=kind.fetch)
+    return calls
+
+
+def around_ends(wrap: Callable[[tuple[Any, ...]], tuple[Any, ...]]) -> None:
+    """In a loader's process, let a function change the `__reduce__` of each message that a stream has ended."""
+    kind = torch.utils.data._utils.worker._IterableDatasetStopIteration
+    kind.__reduce__ = lambda it: wrap((kind, (it.worker_id,)))

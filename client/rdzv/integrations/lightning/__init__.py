@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +40,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         check_peers()
         self.checkpoint = checkpoint
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
+        self.puts_off_stop: Callable[[], bool] = bool  # True: --rescue needs one more step before a stop
         self._phase = CurrentPhase()
         self._total: dict[str, Any] = {}
         self._step = 0  # before the present batch
@@ -106,7 +108,7 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         progress(step=trainer.global_step if has_stepped and self.numbers_steps else None, **self._total)
         # A checkpoint has no gradients, so the loop stops only after an optimizer step.
         if self.checkpoint is not None and should_stop() and has_stepped and self._parts is not None:
-            self._parts[1].must_stop = True
+            self._parts[1].must_stop = not self.puts_off_stop()
 
     def _save(self, trainer: Any) -> None:
         trainer.save_checkpoint(self.checkpoint)  # on all ranks, because some strategies save together

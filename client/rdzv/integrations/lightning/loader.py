@@ -7,6 +7,7 @@ ones. It also shuffles with several workers, and may not with one.
 from __future__ import annotations
 
 import copy
+import os
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any
@@ -20,6 +21,8 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
 )
+
+from rdzv.bare.wire import RESCUE_SOCKET
 
 _CANNOT = (
     "rdzv: after a stop within an epoch, {} would begin the epoch again, and Lightning would end it early. "
@@ -105,5 +108,12 @@ def resumes_itself(loader: Any) -> bool:
     """Return whether the loader, or each of several, has a part with a state."""
     if isinstance(loader, list | tuple | dict):
         return all(map(resumes_itself, loader.values() if isinstance(loader, dict) else loader))
-    parts = (loader, *(getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")))
-    return any(hasattr(part, "load_state_dict") for part in parts)
+    names = ["sampler", "batch_sampler"]
+    if not (is_mapped(loader) and RESCUE_SOCKET in os.environ):  # a rescue has the state of such a data set
+        names.append("dataset")
+    return any(hasattr(part, "load_state_dict") for part in (loader, *(getattr(loader, it, None) for it in names)))
+
+
+def unsaved_parts(loader: Any) -> tuple[str, ...]:
+    """Return the attributes of a loader that have nothing to do with its position."""
+    return ("dataset", "collate_fn") if is_mapped(loader) else ("collate_fn",)

@@ -154,6 +154,8 @@ class LightningAdapter:
         self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._must_resume = self._has_validated = False
+        callback.puts_off_stop = self.run.puts_off_stop
+        stack.callback(setattr, callback, "puts_off_stop", bool)
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
         self._replace(trainer._signal_connector, "_sigterm_notifier_fn", self._note_sigterm)
 
@@ -303,10 +305,14 @@ class LightningAdapter:
         fit_loop = self._trainer.fit_loop
         if self.run.resumed is not None:
             fit_loop.load_state_dict(self.run.resumed.position["position"]["loop"])
-            if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
-                fit_loop._load_combined_loader_states()
-                iter(fit_loop._data_fetcher)
+            self._load_loader_states()
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
+
+    def _load_loader_states(self) -> None:
+        fit_loop = self._trainer.fit_loop
+        if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
+            fit_loop._load_combined_loader_states()
+            iter(fit_loop._data_fetcher)
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
@@ -377,12 +383,15 @@ class LightningAdapter:
         if not self._has_begun:
             self._begin()
         stock()
+        if not self._must_resume:
+            self.run.begin_epoch(self._trainer.train_dataloader)
 
     def _begin(self) -> None:
         module = self._trainer.lightning_module
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         self.run.begin()
+        self.run.follow_data(self._trainer.train_dataloader, loaders.unsaved_parts)
         self._must_resume = self.run.resumed is not None
 
     def _resume(self) -> None:
@@ -398,7 +407,20 @@ class LightningAdapter:
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
             self._call._call_lightning_module_hook(trainer, "on_train_epoch_start")
+        if self.run.begin_epoch(trainer.train_dataloader) and trainer.current_epoch:
+            self._fork_again(trainer.train_dataloader)
         self._callback.end_restart()
+
+    def _fork_again(self, loader: Any) -> None:
+        """Lightning starts loader processes before the hooks of its first epoch, and after those of later ones."""
+        if not loader.num_workers or loader.persistent_workers:
+            return
+        if isinstance(batches := loader.batch_sampler, loaders.Batches):
+            batches.resume(batches.seed, batches.skip_batches)
+            iter(self._trainer.fit_loop._data_fetcher)
+        elif loop := self.run.resumed and self.run.resumed.position["position"]["loop"].get("state_dict"):
+            self._trainer.fit_loop.on_load_checkpoint(loop)
+            self._load_loader_states()
 
     def _advance(self, stock: Callable[..., None], *more: Any) -> None:
         """A batch begins, and is not yet read from its loader."""

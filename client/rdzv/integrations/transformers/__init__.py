@@ -37,6 +37,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
     def __init__(self) -> None:
         check_peers()
         self.numbers_steps = True  # False: --rescue repeats the last step of a training that had ended
+        self.puts_off_stop: Callable[[], bool] = bool  # True: --rescue needs one more step before a stop
         self._phase = CurrentPhase()
         self._has_steps = False  # a training runs, and has made a step
         self._evaluated = 0  # batches of the present evaluation
@@ -66,7 +67,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         self._has_steps = True
         self._phase.end()
         progress(step=state.global_step if self.numbers_steps else None)
-        if should_stop():
+        if should_stop() and not self.puts_off_stop():
             control.should_save, self._drained = True, control
             self._ends_epoch = float(state.epoch).is_integer() or state.global_step >= state.max_steps
         self._begin_next_phase(control)

@@ -119,6 +119,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
         trainer.callback_handler.callbacks.append(self)
         stack.callback(trainer.callback_handler.remove_callback, self)
+        callback.puts_off_stop = self.run.puts_off_stop
+        stack.callback(setattr, callback, "puts_off_stop", bool)
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (trainer.callback_handler, "on_optimizer_step", self._after_update),
             (trainer.callback_handler, "on_train_end", self._end),
@@ -174,12 +176,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
         own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
+        run.follow_data(loader := getattr(train_dataloader, "base_dataloader", train_dataloader))
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
             start_workers(trainer.get_eval_dataloader(name) for name in names)
         if run.is_armed:
-            self._follow_loader(getattr(train_dataloader, "base_dataloader", train_dataloader), own)
+            self._follow_loader(loader, own)
 
     def _follow_loader(self, loader: Any, own: dict[str, Any]) -> None:
         trainer, run = self._trainer, self.run
@@ -212,14 +215,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
 
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
-        self._keep_epoch_random(args, train_dataloader)
+        self.run.begin_epoch(loader := getattr(train_dataloader, "base_dataloader", train_dataloader))
+        self._keep_epoch_random(args, loader)
         if self._draws is not None:
             self._draws.begin_epoch(self._epoch, is_replayed=self.run.is_replaying)
 
-    def _keep_epoch_random(self, args: Any, train_dataloader: Any) -> None:
+    def _keep_epoch_random(self, args: Any, loader: Any) -> None:
         """A sampler may draw its order from the default generator (`group_by_length`), or from its own (GRPO)."""
-        loader, saved = getattr(train_dataloader, "base_dataloader", train_dataloader), self.run.resumed
-        is_persistent = getattr(loader, "persistent_workers", False)
+        saved, is_persistent = self.run.resumed, getattr(loader, "persistent_workers", False)
         if saved is None:
             draws_seed = not (is_persistent and self._epoch_random)
             self._epoch_random = self.run.gather((generators.read(), draws_seed, samplers.read(loader)))
@@ -257,7 +260,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self.run.end_step()
         if control.should_evaluate:
             self.run.release_weights()
-        if has_stopped() and self.run.save_now() and self._leaves:
+        is_put_off = self.run.must_compare_all
+        if has_stopped() and not is_put_off and self.run.save_now() and self._leaves:
             leave()
         self.run.between_steps(state.global_step, asks_to_stop=False)
 

@@ -111,7 +111,8 @@ REHEARSAL_HOOKS = (
     "start=rdzv.rescue.rehearsal.writes:watch",
     "torch.serialization:_open_zipfile_writer_file.__init__=rdzv.rescue.rehearsal.writes:save",
     "safetensors.torch:save_file=rdzv.rescue.rehearsal.writes:save",
-    "torch.optim.optimizer:Optimizer.__init__=rdzv.rescue.rehearsal.recorder:make_optimizer",
+    "torch.optim.optimizer:Optimizer.__init__=rdzv.rescue.rehearsal.recorder:begin_recording",
+    "torch.utils.data.dataloader:DataLoader.__init__=rdzv.rescue.rehearsal.recorder:begin_recording",
 )
 
 

@@ -3,6 +3,9 @@
 passes.py       one pass over an iterable, which can begin in the middle
 iterators.py    stands for an iterator that the script advances by itself
 samplers.py     what decides the order of a DataLoader
-draws.py        the random numbers of a stream; process_draws.py has those of loader processes
+draws.py        the random numbers of a stream
+data_state.py   what a data set and its collator have changed, without their caches.py
+trainer_data.py reads that at the moments that a trainer needs
+processes.py    the same for the processes of a loader, in which loader_process.py runs
 batch_marks.py  the fingerprint of a step's input
 """

@@ -23,8 +23,11 @@ from torch.utils.data import DataLoader, IterableDataset
 from rdzv import reporting
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.batch_marks import LEAVES
+from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.draws import Draws
 from rdzv.state import generators, loader_private, tensors, values
+from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused
 from rdzv.state.link import is_secondary
 from rdzv.state.objects import reach
 from rdzv.state.objects.reach import Positioned
@@ -79,6 +82,8 @@ class Pass:
         self._inner: Any = None  # the iterator of its only loader, while that yields one batch for each of ours
         self._earlier = 0  # batches of the iterations before that one
         self._previous = self.began["random"]  # before the last fetch
+        self._data: DataState | None = None  # of a wrapper's loader in this process, while that may read ahead
+        self._data_before: bytes | Refused = b""  # the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._recent: deque[list[weakref.ref[Any]]] = deque(maxlen=3)  # the tensors of the last batches
 
@@ -106,16 +111,21 @@ class Pass:
         return own is not None and own <= (samplers.length_of(self.loaders[0]) or 0)
 
     def position(self) -> dict[str, Any]:
-        """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
+        """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one.
+        Raises Refused."""
+        if isinstance(data := self._data_before, Refused):
+            raise data
         state = None
         if self._has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
-        return {"previous": self._previous if self._is_wrapper else {}, "state": state}
+        return {"previous": self._previous if self._is_wrapper else {}, "data": data, "state": state}
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
         self._previous = generators.read() if self._is_wrapper or not self.index else {}
+        if self._data is not None:
+            self._read_data(self._data)
         if self._draws is not None:
             self._draws.before_batch(is_replayed=self.is_replayed)
         fetching.append(self)
@@ -178,6 +188,9 @@ class Pass:
         count = max(0, min(first - self._earlier, first if length is None else length))
         batches = self._without(loader, begin, count)
         self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
+        if not last and self._is_wrapper and self._inner is not None and not loader.num_workers:
+            sources = {"dataset": loader.dataset, "collate_fn": loader.collate_fn}
+            self._data = DataState(sources, is_foreign=lambda it: type(it) is reach.Members)  # the loop's variables
         return batches
 
     def open(self) -> Iterator[Any]:
@@ -188,6 +201,18 @@ class Pass:
             finally:
                 fetching.remove(self)
         return self._batches
+
+    def _read_data(self, data: DataState) -> None:
+        if not self.index:
+            return
+        if self.index == 1 and self._inner is not None and loader_private.yielded(self._inner) == 1:
+            self._data = None  # it does not read ahead, so a point has the state before its batch
+            return
+        data.end_setup()
+        try:
+            self._data_before = data.read(is_audit=is_audit(self.index))
+        except Refused as why:
+            self._data, self._data_before = None, why
 
     def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
         if not count:
@@ -221,6 +246,8 @@ class Pass:
         while self.index < (first := first_at(self.length)):
             if self.index == first - 1 and self.index:
                 generators.put(position["previous"])
+                if self._data is not None and position.get("data"):
+                    self._data.put(position["data"])
             try:
                 if self.fetch() is END:
                     break

@@ -215,7 +215,7 @@ def _kind(value: object) -> str:
 _recorder = functools.cache(StepRecorder)
 
 
-def make_optimizer(stock: Callable[..., None], *args: object, **named: object) -> None:
-    """Stands for `Optimizer.__init__`; see rdzv.bare.hooks."""
+def begin_recording(stock: Callable[..., None], *args: object, **named: object) -> None:
+    """Stands for `__init__` of each optimizer and loader; see rdzv.bare.hooks."""
     _recorder(Path(os.environ[REHEARSAL]))
     stock(*args, **named)

@@ -45,7 +45,9 @@ class GraphPart(str, Enum):
     OUTER = "outer"  # the variables around an epoch
 
 
-class _Visit(NamedTuple):
+class Visit(NamedTuple):
+    """An object that a walk has reached."""
+
     name: str
     value: Any
     part: GraphPart
@@ -73,6 +75,8 @@ class Restoring:
 
 class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
+
+    _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
         """`hidden`: objects that are not followed."""
@@ -110,6 +114,11 @@ class ObjectGraph:
         self._roots = [it for it in self._roots if id(it[1]) not in map(id, roots)]
         self._keep_only(self.named.keys() - set(names))
 
+    def hide(self, found: Iterable[object]) -> None:
+        """Follow these objects no further."""
+        self._hidden |= {id(it): it for it in found}
+        self.collect()
+
     def node_of(self, value: object) -> Node | None:
         name = self.names.get(id(value), "")
         return next((it.nodes[name] for it in self._sections.values() if name in it.nodes), None)
@@ -140,10 +149,9 @@ class ObjectGraph:
         encoder.records = self._sections[GraphPart.OBJECTS].records
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if not section.registries.keys() <= self._hidden.keys():  # each process fills these by itself
-            self._hidden |= section.registries
-            self.collect()
+            self.hide(section.registries.values())
             return self.capture(part, is_audit=is_audit)
-        if section.has_garbage():
+        if self._collects and section.has_garbage():
             self.collect()
         found["states"] = {
             name: encoder.encode(_state_of(it), f"{name}()") for name, it in self._stateful[part].items()
@@ -156,6 +164,10 @@ class ObjectGraph:
         """Return the large tensors of the last capture that the training has made."""
         found, more = self._sections[part].large, self._of_stateful[part]
         return found | more if more else found
+
+    def with_own_state(self, part: GraphPart) -> dict[str, Any]:
+        """Return the objects whose state is read by a call, by name."""
+        return self._stateful[part]
 
     def uncarried(self, parts: Iterable[GraphPart]) -> dict[str, tuple[str, object]]:
         """Return what the last captures lack, by name: what it is, and the value."""
@@ -247,7 +259,7 @@ class ObjectGraph:
         for root in (
             it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names
         ):
-            queue = deque([_Visit(*root)])
+            queue = deque([Visit(*root)])
             while queue:
                 for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
                     if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
@@ -262,7 +274,7 @@ class ObjectGraph:
                 node.may_drop_names = bool(node.dirty)
         return {name for at in seen.keys() - self._hidden if (name := self.names.get(at)) is not None}
 
-    def _visit(self, it: _Visit, tag: str | None) -> list[_Visit]:
+    def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
         value, name = it.value, self.names.get(id(it.value))
         if is_new := name is None and tag is not None:
@@ -276,14 +288,18 @@ class ObjectGraph:
             inner = self._visit_tensor(it._replace(name=name), tensor, is_new=is_new)
             if (members := statics.of_weight(value)) is None:
                 return inner
-        elif id(value) in self._declared or _has_hidden_state(value):
+        elif self._has_own_state(value):
             self._stateful[it.part] |= {name: value} if is_new else {}
             return []
         elif (members := contents.members_of(value) or reach.members_of(value)) is None:
             return []
         return self._visit_node(it._replace(name=name), members, tag, is_new=is_new)
 
-    def _visit_node(self, it: _Visit, members: reach.Members, tag: str | None, *, is_new: bool) -> list[_Visit]:
+    def _has_own_state(self, value: object) -> bool:
+        """Return whether a call reads the state of a value, in the place of its members."""
+        return id(value) in self._declared or _has_hidden_state(value)
+
+    def _visit_node(self, it: Visit, members: reach.Members, tag: str | None, *, is_new: bool) -> list[Visit]:
         name, value = it.name, it.value
         part = GraphPart.SETTINGS if issubclass(type(value), torch.optim.Optimizer) else it.part
         if (node := self.node_of(value)) is None:
@@ -294,13 +310,13 @@ class ObjectGraph:
             node.static = it.static
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
-            found.append(_Visit(f"{it.name}.flat", flat, part))
+            found.append(Visit(f"{it.name}.flat", flat, part))
         if is_new and (not isinstance(node.place, tuple) or node.columns is not None):
             self._sections[part].nodes[name] = node
             node.first = {} if part is GraphPart.MOMENTS else node.first  # so a loaded state counts as a new one
         return found
 
-    def _visit_tensor(self, it: _Visit, tensor: Tensor, *, is_new: bool) -> list[_Visit]:
+    def _visit_tensor(self, it: Visit, tensor: Tensor, *, is_new: bool) -> list[Visit]:
         if hasattr(tensor, "__tensor_flatten__") and not shards.is_distributed(tensor):
             return [
                 it._replace(name=f"{it.name}.{at}", value=getattr(tensor, at)) for at in tensor.__tensor_flatten__()[0]
@@ -315,7 +331,7 @@ class ObjectGraph:
                 self.tensors.flat |= {it.name: it.value} if shards.is_flat(it.value) else {}
         return []
 
-    def _members(self, node: Node, of: _Visit, tag: str | None, *, is_new: bool) -> list[_Visit]:
+    def _members(self, node: Node, of: Visit, tag: str | None, *, is_new: bool) -> list[Visit]:
         kind, count = type(of.value), len(node.place)
         stem = of.name if tag is None else node.name.removesuffix(tag)
         is_registry = stem.endswith(_REGISTRIES)
@@ -328,7 +344,7 @@ class ObjectGraph:
             return []
         if is_new and (is_long or is_deepest) and not issubclass(kind, set):
             node.columns = columns_of(node.first)
-        columns = [] if node.columns is None else [_Visit(f"{stem}[]", node.columns, of.part)]
+        columns = [] if node.columns is None else [Visit(f"{stem}[]", node.columns, of.part)]
         if is_long or is_deepest or issubclass(kind, set):
             return columns
         stem, step = stem.rpartition(".")[0] if is_registry else stem, 1 + count // SAMPLED
@@ -348,7 +364,7 @@ class ObjectGraph:
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
             is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
-            found.append(_Visit(name, value, part, depth, is_sleepy, of.static, family))
+            found.append(Visit(name, value, part, depth, is_sleepy, of.static, family))
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
@@ -370,9 +386,9 @@ def _has_iterator(value: Any) -> bool:
     return any(map(_has_iterator, value[:SAMPLED])) if type(value) is tuple else reach.is_iterator(value)
 
 
-def _beside(of: _Visit) -> list[_Visit]:
+def _beside(of: Visit) -> list[Visit]:
     found = statics.beside(of.value, of.name) if of.depth <= STATIC_DEPTH else []
-    return [_Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH, static=it) for name, it in found]
+    return [Visit(name, it, GraphPart.OBJECTS, STATIC_DEPTH, static=it) for name, it in found]
 
 
 def spelled(name: str) -> str:

@@ -6,6 +6,7 @@ what matters of these. Modules, optimizers and their helpers are followed wherev
 
 from __future__ import annotations
 
+import ctypes
 import dis
 import functools
 import io
@@ -57,10 +58,15 @@ _STATE_OF = {
     "LightningModule": {"_hparams"},
     "BatchEncoding": {"data"},
     "BatchFeature": {"data"},
+    "RemoveColumnsCollator": {"data_collator"},
+    "IterableDatasetShard": {"dataset"},
+    "BatchSamplerShard": {"batch_sampler"},
+    "SynchronizedBase": {"_obj"},  # of multiprocessing
 }
 # What frameworks put into the objects of others.
 _ADDED = ("__", "ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
 _HANDLES = (threading.Thread, socket.socket, type(threading.Lock()), type(threading.RLock()))
+_OF_CTYPES = ctypes.Array.__mro__[1]  # the base of all its types has no public name
 _STORE_ATTR = dis.opmap["STORE_ATTR"]
 
 
@@ -214,7 +220,7 @@ def is_view_of_weight(tensor: Tensor) -> bool:
 
 def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
     """Return a tensor that has the memory of a tensor or an array. None: this is something else, or cannot change.
-    `as_bytes`: also for an array of records or texts."""
+    `as_bytes`: also for an array of records or texts, and for a shared value of multiprocessing."""
     if issubclass(type(value), Tensor):
         return value if shards.is_distributed(value) else shards.local_of(value)
     if type(value).__name__ == "ndarray" and value.flags.writeable:
@@ -222,7 +228,12 @@ def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
             return torch.from_numpy(value)
         with suppress(TypeError, ValueError):
             return torch.from_numpy(value.view("u1")) if as_bytes else None
-    return None
+    return torch.frombuffer(value, dtype=torch.uint8) if as_bytes and is_shared_value(value) else None
+
+
+def is_shared_value(value: Any) -> bool:
+    """Return whether this is the memory of a `multiprocessing.Value` or `Array`."""
+    return issubclass(type(value), _OF_CTYPES) and "_wrapper" in vars(value) and ctypes.sizeof(value) > 0
 
 
 @functools.cache

@@ -10,6 +10,7 @@ import functools
 import sys
 import types
 from collections.abc import Iterator, MutableMapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -81,6 +82,9 @@ def _of_module(name: str | None) -> list[tuple[str, Any]]:
 def _of_class(kind: type) -> list[tuple[str, Any]]:
     if not (module := _of_module(getattr(kind, "__module__", None))) or hasattr(kind, "_member_map_"):
         return []
+    if kind.__module__ == "__mp_main__":  # a spawned process has only a copy of the script's variables in that module
+        places = (it.__globals__ for it in vars(kind).values() if type(it) is types.FunctionType)
+        module = [("__main__", reach.Members(it, _is_data)) for it in islice(places, 1)]
     bases = [it for base in kind.__bases__ for it in _of_class(base)]
     return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_data)), *bases]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
@@ -63,6 +63,15 @@ class TensorWatch:
             (self.small if is_small else self.large)[name], self._stamps = self.all[name], None
             del self._idle[name]
             self.changes += 1
+
+    def put(self, saved: Mapping[str, Tensor]) -> None:
+        """Give tensors these elements, and carry them. Unknown names are left out."""
+        self.carry(saved)
+        for name in saved.keys() & self.all.keys():
+            if self.all[name].shape == saved[name].shape:
+                tensors.writable(self.all[name]).copy_(saved[name])
+            else:
+                self.all[name].data = saved[name].to(self.all[name].device)
 
     def keep_only(self, names: Container[str]) -> None:
         for found in (self.all, self.small, self.large, self.flat, self._idle):

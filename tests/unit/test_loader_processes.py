@@ -2,9 +2,7 @@
 
 # ruff: noqa: F811
 import itertools
-import os
 import random
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,12 +10,12 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
-from rdzv.rescue.data import process_draws
+from rdzv.rescue.data import processes
+from tests.slow import slow
+from tests.unit.data_sets import CARRIED, KINDS, OF_PROCESSES, REFUSED, ROWS, stacked
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
-
-ROWS = 14
 
 
 class Noise:
@@ -93,61 +91,16 @@ def test_other_loaders_draw_the_same_numbers_again(job, kind):
 
 
 def test_too_many_are_named_before_any_failure(job, caplog, monkeypatch):
-    monkeypatch.setattr(process_draws, "PROCESSES_MAX", 1)
+    monkeypatch.setattr(processes, "PROCESSES_MAX", 1)
     runner("epochs", "shuffled", is_persistent=True)(Script())
     assert ["the 2 loader processes of this job draw" in it for it in caplog.messages] == [True]
 
 
-class Keeping:
-    """Its method `kind` makes a sample, and keeps something in the process."""
-
-    calls = 0
-
-    def __init__(self, kind):
-        self.kind, self.made, self.kept = kind, None, {}
-
-    def __len__(self):
-        return ROWS
-
-    def __getitem__(self, index):
-        return torch.rand(4) + float(getattr(self, self.kind)(index))
-
-    def start(self, _):
-        self.own = random.Random(get_worker_info().seed)
-        self.file = Path(__file__).open("rb", buffering=16)  # noqa: SIM115
-
-    def lazy(self, _):
-        self.made = self.made or np.random.default_rng(self.own.getrandbits(32))
-        return self.made.random() + self.own.random()
-
-    def reseeded(self, _):
-        if self.made != os.getpid():
-            self.made = os.getpid()
-            self.own.seed(get_worker_info().seed + 1)
-        return self.own.random()
-
-    def handle(self, index):
-        self.made = self.made or os.open(__file__, os.O_RDONLY)
-        return os.pread(self.made, 1, index)[0] / 100
-
-    def cache(self, index):
-        if index not in self.kept:
-            self.file.seek(5 * index)
-            self.kept[index] = sum(self.file.read(20)) / 1000
-        Keeping.calls += 1
-        return self.kept[index]
-
-    def counter(self, _):
-        Keeping.calls += 1
-        return Keeping.calls
-
-
 def keeping(kind, is_persistent, loop="epochs", **options):
     def run(script):
-        rows = Keeping(kind)
-        loader = DataLoader(
-            rows, 2, num_workers=2, worker_init_fn=rows.start, persistent_workers=is_persistent, **options
-        )
+        rows = KINDS[kind]()
+        options.update(num_workers=2, persistent_workers=is_persistent, worker_init_fn=getattr(rows, "start", None))
+        loader = DataLoader(rows, 2, collate_fn=stacked, **options)
         try:
             LOOPS[loop](script, loader)
         finally:
@@ -157,29 +110,89 @@ def keeping(kind, is_persistent, loop="epochs", **options):
     return run
 
 
-def first_is_fast(*kinds):
+def first_is_fast(kinds):
     cases = enumerate(itertools.product(kinds, (True, False)))
     return [pytest.param(*it, marks=pytest.mark.slow if at else ()) for at, it in cases]
 
 
-@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast("lazy", "reseeded", "handle", "cache"))
-def test_new_generators_handles_and_caches_go_on(job, caplog, kind, is_persistent):
-    job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 7)))
-    job.resume(run, ("backward", 11))
-    assert ["resuming" in it for it in caplog.messages if kind != "cache" or "grows" not in it] == [True] * 2
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*CARRIED, *OF_PROCESSES]))
+def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
+    job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 8)))
+    job.resume(run, ("backward", 12))
+    assert ["resuming" in it for it in caplog.messages] == [True] * 2
 
 
-@pytest.mark.parametrize(("kind", "name"), [("cache", "dataset.kept"), ("counter", "Keeping.calls")])
-def test_what_grows_in_a_process_is_named_before_any_failure(job, caplog, kind, name):
-    keeping(kind, is_persistent=False)(Script())
-    assert [it.split(", ")[0] for it in caplog.messages] == [f"rdzv: `{name}` grows in the loader's processes"]
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*REFUSED, "shared"]))
+def test_what_cannot_be_carried_is_named_and_leaves_no_rescue(job, caplog, kind, is_persistent):
+    job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 19)))
+    run(Script())
+    named = REFUSED.get(kind, "`dataset.calls` is shared between the loader's processes")
+    assert f"--rescue cannot save this training: {named}" in caplog.messages[0]
+    assert "resuming" not in caplog.text
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_persistent", [False, True])
 @pytest.mark.parametrize("loop", LOOPS)
-def test_batches_with_the_same_indexes_get_their_own_numbers(job, loop, is_persistent):
-    run = keeping("lazy", is_persistent, loop, sampler=[0, 1] * 7)
+@pytest.mark.parametrize("kind", ["lazy", "mixup"])
+def test_batches_with_the_same_indexes_get_their_own_state(job, kind, loop, is_persistent):
+    run = keeping(kind, is_persistent, loop, sampler=[0, 1] * 7)
     for step in (1, 6, 7, 10):
         job.fail(run, Script(("backward", step)))
     job.resume(run, ("backward", 13))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "loop"), [("passes", "epochs"), ("eager", "epochs"), ("eager", "cut")])
+def test_a_persistent_stream_begins_each_epoch_as_it_did(job, caplog, kind, loop):
+    job.resume(keeping(kind, True, loop, drop_last=True), ("backward", 11))
+    assert ["resuming" in it for it in caplog.messages] == [True]
+
+
+@pytest.mark.slow
+def test_too_many_processes_keep_their_changes(job, caplog, monkeypatch):
+    monkeypatch.setattr(processes, "PROCESSES_MAX", 1)
+    job.resume(keeping("schedule", is_persistent=False), ("backward", 12))
+    assert ["resuming" in it for it in caplog.messages] == [True]
+
+
+@pytest.mark.slow
+def test_a_shared_value_that_the_loop_sets_goes_on(job, caplog):
+    def run(script):
+        loader = DataLoader(rows := KINDS["level"](), 2, num_workers=1)
+        for _ in rdzv.epochs(script.state, range(3)):
+            for _, batch in rdzv.batches(script.state, loader):
+                script.learn(batch)
+            rows.level.value += script.model[0].bias.sum().item()
+
+    job.resume(run, ("backward", 17))
+    assert ["resuming" in it for it in caplog.messages] == [True]
+
+
+@pytest.mark.slow
+def test_a_cache_whose_samples_change_is_named(job, caplog):
+    keeping("spoiled", is_persistent=True)(Script())
+    assert "`dataset.kept` of its data gets other changes than a cache" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["mixup", *(slow(it) for it in ("schedule", "opened", "declared"))])
+def test_a_batch_that_a_wrapper_has_read_ahead_gets_the_state_that_it_had(job, caplog, kind):
+    def run(script):
+        by_epochs(script, DataLoader(KINDS[kind](), 2, shuffle=True), read_ahead)
+
+    for step in (1, 2, 7, 10):
+        job.fail(run, Script(("backward", step)))
+    job.resume(run, ("backward", 13))
+    assert ["resuming" in it for it in caplog.messages] == [True] * 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("changes", [True, False])
+def test_a_change_that_persistent_processes_miss_is_named(job, caplog, changes):
+    loader = DataLoader(rows := KINDS["level"](), 2, num_workers=1, persistent_workers=True)
+    for epoch in rdzv.epochs((script := Script()).state, range(2)):
+        rows.level.value, rows.size = epoch, float(f"0.{epoch * changes}")
+        for _, batch in rdzv.batches(script.state, loader):
+            script.learn(batch)
+    loader._iterator._shutdown_workers()
+    assert ["`dataset.size` has changed, but the persistent" in it for it in caplog.messages] == [True] * changes

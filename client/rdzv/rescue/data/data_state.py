@@ -1,0 +1,248 @@
+"""What a data set, its collator and its samplers have changed, as bytes that need nothing else of a rescue.
+
+Loaders work ahead of the training, and often in other processes, so this state is read at its own moments.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.utils.data import IterableDataset
+
+from rdzv.rescue.data.caches import Caches, is_handle
+from rdzv.state import generators, tensors, values
+from rdzv.state.changes import checksums
+from rdzv.state.errors import Refused, reason
+from rdzv.state.loader_private import Load
+from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
+from rdzv.state.objects.nodes import Node
+from rendezvousd.common.text import size_text
+
+BYTES_MAX = 16 << 20  # of the changes, such as the order of an epoch
+PROCESS_BYTES_MAX = 256 << 10  # the same in a loader's process. All ranks get those of several batches in each step
+RACES = 8  # loads. Shared memory may change in one of them, because a new epoch has been set
+_PART = GraphPart.OBJECTS
+_CURE = "If it is only a cache, use functools.cache. Otherwise give the data set state_dict() and load_state_dict()"
+
+
+class _Counted(reach.Positioned):
+    """Stands for an iterator, to notice that it advances."""
+
+    def __init__(self, iterator: Iterator[Any]) -> None:
+        self._iterator, self._index = iterator, 0
+
+    def __iter__(self) -> _Counted:
+        return self
+
+    def __next__(self) -> Any:
+        self._index += 1
+        return next(self._iterator)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self._iterator, name)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"index": self._index}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        raise Refused("an iterator of its data cannot be restored")
+
+
+class _DataGraph(ObjectGraph):
+    """Leaves out the models of the training, and what a forked process cannot read."""
+
+    _collects = False
+
+    def __init__(self, is_foreign: Callable[[Any], bool], *, is_process: bool) -> None:
+        super().__init__(lambda it, _: _Counted(it))
+        self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
+        self.shared: dict[str, Tensor] = {}  # small memory that other processes have too
+        self._is_foreign, self._is_process = is_foreign, is_process
+
+    def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
+        value, kind = it.value, type(it.value)
+        if issubclass(kind, reach.Positioned):
+            self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
+        elif self._is_process and is_shared(value):
+            if (
+                (found := reach.as_tensor(value, as_bytes=True)) is not None
+                and found.is_cpu
+                and tensors.is_small(found)
+            ):
+                self.shared[it.name] = found
+        elif not (self._is_foreign(value) or _is_of_training(value)):
+            return super()._visit(it, tag)
+        return []
+
+    def _has_own_state(self, value: object) -> bool:
+        kind = type(value)
+        is_data_set = hasattr(kind, "__getitem__") and not issubclass(kind, Module | IterableDataset)
+        return (is_data_set and values.has_state_dict(kind)) or super()._has_own_state(value)
+
+
+class DataState:
+    """Follows some objects from now on. `sources` has them by name."""
+
+    def __init__(
+        self,
+        sources: Mapping[str, object],
+        *,
+        is_process: bool = False,
+        is_foreign: Callable[[Any], bool] = lambda _: False,
+    ) -> None:
+        """`is_process`: of a loader, whose set-up is done. `is_foreign` returns whether to leave an object out."""
+        self._graph = _DataGraph(is_foreign, is_process=is_process)
+        self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
+        self._is_set_up, self._is_stream = is_process, isinstance(sources.get("dataset"), IterableDataset)
+        self._problem, self._first, self._loads, self._races_until = "", b"", 0, 1
+        with self._noting_problem():
+            self._graph.add((name, it, _PART) for name, it in sources.items())
+            self._first = self._packed(is_audit=True)[0]
+        self._caches = Caches(self._graph)
+
+    def load(self, load: Load, indexes: object) -> object:
+        """Return a batch, and note what its load does."""
+        shared, self._loads = self._graph.shared, self._loads + 1
+        sums, drawn = checksums(list(shared.values())), self._caches.may_have_any and self._draws()
+
+        def on_samples(samples: list[object]) -> None:
+            with self._noting_problem():
+                self._caches.after_load(samples, lambda: drawn != self._draws())
+
+        batch = load(indexes, on_samples)
+        with self._noting_problem():
+            found = zip(shared, sums, checksums(list(shared.values())), strict=True)
+            if name := next((name for name, old, new in found if old != new), ""):
+                self._note_race(name)
+        self.end_setup()
+        return batch
+
+    def end_setup(self) -> None:
+        """Leave out the files that the first load has opened, and the flags and numbers beside them. The next round
+        gets its own in the same way."""
+        nodes, self._is_set_up = () if self._is_set_up else self._graph.section(_PART).nodes.values(), True
+        with self._noting_problem():
+            for node in (it for it in nodes if type(it.place) is dict):
+                new = {key: node.place.get(key) for key in node.changed() if key not in node.dirty}
+                if handles := {key: it for key, it in new.items() if is_handle(it)}:
+                    node.first |= handles | {key: it for key, it in new.items() if type(it) in tensors.CONSTANT}
+
+    def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
+        """Empty: nothing has changed. `may_be_late`: no earlier result is used. Raises Refused."""
+        with self._noting_problem():
+            data, largest = self._packed(is_audit=is_audit)
+            if largest:  # it may be an object that was replaced
+                self._graph.collect()
+                data, largest = self._packed(is_audit=False)
+            late = self._graph.take_late()
+            name, what = self._uncarried([] if may_be_late else late)
+        if self._problem:
+            raise Refused(self._problem)
+        if largest:
+            name, what = largest, f"over {size_text(self._bytes_max)} of changes"
+        if name:
+            raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot have. {_CURE}")
+        return b"" if data == self._first else data
+
+    def first_change(self) -> str:
+        """Return the name of something that has changed, for people. Empty: nothing has."""
+        graph, names = self._graph, list[str]()
+        with self._noting_problem():
+            graph.capture(_PART, is_audit=True)
+            graph.tensors.look(is_audit=True)
+            names = [*graph.tensors.small, *graph.tensors.large]
+            for node in (it for it in graph.section(_PART).nodes.values() if it.dirty):
+                keys = [key for key in node.changed() if not node.is_mapping or _differs(node, key)]
+                names += [f"{node.name}.{key}" if type(key) is str else node.name for key in keys]
+        return spelled(names[0]) if names else ""
+
+    def put(self, saved: bytes) -> None:
+        """Make a result of `read` the present state. Raises Refused."""
+        capture, elements = decoding.unpacked(saved or self._first)
+        left, watch = self._graph.put({_PART.value: capture}), self._graph.tensors
+        for name in (*left.lost, *(elements.keys() - left.large.keys() - watch.all.keys())):
+            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
+        for name, it in left.large.items():
+            tensors.writable(it).copy_(elements.pop(name))
+        watch.put(elements)
+        left.finish()
+
+    @contextmanager
+    def _noting_problem(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  a data set may have any kind of object
+            self._problem = f"its data set cannot be read ({reason(error)})"
+
+    def _note_race(self, name: str) -> None:
+        if self._loads <= self._races_until:
+            self._problem = (
+                f"{spelled(name.removesuffix('._obj'))} is shared between the loader's processes, and changes while "
+                "they load. Take it from the epoch and the indexes, or set num_workers=0"
+            )
+        self._races_until = self._loads + RACES
+
+    def _packed(self, *, is_audit: bool) -> tuple[bytes, str]:
+        """Return the present state, and the name of its largest part if it is too large."""
+        capture, watch = self._graph.capture(_PART, is_audit=is_audit), self._graph.tensors
+        watch.look(is_audit=is_audit)
+        elements = watch.small | watch.large | self._graph.new_large(_PART)
+        size = sum(it.nbytes for it in elements.values())
+        if size <= self._bytes_max or not self._first:
+            size = len(data := values.encode((capture, elements))) - len(self._first or data)
+        return (data, "") if size <= self._bytes_max else (b"", self._largest(capture, elements))
+
+    def _draws(self) -> bytes:
+        own = [values.read_content(it) for it in self._graph.with_own_state(_PART).values() if reach.is_generator(it)]
+        return values.encode((generators.of_host(), own))
+
+    def _uncarried(self, late: list[str]) -> tuple[str, str]:
+        """Return the name of a change that the last capture lacks, and what it is. A stream opens its files again."""
+        graph = self._graph
+        found = [(name, what) for name, (what, _) in graph.uncarried([_PART]).items()]
+        moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
+        found += [(name, "another position") for name in moved]
+        found += [(name, "a change that was found late") for name in late]
+        found += [(self._caches.misused, "other changes than a cache")] * bool(self._caches.misused)
+        for node in () if self._is_stream else graph.section(_PART).nodes.values():
+            if node.encoded.has_code:
+                found += [(name, "a new handle") for name, it in node.encoded.table.items() if it is codec.KEPT]
+        return found[0] if found else ("", "")
+
+    def _largest(self, capture: dict[str, Any], elements: Mapping[str, Tensor]) -> str:
+        nodes = self._graph.section(_PART).nodes.values()
+        parts = capture["states"] | capture["table"] | {it.name: it.entries for it in nodes if it.entries}
+        parts |= {name: part for it in nodes for name, part in it.encoded.table.items()}
+        sizes = Counter[str]()
+        for name, it in (*parts.items(), *elements.items()):
+            sizes[re.split(r"[\[*]", name)[0]] += it.nbytes if isinstance(it, Tensor) else len(values.encode(it))
+        return sizes.most_common(1)[0][0]
+
+
+def is_shared(value: Any) -> bool:
+    """Return whether this is memory that forked processes change for all."""
+    return reach.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
+
+
+def _differs(node: Node, key: object) -> bool:
+    """A script may assign an equal number again."""
+    old, new = node.first.get(key), node.place.get(key)
+    return not (type(old) is type(new) and type(old) in tensors.CONSTANT and old == new)
+
+
+def _is_of_training(value: Any) -> bool:
+    kind = type(value)
+    if issubclass(kind, Tensor | torch.Generator):
+        return bool(value.device.type != "cpu" or issubclass(kind, torch.nn.Parameter))
+    is_trained = issubclass(kind, Module) and any(it.requires_grad for it in value.parameters())
+    return is_trained or issubclass(kind, torch.optim.Optimizer)

@@ -1,0 +1,138 @@
+"""Read and set the state of a DataLoader's process: its default generators, and the changes of its data set.
+
+The first load of a process is its *set-up*, which may open files or make generators. No state describes that. The
+next round makes the same load again, and then gets all that has changed since.
+States travel with the indexes and the batches, and are taken off when these are unpickled. So neither the loader nor
+the script sees them.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from rdzv.rescue.data.data_state import DataState
+from rdzv.state import generators, values
+from rdzv.state.errors import Refused
+from rdzv.state.generators import States
+from rdzv.state.loader_private import Load, around_ends, around_loads
+from rdzv.state.objects import codec, decoding
+
+AUDITED = 2  # loads after the set-up. Each epoch may start new processes, so later ones only sweep large data
+# Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and why there is none.
+SETUP, CHANGES, PROBLEM = "setup", "changes", "problem"
+
+
+@dataclass
+class ProcessState:
+    """A process after a batch. It has only the generators that were used. None: that batch has not arrived."""
+
+    states: States | None = None
+    holder: int | None = None  # the id of the processes that have it
+    token: int = field(default_factory=itertools.count().__next__)
+
+
+_awaited: weakref.WeakValueDictionary[int, ProcessState] = weakref.WeakValueDictionary()
+
+
+def order(indexes: object, after: ProcessState | None, given: States) -> object:
+    """Return what to send in the place of indexes. The process takes the `given` states. Its batch fills `after`."""
+    if after is not None:
+        _awaited[after.token] = after
+    return _OnArrival(_begin, None if after is None else after.token, given, indexes)
+
+
+class _OnArrival:
+    """The process that unpickles this gets the result of a call."""
+
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def _note(token: int | None, states: States, batch: object) -> object:
+    if token is not None and (awaited := _awaited.get(token)) is not None:
+        awaited.states = states
+    return batch
+
+
+def _begin(token: int | None, states: States, indexes: object) -> object:
+    _this_process(os.getpid()).order = token, states
+    return indexes
+
+
+@functools.cache
+def _this_process(_id: int) -> _Process:
+    return _Process()
+
+
+class _Process:
+    """Stands for the loads of a loader's process."""
+
+    def __init__(self) -> None:
+        self.order: tuple[int | None, States] | None = None  # the arguments of `_begin` for the next batch
+        self._first, self._setup = generators.of_host(), States()
+        self._data: DataState | None = None
+        self._problem, self._loads = "", 0
+        self._ends: deque[tuple[int | None, States]] = deque()  # of a stream, until another thread sends them
+        around_loads(self._load)
+        around_ends(lambda end: (_note, (*self._ends.popleft(), _OnArrival(end[0], *end[1]))) if self._ends else end)
+
+    def _load(self, load: Load, indexes: object) -> object:
+        if self.order is None:  # the training has ended, or the data set has a loader inside
+            return load(indexes)
+        (token, given), self.order = self.order, None
+        if not self._loads and SETUP in given:
+            with suppress(Exception):  # these samples may be gone
+                load(decoding.attached(decoding.unpacked(given[SETUP])))
+        if not self._loads and (load.is_stream or SETUP in given):  # a stream goes on only where it begins again
+            self._watch(load, given.get(SETUP))
+        self._put(load, given)
+        try:
+            batch = load(indexes) if self._data is None or self._problem else self._data.load(load, indexes)
+        except StopIteration:
+            self._problem = ""  # its buffers may be empty by now
+            self._ends.append((token, self._read()))
+            raise
+        if not self._loads:
+            self._watch(load, _packed(indexes))
+        return _OnArrival(_note, token, self._read(), batch)
+
+    def _watch(self, load: Load, setup: bytes | None) -> None:
+        self._setup, self._loads = {} if setup is None else {SETUP: setup}, 1
+        self._data = DataState({"dataset": load.data, "collate_fn": load.collator}, is_process=True)
+
+    def _put(self, load: Load, given: States) -> None:
+        if CHANGES in given and self._data is not None:
+            try:
+                self._data.put(given[CHANGES])
+            except Refused as why:
+                raise RuntimeError(f"rdzv: cannot resume in a loader's process: {why}") from None
+        generators.put(given)
+        if CHANGES in given and load.is_stream:
+            load.begin_again()
+
+    def _read(self) -> States:
+        found = self._setup | {name: it for name, it in generators.of_host().items() if self._first.get(name) != it}
+        self._loads += 1
+        if self._data is not None and not self._problem:
+            try:
+                return found | {CHANGES: self._data.read(is_audit=self._loads <= 2 + AUDITED)}
+            except Refused as why:
+                self._problem = str(why)
+        return found | {PROBLEM: self._problem.encode(errors="replace")}
+
+
+def _packed(indexes: object) -> bytes | None:
+    with suppress(codec.Uncarried):
+        return values.encode(codec.detached(indexes))
+    return None

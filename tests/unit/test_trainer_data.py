@@ -1,0 +1,212 @@
+"""The data set, the collator and the sampler of a trainer go on after a rescue as they would have without one."""
+
+# ruff: noqa: F811
+import gc
+import random
+
+import numpy as np
+import pytest
+import torch
+from torch.utils.data import DataLoader, Sampler
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+
+from rdzv import stopping
+from rdzv.rescue import launcher
+from tests.unit.data_sets import CARRIED, KINDS, REFUSED, ROWS, Cache, Rows, stacked
+from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
+from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
+
+
+class Curriculum(Rows):
+    """Hooks set its numbers."""
+
+    epoch = level = 0
+
+    def more(self, _):
+        return self.epoch + self.level
+
+
+class Collator:
+    def __init__(self, is_noisy):
+        self.noise = np.random.default_rng(0) if is_noisy else None
+
+    def __call__(self, samples):
+        return {"rows": stacked(samples) + (self.noise.random() if self.noise else 0)}
+
+
+class OwnOrder(Sampler):
+    def __init__(self, kind):
+        self.kind, self.order = kind, list(range(ROWS))
+        self.source = np.random.default_rng(0) if kind == "numpy" else random.Random(0)
+
+    def __len__(self):
+        return ROWS
+
+    def __iter__(self):
+        if self.kind == "lazy":
+            return (self.source.randrange(ROWS) for _ in range(ROWS))
+        self.source.shuffle(self.order)
+        return iter(self.order)
+
+
+class Script:
+    """One run of a script, which raises Broken in the forward pass of a step."""
+
+    def __init__(self, kind, workers, *, sampler=None, breaks_at=None, accumulation=1):
+        random.seed(0)
+        torch.manual_seed(0)
+        self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3))
+        self.rows, self.collator = KINDS.get(kind, Curriculum)(), Collator(kind == "collator")
+        self.workers, self.breaks_at, self.accumulation = workers, breaks_at, accumulation
+        self.sampler, self.is_persistent = sampler and OwnOrder(sampler), kind == "persistent"
+
+    def transformers(self):
+        import transformers
+
+        from rdzv.integrations.transformers import rescue
+
+        breaks_at, sampler = self.breaks_at, self.sampler
+
+        class Model(torch.nn.Module):
+            def forward(self, rows):
+                if trainer.state.global_step == breaks_at:
+                    raise Broken
+                return {"loss": (self.net(rows) - rows.sin()).square().mean()}
+
+        class Hooks(transformers.TrainerCallback):
+            def on_epoch_begin(self, args, state, control, train_dataloader, **_):
+                if isinstance(rows := train_dataloader.dataset, Curriculum):
+                    rows.epoch += 1
+
+            def on_step_end(self, args, state, control, train_dataloader, model, **_):
+                if isinstance(rows := train_dataloader.dataset, Curriculum):
+                    rows.level += model.net[0].bias.sum().item() / 10
+
+        class Trainer(transformers.Trainer):
+            def _get_train_sampler(self, *more):
+                return sampler or super()._get_train_sampler(*more)
+
+        options = {
+            "disable_tqdm": True,
+            "gradient_accumulation_steps": self.accumulation,
+            "dataloader_num_workers": self.workers,
+        }
+        arguments = transformers.TrainingArguments(
+            "trained", per_device_train_batch_size=2, learning_rate=0.1, save_strategy="no", use_cpu=True, **options
+        )
+        (model := Model()).net, arguments.remove_unused_columns = self.net, not isinstance(self.rows, Cache)
+        trainer = Trainer(model, arguments, self.collator, self.rows, callbacks=[Hooks()])
+        arguments.dataloader_persistent_workers = self.is_persistent
+        rescue.train(transformers.Trainer.train, trainer)
+
+    def lightning(self):
+        import lightning
+
+        from rdzv.integrations.lightning import rescue
+
+        breaks_at = self.breaks_at
+
+        class Model(lightning.LightningModule):
+            def training_step(self, batch):
+                if self.global_step == breaks_at:
+                    raise Broken
+                return (self.net(batch["rows"]) - batch["rows"].sin()).square().mean()
+
+            def on_train_epoch_start(self):
+                if isinstance(rows := self.trainer.train_dataloader.dataset, Curriculum):
+                    rows.epoch += 1
+
+            def on_train_batch_end(self, *_):
+                if isinstance(rows := self.trainer.train_dataloader.dataset, Curriculum):
+                    rows.level += self.net[0].bias.sum().item() / 10
+
+            def configure_optimizers(self):
+                return torch.optim.Adam(self.parameters(), lr=0.1)
+
+        off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
+        trainer = lightning.Trainer(
+            default_root_dir="trained", max_epochs=3, accumulate_grad_batches=self.accumulation, **off
+        )
+        (model := Model()).net = self.net
+        loader = DataLoader(self.rows, 2, shuffle=True, num_workers=self.workers, collate_fn=self.collator)
+        vars(loader)["persistent_workers"] = self.is_persistent
+        rescue.fit(lightning.Trainer.fit, trainer, model, loader)
+
+    def train(self, framework):
+        getattr(self, framework)()
+        return [it.tolist() for it in self.net.parameters()]
+
+
+@pytest.fixture(params=["transformers", "lightning"])
+def framework(request, monkeypatch):
+    monkeypatch.setattr("rdzv.rescue.replay.is_secondary", lambda error: isinstance(error, Broken))
+    return request.param
+
+
+def lines(caplog):
+    return [it for it in caplog.messages if it.startswith("rdzv") and "resuming" not in it]
+
+
+def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), **named):
+    with monkeypatch.context() as patch:
+        patch.setattr(launcher, "is_open", lambda: False)
+        wanted = Script(*more, **named).train(framework)
+    for step in steps:
+        job.fail(lambda it: it.train(framework), Script(*more, **named, breaks_at=step))
+    assert Script(*more, **named).train(framework) == wanted
+    assert (caplog.text.count("resuming from"), lines(caplog)) == (len(steps), [])
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum"])
+def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
+    resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
+
+
+def test_persistent_processes_keep_the_data_of_the_first_epoch(job, monkeypatch, caplog, framework):
+    try:
+        resumes_exactly(job, monkeypatch, caplog, framework, "persistent", 2)
+    finally:
+        for it in gc.get_objects():
+            if type(it) is _MultiProcessingDataLoaderIter:
+                it._shutdown_workers()  # they hold the launcher's socket
+
+
+@pytest.mark.parametrize("kind", ["mixup", "curriculum"])
+def test_it_goes_on_with_accumulation(job, monkeypatch, caplog, framework, kind):
+    resumes_exactly(job, monkeypatch, caplog, framework, kind, 0, steps=(1, 4, 6), accumulation=3)
+
+
+@pytest.mark.parametrize("framework", ["transformers"], indirect=True)
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("sampler", ["numpy", "python", "lazy"])
+def test_a_sampler_with_its_own_generator_keeps_its_order(job, monkeypatch, caplog, framework, sampler, workers):
+    resumes_exactly(job, monkeypatch, caplog, framework, "opened", workers, sampler=sampler)
+
+
+@pytest.mark.parametrize("workers", [0, 2])
+@pytest.mark.parametrize("kind", REFUSED)
+def test_what_cannot_be_carried_is_named_before_any_failure(job, caplog, framework, kind, workers):
+    Script(kind, workers).train(framework)
+    assert [f"cannot save this training: {REFUSED[kind]}" in it for it in lines(caplog)] == [True]
+
+
+def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, framework):
+    steps = []
+    with monkeypatch.context() as patch:
+        patch.setattr(stopping, "_state", stopping._State())
+
+        def should_stop():
+            steps.append(1)
+            stopping._state.stopped = len(steps) >= 4
+            return stopping._state.stopped
+
+        patch.setattr(f"rdzv.integrations.{framework}.should_stop", should_stop)
+        patch.setattr("rdzv.rescue.doubts.Doubts.look_once_more", lambda _: len(steps) == 4)
+        with pytest.raises(SystemExit):
+            Script("opened", 0).train(framework)
+    job.restart()
+    Script("opened", 0).train(framework)
+    assert (lines(caplog), "resuming from the rescue of step 5" in caplog.text) == ([], True)
