@@ -378,6 +378,22 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
     assert len(caplog.messages) == 1
 
 
+def test_two_places_of_a_new_handle_keep_their_own_values(job):
+    def run(script):
+        layers = [SimpleNamespace(wrap=partial(torch.mul, other=1)) for _ in range(2)]
+        for step, batch in rdzv.batches(script.state, script.loader):
+            if step % 3 == 0:  # as TRL does with the function for gradient checkpointing
+                layers[0].wrap = layers[1].wrap = partial(torch.mul, other=1)
+            script.learn(layers[1].wrap(batch))
+
+    job.resume(run, ("backward", 4))
+
+
+def test_an_object_around_one_of_a_compiled_extension_belongs_to_its_process():
+    (mask := np.ma.MAError()).iterator = np.nditer(np.ones(1))
+    assert codec.detached(mask)[0] is codec.KEPT
+
+
 def test_a_lazy_table_of_a_library_is_not_read():
     lazy = type("Lazy", (OrderedDict,), {"items": lambda _: 1 / 0, "__module__": "numpy"})
     assert reach.members_of(lazy()) is None

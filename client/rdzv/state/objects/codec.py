@@ -116,7 +116,9 @@ class Encoder:
         result.keys[id(value)], result.table[key] = key, KEPT
         result.alive.append(value)
         result.table[key] = found = self._mutable(value, key)
-        result.has_code |= found is KEPT
+        if found is KEPT:  # so its other places keep their own value too
+            result.has_code = True
+            del result.keys[id(value)]
         return KEPT if found is KEPT else ("new", key)
 
     def encode_key(self, name: Any, key: str) -> Any:
@@ -207,7 +209,7 @@ class Encoder:
             or (is_foreign and isinstance(value, Module | torch.optim.Optimizer))
         ):
             raise Uncarried(f"a new {kind.__name__}")
-        if members is None or is_foreign or (members.counts is None and not is_container):
+        if members is None or is_foreign or (members.counts is None and not is_container) or _wraps_native(value):
             return KEPT
         attributes = getattr(value, "__dict__", {}) if is_container else members.place
         result.places += [value, attributes] if is_container else [attributes]
@@ -293,6 +295,15 @@ class Encoder:
         if found is None or any(it.is_partial() for it in value.placements):
             raise Uncarried("a new DTensor")
         return found, (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
+
+
+def _wraps_native(value: object) -> bool:
+    """Return whether a library's object stands for one of its compiled extension, as a file of h5py does."""
+    package = type(value).__module__.partition(".")[0]
+    if package in ("builtins", "torch") or not reach.is_installed(type(value).__module__):
+        return False
+    parts = (it for it in getattr(value, "__dict__", {}).values() if type(it).__module__.partition(".")[0] == package)
+    return any(not (hasattr(it, "__dict__") or hasattr(it, "__slots__")) for it in parts)
 
 
 def always(_: Tensor) -> bool:
