@@ -37,7 +37,9 @@ T = TypeVar("T")
 
 POLL_S = 0.02
 OTHERS_S = 600.0  # for the other nodes to finish the same step
-_NO_RESULT = re.compile(rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)")
+_NO_RESULT = re.compile(
+    rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)|\.lock$"
+)
 
 
 def for_rehearsal(options: Options) -> Options:
