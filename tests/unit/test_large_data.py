@@ -327,10 +327,10 @@ def test_other_first_rows_are_not_trained(job, use):
 def test_a_digest_holds_in_another_process():
     code = """if True:
         import types, numpy, pandas, torch
-        from rdzv.state.objects.rows import Contents
+        from rdzv.state.objects.rows import ContentDigests
         row = types.SimpleNamespace(tags=set("abcdefg"), x=torch.ones(2), table=pandas.DataFrame({"a": ["b"]}))
         row.own, row.texts = row, numpy.array(["a", None])
-        print(Contents({}).of(row))"""
+        print(ContentDigests({}).of(row))"""
     found = [
         subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": it}) for it in "12"
     ]

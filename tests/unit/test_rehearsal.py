@@ -14,7 +14,7 @@ from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.rehearsal import comparison, verdict
 from rdzv.rescue.rehearsal.census import CHUNK, census, census_of_data, sketch
 from rdzv.rescue.rehearsal.recorder import is_too_early
-from rdzv.rescue.rehearsal.records import Load, Moment, Take
+from rdzv.rescue.rehearsal.records import LoadRecord, Moment, Take
 
 ROW = torch.linspace(1, 2, 64)
 
@@ -127,7 +127,9 @@ def loaded(change, first, **changed):
     for number in range(first, 11):
         before = census_of_data(data, None)
         change(data, number)
-        found.note(load := Load(str(number), before, census_of_data(data, None), number=number), is_earlier=number < 8)
+        found.note(
+            load := LoadRecord(str(number), before, census_of_data(data, None), number=number), is_earlier=number < 8
+        )
         if number >= 8:
             found.moments[number - 8].loads.append(load)
     return found
@@ -195,7 +197,7 @@ def test_a_cache_of_samples_is_read_by_its_keys():
     ],
 )
 def test_the_rescue_waits_for_two_batches_of_each_loader_process(processes, epoch, last, step):
-    loads = {at: Load(processes=processes, number=(at - 1) % epoch + 1, last=last) for at in range(7, 100)}
+    loads = {at: LoadRecord(processes=processes, number=(at - 1) % epoch + 1, last=last) for at in range(7, 100)}
     assert next(at for at, it in loads.items() if not is_too_early([it], at - 7)) == step
 
 

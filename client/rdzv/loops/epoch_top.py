@@ -26,7 +26,7 @@ from rdzv.state.objects.codec import KEPT, Uncarried
 from rdzv.state.objects.columns import Columns
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
 from rdzv.state.objects.nodes import LONG, Node
-from rdzv.state.objects.rows import Contents
+from rdzv.state.objects.rows import ContentDigests
 from rdzv.state.tensors import CONSTANT
 
 INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
@@ -175,7 +175,7 @@ class EpochTop:
             value = self._held if name == ITERABLE else self._new.get(name)
             return value if key is None or (node := self._graph.node_of(value)) is None else node.place.get(key)
 
-        contents = Contents(self._names)
+        contents = ContentDigests(self._names)
         return {it: contents.of(find(*it)) for it in places}
 
     # ------------------------------------------------------------------------------------------------------ putting

@@ -32,7 +32,8 @@ class Caches:
     def __init__(self, graph: ObjectGraph) -> None:
         self._graph, self._loads, self.misused = graph, 0, ""
         nodes = graph.section(GraphPart.OBJECTS).nodes.values()
-        self._nodes = [it for it in nodes if it.place is graph.named[it.name] and isinstance(it.place, dict)]
+        found = (it for it in nodes if it.place is graph.named[it.name] and isinstance(it.place, dict))
+        self._nodes = [it for it in found if not it.name.endswith("]")]  # those are rows
         self._places = [it.place for it in self._nodes]
         self._sizes = list(map(len, self._places))
         self._found: list[_Cache] = []

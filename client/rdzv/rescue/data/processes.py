@@ -30,7 +30,7 @@ PROCESSES_MAX = 512  # of a job: all ranks get the state of each one in each ste
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
 
 
-class _Asked(NamedTuple):
+class _AskedBatch(NamedTuple):
     key: tuple[int, int]  # the digest of its indexes, and its number in the iteration
     turn: int  # the number of its process
     before: ProcessState
@@ -52,8 +52,8 @@ class _Loader:
         self.processes, self.kind, self.seed = processes, kind, processes.seed
         self.is_persistent, self.is_stream = processes.is_persistent, isinstance(processes.data, IterableDataset)
         self.last, self.capacity = [ProcessState(it) for it in after], processes.capacity
-        self.recent: deque[_Asked] = deque(maxlen=self.capacity + AHEAD)
-        self.window: list[_Asked] = []  # those with which the next round may begin
+        self.recent: deque[_AskedBatch] = deque(maxlen=self.capacity + AHEAD)
+        self.window: list[_AskedBatch] = []  # those with which the next round may begin
         self.has_numbers = False  # the batches of this iteration have the numbers of the saved ones
         self.problem = ""
         self._at_start: DataState | None = None  # the worker's own copy of what persistent processes have
@@ -191,7 +191,7 @@ class ProcessStates:
         if given and saved and same not in saved:
             return order(indexes, None, setup)  # it is being skipped
         if is_first or not it.is_stream:  # the next round reads a stream again from its beginning
-            it.recent.append(_Asked(key, turn, before))
+            it.recent.append(_AskedBatch(key, turn, before))
             it.last[turn] = ProcessState(holder=processes.id)
         if is_first:
             it.window = [*it.window[-2 * (processes.count + AHEAD) :], it.recent[-1]]

@@ -21,16 +21,18 @@ from torch.utils.data import IterableDataset, dataloader
 from torch.utils.data._utils import fetch
 
 from rdzv.rescue.rehearsal.census import census, census_of_data
-from rdzv.rescue.rehearsal.records import Load, Sketch
+from rdzv.rescue.rehearsal.records import LoadRecord, Sketch
 
 
-def watch(folder: Path, deliver: Callable[[Load], None], aside: Callable[[], AbstractContextManager[object]]) -> None:
+def watch(
+    folder: Path, deliver: Callable[[LoadRecord], None], aside: Callable[[], AbstractContextManager[object]]
+) -> None:
     """Call `deliver` for each batch that any DataLoader returns. A census in this process runs inside `aside`."""
     kind, counts = dataloader._BaseDataLoaderIter, Counter[int]()
     stock, reader = kind.__next__, _reader()
 
     def next_batch(batches: Any) -> object:
-        load, workers = Load(), vars(batches).get("_workers", ())
+        load, workers = LoadRecord(), vars(batches).get("_workers", ())
         reader.asked[data := id(batches._dataset)] = batches._collate_fn, functools.partial(_fill, load)
         try:
             batch = stock(batches)
@@ -54,7 +56,7 @@ def watch(folder: Path, deliver: Callable[[Load], None], aside: Callable[[], Abs
     )
 
 
-def _fill(load: Load, key: str, *both: dict[str, Any]) -> None:
+def _fill(load: LoadRecord, key: str, *both: dict[str, Any]) -> None:
     load.key = key
     load.before, load.after = ({name: Sketch(*it) for name, it in part.items()} for part in both)
 
@@ -72,7 +74,7 @@ def _begin_process(folder: Path, own: Callable[[int], None] | None, number: int)
         own(number)
 
 
-class _Reader:
+class _LoadCensus:
     """Wraps each load of this process. A rescue may load other samples first, so the last load for a batch counts."""
 
     def __init__(self) -> None:
@@ -94,4 +96,4 @@ class _Reader:
         return batch
 
 
-_reader = functools.cache(_Reader)
+_reader = functools.cache(_LoadCensus)

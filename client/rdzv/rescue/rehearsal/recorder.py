@@ -23,7 +23,7 @@ from rdzv import reporting
 from rdzv.rescue import rehearsal
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
-from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, RELEASE, Load, Moment, Take
+from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, RELEASE, LoadRecord, Moment, Take
 from rdzv.state import exchange, generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
@@ -44,7 +44,7 @@ class StepRecorder:
         self._names: dict[int, str] = {}  # by id, at the last update
         self._steps = self._updates = 0  # the second one since the end of the last step
         self._began_at, self._thread = 0.0, (os.getpid(), threading.get_ident())
-        self._loads: list[Load] = []  # since the last forward pass with gradients
+        self._loads: list[LoadRecord] = []  # since the last forward pass with gradients
         self._has_evaluated = False  # a pass without gradients has followed them
         loads.watch(folder, self._after_load, self._aside_of_load)
         rehearsal.listeners.append(self._after_step)
@@ -69,7 +69,7 @@ class StepRecorder:
         Module.__call__ = call
         register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
 
-    def _after_load(self, load: Load) -> None:
+    def _after_load(self, load: LoadRecord) -> None:
         if self._has_evaluated:
             self._loads, self._has_evaluated = [], False
         self._loads.append(load)
@@ -188,7 +188,7 @@ class StepRecorder:
             os._exit(0)
 
 
-def is_too_early(of_step: list[Load], waited: int) -> bool:
+def is_too_early(of_step: list[LoadRecord], waited: int) -> bool:
     """Return whether processes that have loaded for this step are too new, or end before the next step.
 
     In a short epoch, the compared steps are its last ones. `waited`: the steps since --rehearse-after. They are

@@ -25,7 +25,7 @@ Sketches: TypeAlias = dict[str, Sketch]
 
 
 @dataclass
-class Load:
+class LoadRecord:
     """A data set and its collator around the load of one batch."""
 
     key: str = ""  # the same samples have it in each round
@@ -47,7 +47,7 @@ class Moment:
     """A rank just before an update. It has the gradients of this step, and still the weights of the last one."""
 
     inputs: list[Sketches] = field(default_factory=list)  # of each outermost forward pass with gradients
-    loads: list[Load] = field(default_factory=list)  # of the batches that have arrived for these passes
+    loads: list[LoadRecord] = field(default_factory=list)  # of the batches that have arrived for these passes
     weights: Sketches = field(default_factory=dict)
     buffers: Sketches = field(default_factory=dict)
     optimizer: Sketches = field(default_factory=dict)
@@ -75,7 +75,7 @@ class Take:
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue
     save_s: float = 0.0
 
-    def note(self, load: Load, *, is_earlier: bool) -> None:
+    def note(self, load: LoadRecord, *, is_earlier: bool) -> None:
         """An entry that only appears is no change, because a cache gains entries."""
         changed = {name: it.check for name, it in load.after.items() if load.before.get(name, it).check != it.check}
         self.changing.update(() if load.is_setup else changed)

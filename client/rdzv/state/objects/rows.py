@@ -31,7 +31,7 @@ OTHER_ROWS = "the script has made other rows than before, or has them in another
 Mark = tuple[Any, ...]  # the checksum of all rows; whether they are sorted; the keys that it leaves out
 
 
-class Contents:
+class ContentDigests:
     """Makes digests of values with all their parts. An object with one of these `names`, by id, counts as its name."""
 
     def __init__(self, names: Mapping[int, object]) -> None:
@@ -205,7 +205,7 @@ class Rows:
     def _digests(self, changing: Collection[str]) -> list[bytes]:
         rows: list[Any] = as_records(self.items)
         linked = {id(it): "row" for it in self.items if type(it) not in CONSTANT}
-        contents, left_out = Contents(linked | dict(self.names)), set(changing)
+        contents, left_out = ContentDigests(linked | dict(self.names)), set(changing)
         found = (
             contents.of(item if WHOLE in row else {key: it for key, it in row.items() if repr(key) not in left_out})
             for item, row in zip(self.items, rows, strict=True)

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from rdzv.rescue.rehearsal.records import KEYS, LENGTH, Load, Moment, Sketch, Sketches, Take
+from rdzv.rescue.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Sketch, Sketches, Take
 
 # The relative difference of the gradients that rounding explains. A GPU may compute in 16 bits.
 ROUNDING = {"deterministic": 0.0, "cpu": 1e-4, "gpu": 2e-2}
@@ -107,7 +107,7 @@ def _unrestored_data(then: Take, now: Take, kinds: tuple[str, ...]) -> list[str]
     return [name for name in found if name in then.changing and not name.endswith(KEYS)]
 
 
-def _loads(then: Take, now: Take) -> list[tuple[int, Load, Load]]:
+def _loads(then: Take, now: Take) -> list[tuple[int, LoadRecord, LoadRecord]]:
     """Return the loads of the same samples in both rounds, with their moment. A resume may load others before them."""
     found = []
     for at, moments in enumerate(zip(then.moments, now.moments, strict=True)):
