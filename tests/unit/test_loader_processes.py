@@ -10,7 +10,8 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
-from rdzv.rescue.data import processes
+from rdzv.rescue.data import data_state, processes
+from rdzv.state.errors import Refused
 from tests.slow import slow
 from tests.unit.data_sets import CARRIED, KINDS, OF_PROCESSES, REFUSED, ROWS, stacked
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
@@ -196,3 +197,12 @@ def test_a_change_that_persistent_processes_miss_is_named(job, caplog, changes):
             script.learn(batch)
     loader._iterator._shutdown_workers()
     assert ["`dataset.size` has changed, but the persistent" in it for it in caplog.messages] == [True] * changes
+
+
+def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
+    monkeypatch.setattr(data_state, "WHOLE_BYTES", 1000)
+    state = data_state.DataState({"dataset": {"rows": (rows := np.zeros(9999))}}, is_process=True)
+    assert state.read(is_audit=True) == b""
+    rows[:100] = 1
+    with pytest.raises(Refused, match=r"`dataset\.rows` of its data gets other elements"):
+        state.read(is_audit=False)

@@ -18,7 +18,7 @@ from torch.utils.data import IterableDataset
 
 from rdzv.rescue.data.caches import Caches, is_handle
 from rdzv.state import generators, tensors, values
-from rdzv.state.changes import checksums
+from rdzv.state.changes import AUDITED, checksums
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
 from rdzv.state.objects import codec, decoding, reach
@@ -28,6 +28,7 @@ from rendezvousd.common.text import size_text
 
 BYTES_MAX = 16 << 20  # of the changes, such as the order of an epoch
 PROCESS_BYTES_MAX = 256 << 10  # the same in a loader's process. All ranks get those of several batches in each step
+WHOLE_BYTES = 256 << 20  # of an array that a process compares whole. Each epoch may start new processes
 RACES = 8  # loads. Shared memory may change in one of them, because a new epoch has been set
 _PART = GraphPart.OBJECTS
 _CURE = "If it is only a cache, use functools.cache. Otherwise give the data set state_dict() and load_state_dict()"
@@ -67,20 +68,22 @@ class _DataGraph(ObjectGraph):
         super().__init__(lambda it, _: _Counted(it))
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # small memory that other processes have too
+        self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._is_foreign, self._is_process = is_foreign, is_process
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
         if issubclass(kind, reach.Positioned):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
-        elif self._is_process and is_shared(value):
-            if (
-                (found := reach.as_tensor(value, as_bytes=True)) is not None
-                and found.is_cpu
-                and tensors.is_small(found)
-            ):
-                self.shared[it.name] = found
-        elif not (self._is_foreign(value) or _is_of_training(value)):
+        elif self._is_foreign(value) or _is_of_training(value):
+            pass
+        elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
+            return super()._visit(it, tag)
+        elif is_shared(value):
+            self.shared |= {it.name: found} if tensors.is_small(found) else {}
+        elif tensors.is_plain(found) and found.nbytes > WHOLE_BYTES:
+            self.sampled.setdefault(it.name, (some := tensors.sample(found, AUDITED), checksums([some])))
+        else:
             return super()._visit(it, tag)
         return []
 
@@ -104,7 +107,7 @@ class DataState:
         self._graph = _DataGraph(is_foreign, is_process=is_process)
         self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
         self._is_set_up, self._is_stream = is_process, isinstance(sources.get("dataset"), IterableDataset)
-        self._problem, self._first, self._loads, self._races_until = "", b"", 0, 1
+        self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
         with self._noting_problem():
             self._graph.add((name, it, _PART) for name, it in sources.items())
             self._first = self._packed(is_audit=True)[0]
@@ -112,7 +115,7 @@ class DataState:
 
     def load(self, load: Load, indexes: object) -> object:
         """Return a batch, and note what its load does."""
-        shared, self._loads = self._graph.shared, self._loads + 1
+        shared, self.loads = self._graph.shared, self.loads + 1
         sums, drawn = checksums(list(shared.values())), self._caches.may_have_any and self._draws()
 
         def on_samples(samples: list[object]) -> None:
@@ -185,12 +188,12 @@ class DataState:
             self._problem = f"its data set cannot be read ({reason(error)})"
 
     def _note_race(self, name: str) -> None:
-        if self._loads <= self._races_until:
+        if self.loads <= self._races_until:
             self._problem = (
                 f"{spelled(name.removesuffix('._obj'))} is shared between the loader's processes, and changes while "
                 "they load. Take it from the epoch and the indexes, or set num_workers=0"
             )
-        self._races_until = self._loads + RACES
+        self._races_until = self.loads + RACES
 
     def _packed(self, *, is_audit: bool) -> tuple[bytes, str]:
         """Return the present state, and the name of its largest part if it is too large."""
@@ -212,6 +215,7 @@ class DataState:
         found = [(name, what) for name, (what, _) in graph.uncarried([_PART]).items()]
         moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
         found += [(name, "another position") for name in moved]
+        found += [(name, "other elements") for name, (it, first) in graph.sampled.items() if checksums([it]) != first]
         found += [(name, "a change that was found late") for name in late]
         found += [(self._caches.misused, "other changes than a cache")] * bool(self._caches.misused)
         for node in () if self._is_stream else graph.section(_PART).nodes.values():

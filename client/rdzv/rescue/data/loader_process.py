@@ -25,7 +25,6 @@ from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
 from rdzv.state.objects import codec, decoding
 
-AUDITED = 2  # loads after the set-up. Each epoch may start new processes, so later ones only sweep large data
 # Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and why there is none.
 SETUP, CHANGES, PROBLEM = "setup", "changes", "problem"
 
@@ -82,7 +81,7 @@ class _Process:
         self.order: tuple[int | None, States] | None = None  # the arguments of `_begin` for the next batch
         self._first, self._setup = generators.of_host(), States()
         self._data: DataState | None = None
-        self._problem, self._loads = "", 0
+        self._problem = ""
         self._ends: deque[tuple[int | None, States]] = deque()  # of a stream, until another thread sends them
         around_loads(self._load)
         around_ends(lambda end: (_note, (*self._ends.popleft(), _OnArrival(end[0], *end[1]))) if self._ends else end)
@@ -91,10 +90,10 @@ class _Process:
         if self.order is None:  # the training has ended, or the data set has a loader inside
             return load(indexes)
         (token, given), self.order = self.order, None
-        if not self._loads and SETUP in given:
+        if self._data is None and SETUP in given:
             with suppress(Exception):  # these samples may be gone
                 load(decoding.attached(decoding.unpacked(given[SETUP])))
-        if not self._loads and (load.is_stream or SETUP in given):  # a stream goes on only where it begins again
+        if self._data is None and (load.is_stream or SETUP in given):  # a stream goes on only where it begins again
             self._watch(load, given.get(SETUP))
         self._put(load, given)
         try:
@@ -103,12 +102,12 @@ class _Process:
             self._problem = ""  # its buffers may be empty by now
             self._ends.append((token, self._read()))
             raise
-        if not self._loads:
+        if self._data is None:
             self._watch(load, _packed(indexes))
         return _OnArrival(_note, token, self._read(), batch)
 
     def _watch(self, load: Load, setup: bytes | None) -> None:
-        self._setup, self._loads = {} if setup is None else {SETUP: setup}, 1
+        self._setup = {} if setup is None else {SETUP: setup}
         self._data = DataState({"dataset": load.data, "collate_fn": load.collator}, is_process=True)
 
     def _put(self, load: Load, given: States) -> None:
@@ -123,10 +122,9 @@ class _Process:
 
     def _read(self) -> States:
         found = self._setup | {name: it for name, it in generators.of_host().items() if self._first.get(name) != it}
-        self._loads += 1
         if self._data is not None and not self._problem:
-            try:
-                return found | {CHANGES: self._data.read(is_audit=self._loads <= 2 + AUDITED)}
+            try:  # later loads only sweep large data, because each epoch may start new processes
+                return found | {CHANGES: self._data.read(is_audit=self._data.loads == 1)}
             except Refused as why:
                 self._problem = str(why)
         return found | {PROBLEM: self._problem.encode(errors="replace")}
