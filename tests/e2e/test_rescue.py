@@ -266,7 +266,7 @@ def test_each_private_name_of_a_framework_exists(tmp_path):
     rows = [{"input_ids": torch.ones(2).long(), "labels": [1, 1]}]
     new, trained = (transformers.Trainer(model, arguments, train_dataset=rows) for _ in range(2))
     trained.train()
-    roots = {"trainer": new, "training": trained, "loader": new.get_train_dataloader().base_dataloader}
+    roots = {"trainer": new, "training": trained}
     roots["module"] = transformers.trainer
     assert missing(OF_TRANSFORMERS, transformers, roots) == ""
     assert missing(OF_ACCELERATE, accelerate, {"accelerator": trained.accelerator}) == ""

@@ -1,6 +1,8 @@
 """Data sets that keep something from one sample to the next."""
 
 import functools
+import gc
+import io
 import itertools
 import multiprocessing
 import os
@@ -12,7 +14,8 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data import ConcatDataset, IterableDataset, Subset, get_worker_info
+from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 ROWS = 14
 LARGE = 1 << 20  # elements
@@ -77,6 +80,56 @@ class Opened(Rows):
         if self.made is None:
             self.made, self.is_open = sqlite3.connect(":memory:"), True
         return self.made.execute("select ? / 7.0", [index]).fetchone()[0]
+
+
+class Seeding(Rows):
+    def more(self, _):
+        if self.made is None:
+            self.made, self.noise = sqlite3.connect(":memory:"), np.random.default_rng(0)
+        return self.noise.random()
+
+
+class Parts(ConcatDataset):
+    """Most of its parts open their file after the first batch."""
+
+    def __init__(self):
+        super().__init__(Subset(Opened(), [2 * it, 2 * it + 1]) for it in range(ROWS // 2))
+
+
+class Pairs(Cache):
+    def __getitem__(self, index):
+        return {"x": torch.ones(4) * index, "source": self.kept.setdefault(index, torch.zeros(LARGE))}
+
+
+class Images(Rows):
+    def __init__(self):
+        from PIL import Image
+
+        Image.effect_mandelbrot((200, 200), (-1, -1, 1, 1), 9).save(file := io.BytesIO(), "png")
+        self.images = [Image.open(io.BytesIO(file.getvalue())) for _ in range(ROWS)]
+
+    def more(self, index):
+        return self.images[index].getpixel((index, index)) / 100
+
+
+class Tokenizing(Rows):
+    """As CLIP's tokenizer. Its pattern has attributes that are new objects at each read."""
+
+    def __init__(self):
+        import regex
+
+        self.pattern, self.kept = regex.compile(r"\w+"), {}
+
+    def more(self, index):
+        [word] = self.pattern.findall(f"{index:x}" * LARGE)
+        return len(self.kept.setdefault(word, f"{word[:9]} {word[9:]}</w>")) / LARGE + torch.rand(4)
+
+
+def transformed():
+    import datasets
+
+    rows, noise = datasets.Dataset.from_dict({"x": torch.rand(ROWS, 4).tolist()}), np.random.default_rng(0)
+    return rows.with_transform(lambda batch: {"x": [torch.tensor(it) + noise.random() for it in batch["x"]]})
 
 
 class Shards(Rows):
@@ -183,6 +236,24 @@ class Shared(Rows):
         return 0
 
 
+class SharedCounts(Rows):
+    def __init__(self):
+        self.calls = torch.zeros(LARGE).share_memory_()
+
+    def more(self, index):
+        self.calls[7 + 999 * index] += 1
+        return 0
+
+
+class Curriculum(Rows):
+    """The training sets its numbers."""
+
+    epoch = level = 0
+
+    def more(self, _):
+        return self.epoch + self.level
+
+
 class Level(Rows):
     def __init__(self):
         self.level = multiprocessing.Value("d", 0.0)
@@ -210,6 +281,13 @@ class Eager(IterableDataset):
         return iter([torch.rand(4) + self.passes for _ in range(7)])
 
 
+def end_loader_processes():
+    """They hold the launcher's socket, whose end a test waits for."""
+    for it in gc.get_objects():
+        if type(it) is _MultiProcessingDataLoaderIter:
+            it._shutdown_workers()
+
+
 def stacked(samples):
     return torch.stack([it["x"] if isinstance(it, dict) else it for it in samples])
 
@@ -218,7 +296,23 @@ def named(*kinds):
     return {it.__name__.lower(): it for it in kinds}
 
 
-CARRIED = named(Mixup, Schedule, Visits, Frozen, Cache, Opened, Shards, Memoized, Declared)
+CARRIED = named(
+    Mixup,
+    Schedule,
+    Visits,
+    Frozen,
+    Cache,
+    Opened,
+    Shards,
+    Memoized,
+    Declared,
+    Seeding,
+    Parts,
+    Pairs,
+    Images,
+    Tokenizing,
+    transformed,
+)
 OF_PROCESSES = named(Lazy, Reseeded, Descriptor, Reader, Counted)
 STREAMS = named(Passes, Eager)
 REFUSED = {
@@ -226,4 +320,9 @@ REFUSED = {
     "switching": "`dataset.made` of its data gets a new handle",
     "advancing": "`dataset.numbers` of its data gets another position",
 }
-KINDS = CARRIED | OF_PROCESSES | STREAMS | named(Mosaic, Switching, Advancing, Spoiled, Shared, Level)
+KINDS = (
+    CARRIED
+    | OF_PROCESSES
+    | STREAMS
+    | named(Mosaic, Switching, Advancing, Spoiled, Shared, SharedCounts, Curriculum, Level)
+)

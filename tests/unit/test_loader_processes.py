@@ -13,7 +13,7 @@ import rdzv
 from rdzv.rescue.data import data_state, processes
 from rdzv.state.errors import Refused
 from tests.slow import slow
-from tests.unit.data_sets import CARRIED, KINDS, OF_PROCESSES, REFUSED, ROWS, stacked
+from tests.unit.data_sets import CARRIED, KINDS, OF_PROCESSES, REFUSED, ROWS, end_loader_processes, stacked
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -123,7 +123,7 @@ def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
     assert ["resuming" in it for it in caplog.messages] == [True] * 2
 
 
-@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*REFUSED, "shared"]))
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*REFUSED, "shared", "sharedcounts"]))
 def test_what_cannot_be_carried_is_named_and_leaves_no_rescue(job, caplog, kind, is_persistent):
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 19)))
     run(Script())
@@ -176,7 +176,9 @@ def test_a_cache_whose_samples_change_is_named(job, caplog):
     assert "`dataset.kept` of its data gets other changes than a cache" in caplog.text
 
 
-@pytest.mark.parametrize("kind", ["mixup", *(slow(it) for it in ("schedule", "opened", "declared"))])
+@pytest.mark.parametrize(
+    "kind", ["mixup", *(slow(it) for it in ("schedule", "opened", "declared", "seeding", "parts"))]
+)
 def test_a_batch_that_a_wrapper_has_read_ahead_gets_the_state_that_it_had(job, caplog, kind):
     def run(script):
         by_epochs(script, DataLoader(KINDS[kind](), 2, shuffle=True), read_ahead)
@@ -187,18 +189,6 @@ def test_a_batch_that_a_wrapper_has_read_ahead_gets_the_state_that_it_had(job, c
     assert ["resuming" in it for it in caplog.messages] == [True] * 5
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("changes", [True, False])
-def test_a_change_that_persistent_processes_miss_is_named(job, caplog, changes):
-    loader = DataLoader(rows := KINDS["level"](), 2, num_workers=1, persistent_workers=True)
-    for epoch in rdzv.epochs((script := Script()).state, range(2)):
-        rows.level.value, rows.size = epoch, float(f"0.{epoch * changes}")
-        for _, batch in rdzv.batches(script.state, loader):
-            script.learn(batch)
-    loader._iterator._shutdown_workers()
-    assert ["`dataset.size` has changed, but the persistent" in it for it in caplog.messages] == [True] * changes
-
-
 def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
     monkeypatch.setattr(data_state, "WHOLE_BYTES", 1000)
     state = data_state.DataState({"dataset": {"rows": (rows := np.zeros(9999))}}, is_process=True)
@@ -206,3 +196,69 @@ def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
     rows[:100] = 1
     with pytest.raises(Refused, match=r"`dataset\.rows` of its data gets other elements"):
         state.read(is_audit=False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["seeding", "images", "tokenizing", "transformed"])
+def test_a_data_set_in_the_loops_own_process_goes_on(job, kind):
+    job.resume(lambda it: by_epochs(it, DataLoader(KINDS[kind](), 2, collate_fn=stacked)), ("backward", 10))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("step", [7, 10])
+def test_a_data_set_that_only_accelerate_has_goes_on(job, step):
+    from accelerate import Accelerator
+
+    def run(script):
+        by_epochs(script, Accelerator(cpu=True).prepare(DataLoader(KINDS["mixup"](), 2, shuffle=True)))
+
+    job.resume(run, ("backward", step))
+
+
+def at_the_top(script, rows, loader):
+    for _ in rdzv.epochs(script.state, range(3)):
+        rows.level = script.model[0].bias.sum().item()
+        for _, batch in rdzv.batches(script.state, loader):
+            script.learn(batch)
+
+
+def before_a_new_iterator(script, rows, loader):
+    batches = iter(loader)
+    for step, _ in rdzv.batches(script.state, range(20)):
+        if step and step % len(loader) == 0:
+            rows.epoch += 1
+            batches = iter(loader)
+        script.learn(next(batches))
+
+
+def in_each_step(script, rows, loader):
+    batches = (it for _ in range(3) for it in loader)
+    for step, _ in rdzv.batches(script.state, range(20)):
+        rows.level = step / 10
+        script.learn(next(batches))
+
+
+@pytest.mark.parametrize("is_persistent", [False, slow(True)])
+@pytest.mark.parametrize("loop", [before_a_new_iterator, slow(at_the_top), slow(in_each_step)])
+def test_processes_get_the_data_set_that_they_were_forked_with(job, caplog, loop, is_persistent):
+    def run(script):
+        loader = DataLoader(rows := KINDS["curriculum"](), 2, num_workers=2, persistent_workers=is_persistent)
+        try:
+            loop(script, rows, loader)
+        finally:
+            end_loader_processes()
+
+    job.fail(run, Script(("backward", 10)))
+    job.resume(run, ("backward", 16))
+    assert ["resuming" in it for it in caplog.messages] == [True] * 2
+
+
+def test_a_loader_that_keeps_its_iterator_for_all_epochs_is_named(job, caplog):
+    class Infinite(DataLoader):
+        def __iter__(self):
+            return itertools.islice(self.batches, 2)
+
+    loader = Infinite(torch.rand(ROWS, 4), 2)
+    loader.batches = DataLoader.__iter__(loader)
+    by_epochs(Script(), loader)
+    assert ["its Infinite keeps one iterator for all epochs" in it for it in caplog.messages] == [True]

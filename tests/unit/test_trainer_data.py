@@ -1,39 +1,37 @@
 """The data set, the collator and the sampler of a trainer go on after a rescue as they would have without one."""
 
 # ruff: noqa: F811
-import gc
 import random
 
 import numpy as np
 import pytest
 import torch
-from torch.utils.data import DataLoader, Sampler
-from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
+from torch.utils.data import DataLoader, IterableDataset, Sampler, Subset
 
 from rdzv import stopping
 from rdzv.rescue import launcher
-from tests.unit.data_sets import CARRIED, KINDS, REFUSED, ROWS, Cache, Rows, stacked
+from rdzv.rescue.data.data_state import DataState
+from rdzv.rescue.data.trainer_data import SAMPLERS
+from tests.unit.data_sets import CARRIED, KINDS, REFUSED, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("optimizers"), pytest.mark.filterwarnings("ignore")]
 
 
-class Curriculum(Rows):
-    """Hooks set its numbers."""
-
-    epoch = level = 0
-
-    def more(self, _):
-        return self.epoch + self.level
+class Stream(Curriculum, IterableDataset):
+    def __iter__(self):
+        return (self[it] for it in range(ROWS))
 
 
 class Collator:
+    level = 0
+
     def __init__(self, is_noisy):
         self.noise = np.random.default_rng(0) if is_noisy else None
 
     def __call__(self, samples):
-        return {"rows": stacked(samples) + (self.noise.random() if self.noise else 0)}
+        return {"rows": stacked(samples) + self.level + (self.noise.random() if self.noise else 0)}
 
 
 class OwnOrder(Sampler):
@@ -54,13 +52,14 @@ class OwnOrder(Sampler):
 class Script:
     """One run of a script, which raises Broken in the forward pass of a step."""
 
-    def __init__(self, kind, workers, *, sampler=None, breaks_at=None, accumulation=1):
+    def __init__(self, kind, workers, *, sampler=None, breaks_at=None, accumulation=1, loaders="one"):
         random.seed(0)
         torch.manual_seed(0)
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3))
-        self.rows, self.collator = KINDS.get(kind, Curriculum)(), Collator(kind == "collator")
+        self.rows, self.collator = (KINDS | {"stream": Stream}).get(kind, Curriculum)(), Collator(kind == "collator")
         self.workers, self.breaks_at, self.accumulation = workers, breaks_at, accumulation
-        self.sampler, self.is_persistent = sampler and OwnOrder(sampler), kind == "persistent"
+        self.kind, self.sampler, self.is_persistent = kind, sampler and OwnOrder(sampler), kind == "persistent"
+        self.loaders = loaders
 
     def transformers(self):
         import transformers
@@ -83,6 +82,8 @@ class Script:
             def on_step_end(self, args, state, control, train_dataloader, model, **_):
                 if isinstance(rows := train_dataloader.dataset, Curriculum):
                     rows.level += model.net[0].bias.sum().item() / 10
+                    if not args.remove_unused_columns:  # that wraps the collator
+                        train_dataloader.collate_fn.level += 0.01
 
         class Trainer(transformers.Trainer):
             def _get_train_sampler(self, *more):
@@ -96,7 +97,7 @@ class Script:
         arguments = transformers.TrainingArguments(
             "trained", per_device_train_batch_size=2, learning_rate=0.1, save_strategy="no", use_cpu=True, **options
         )
-        (model := Model()).net, arguments.remove_unused_columns = self.net, not isinstance(self.rows, Cache)
+        (model := Model()).net, arguments.remove_unused_columns = self.net, self.kind == "collator"
         trainer = Trainer(model, arguments, self.collator, self.rows, callbacks=[Hooks()])
         arguments.dataloader_persistent_workers = self.is_persistent
         rescue.train(transformers.Trainer.train, trainer)
@@ -112,14 +113,15 @@ class Script:
             def training_step(self, batch):
                 if self.global_step == breaks_at:
                     raise Broken
-                return (self.net(batch["rows"]) - batch["rows"].sin()).square().mean()
+                rows = batch["rows"] if isinstance(batch, dict) else batch[0]["rows"] + batch[1]["rows"]
+                return (self.net(rows) - rows.sin()).square().mean()
 
             def on_train_epoch_start(self):
-                if isinstance(rows := self.trainer.train_dataloader.dataset, Curriculum):
+                if isinstance(rows := getattr(self.trainer.train_dataloader, "dataset", None), Curriculum):
                     rows.epoch += 1
 
             def on_train_batch_end(self, *_):
-                if isinstance(rows := self.trainer.train_dataloader.dataset, Curriculum):
+                if isinstance(rows := getattr(self.trainer.train_dataloader, "dataset", None), Curriculum):
                     rows.level += self.net[0].bias.sum().item() / 10
 
             def configure_optimizers(self):
@@ -130,12 +132,25 @@ class Script:
             default_root_dir="trained", max_epochs=3, accumulate_grad_batches=self.accumulation, **off
         )
         (model := Model()).net = self.net
-        loader = DataLoader(self.rows, 2, shuffle=True, num_workers=self.workers, collate_fn=self.collator)
-        vars(loader)["persistent_workers"] = self.is_persistent
-        rescue.fit(lightning.Trainer.fit, trainer, model, loader)
+        trainer.reload_dataloaders_every_n_epochs, model.train_dataloader = (
+            int(self.loaders == "new"),
+            self.for_lightning,
+        )
+        rescue.fit(lightning.Trainer.fit, trainer, model)
+
+    def for_lightning(self):
+        options = {"num_workers": self.workers, "persistent_workers": self.is_persistent, "collate_fn": self.collator}
+        if self.loaders == "several":
+            from torchdata.stateful_dataloader import StatefulDataLoader
+
+            return [StatefulDataLoader(it, 2, **options) for it in (KINDS[self.kind](), self.rows)]
+        return DataLoader(Subset(self.rows, range(ROWS)) if self.loaders == "new" else self.rows, 2, True, **options)
 
     def train(self, framework):
-        getattr(self, framework)()
+        try:
+            getattr(self, framework)()
+        finally:
+            end_loader_processes()
         return [it.tolist() for it in self.net.parameters()]
 
 
@@ -166,12 +181,19 @@ def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind
 
 
 def test_persistent_processes_keep_the_data_of_the_first_epoch(job, monkeypatch, caplog, framework):
-    try:
-        resumes_exactly(job, monkeypatch, caplog, framework, "persistent", 2)
-    finally:
-        for it in gc.get_objects():
-            if type(it) is _MultiProcessingDataLoaderIter:
-                it._shutdown_workers()  # they hold the launcher's socket
+    resumes_exactly(job, monkeypatch, caplog, framework, "persistent", 2)
+
+
+@pytest.mark.parametrize("framework", ["lightning"], indirect=True)
+@pytest.mark.parametrize(("loaders", "workers"), [("new", 0), ("new", 2), ("several", 0)])
+def test_other_loaders_of_lightning_go_on(job, monkeypatch, caplog, framework, loaders, workers):
+    resumes_exactly(job, monkeypatch, caplog, framework, "mixup", workers, loaders=loaders)
+
+
+@pytest.mark.parametrize("framework", ["transformers"], indirect=True)
+def test_a_step_that_changes_a_stream_is_named(job, caplog, framework):
+    Script("stream", 0).train(framework)
+    assert ["cannot save this training: a step changes `dataset.level`" in it for it in lines(caplog)] == [True]
 
 
 @pytest.mark.parametrize("kind", ["mixup", "curriculum"])
@@ -210,3 +232,13 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
     job.restart()
     Script("opened", 0).train(framework)
     assert (lines(caplog), "resuming from the rescue of step 5" in caplog.text) == ([], True)
+
+
+def test_at_another_size_a_data_set_keeps_its_changes_and_a_sampler_does_not():
+    def make():
+        return (sources := {"dataset": Curriculum(), "sampler": OwnOrder("python")}), DataState(sources)
+
+    (old, saved), (new, state) = make(), make()
+    old["dataset"].level, old["sampler"].order = 3, [1, 0]
+    state.put(saved.read(is_audit=True), SAMPLERS)
+    assert (new["dataset"].level, new["sampler"].order) == (3, list(range(ROWS)))

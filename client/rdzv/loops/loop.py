@@ -41,6 +41,7 @@ from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import exchange, loader_private, tensors
 from rdzv.state.changes import is_audit
+from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
 from rdzv.state.objects import codec
 from rdzv.state.objects.graph import GraphPart
@@ -116,6 +117,7 @@ class ResumableLoop:
             if self._outer is not None:
                 run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER)
                 self._outer.write()
+                run.watch_loaders()
         self._hooks = TorchHooks(self._stack)
         self._hooks.replace(DataLoader, "__iter__", self._iterate)
         self._hooks.replace(torch, "save", self._save)
@@ -196,8 +198,11 @@ class ResumableLoop:
             self.present, self._steps_before = Pass((), None), -1
             way.put_end(sum(self.place.earlier), self._inner)
             return self.present
+        if not is_earlier and self._outer is not None:
+            self._keep_start()
         if way is not None and not is_earlier:
             iterable = way.begin_pass(iterable)
+        self.run.at_top()
         draws, numbers = Draws(self.run.folder), range_in(iterable)
         draws.begin_epoch(self.place.passes, is_replayed=way is not None)
         self.place.index, self.place.start = 0, None if numbers is None else numbers.start
@@ -275,9 +280,13 @@ class ResumableLoop:
             self._name_variables()
             state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
             self.steps.find_models()
+            if self._outer is None:
+                run.watch_loaders()
             for loader in state.of_kind(DataLoader).values():
                 if type(loader).__iter__ is not DataLoader.__iter__:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
+            for loader in filter(loader_private.keeps_iterator, () if self._outer is None else self._sources):
+                raise Refused(f"its {type(loader).__name__} keeps one iterator for all epochs. Use a plain DataLoader")
         self._uncarried, graph.leftovers = {}, {}
         self._keep_top()
 
@@ -329,6 +338,12 @@ class ResumableLoop:
             # The skip changes these as the last round has, so no point needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
         del self._arguments
+
+    def _keep_start(self) -> None:
+        """The top may have changed older objects too, on which the order and the loader's processes depend."""
+        if self.way_back is not None:
+            self.way_back.put_start(self._inner)
+        self._earlier = self._earlier | {"start": self._read_small()}
 
     def _read_small(self, *more: GraphPart, is_audit: bool = True) -> dict[str, Any]:
         """Return what the beginning of an epoch's body can depend on, apart from the weights."""
@@ -392,10 +407,8 @@ class ResumableLoop:
         elif (before := (self._expected or {}).pop(kind, None)) is not None and not batch_marks.is_sample_of(
             before, value
         ):
-            self._expected, loaders = None, self.run.state.of_kind(DataLoader).values()
-            has_processes = any(it.num_workers for it in (*loaders, *getattr(self.present, "loaders", ())))
-            why = batch_marks.other_input(self.steps.count + 1, exchange.rank(), has_processes=has_processes)
-            (launcher.log_on_rank_0 if has_processes else functools.partial(launcher.log.warning, "rdzv: %s"))(why)
+            self._expected = None
+            launcher.log.warning("rdzv: %s", batch_marks.other_input(self.steps.count + 1, exchange.rank()))
 
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 

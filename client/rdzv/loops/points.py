@@ -21,6 +21,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from rdzv.loops.channel import SideChannel, open_channel
 from rdzv.rescue import launcher, run
@@ -68,7 +69,6 @@ class LoopRun(run.Run):
 
     def __init__(self, adapter: Adapter) -> None:
         super().__init__(adapter)
-        self._processes.starts_late = True
         self.taken: Point | None = None  # until it is submitted
         self._submitted: tuple[Point, Future[None]] | None = None
         self._began: tuple[object, bytes, RankStates | None] = None, b"", None  # of the pass: packed, and of all ranks
@@ -94,9 +94,19 @@ class LoopRun(run.Run):
             if is_audit or self._needs_comparison(point.large):
                 self.state.watch_until_update()
 
+    def watch_loaders(self) -> None:
+        """Call this when the state has the objects of the training's beginning."""
+        for it in self.state.of_kind(DataLoader).values():
+            self._processes.forks.watch(it)
+
+    def at_top(self) -> None:
+        """A pass begins."""
+        self._processes.is_at_top = True
+
     def after_fetch(self, *, is_point: bool) -> None:
         """The loop has the batch of an iteration."""
         self._processes.arrive()
+        self._processes.is_at_top = False
         if is_point and self.taken is not None:
             with self.reading():
                 self.taken.drawn = self._processes.position()

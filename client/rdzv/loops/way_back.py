@@ -23,8 +23,8 @@ from rdzv.state.objects.nodes import Node
 
 
 class WayBack:
-    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `put_top`, `begin_pass` and `skip`. All
-    ranks do so. These raise RuntimeError if the saved state does not fit."""
+    """The loop calls `put_epoch`, `put_end` for each pass that had ended, `put_top`, `put_start`, `begin_pass` and
+    `skip`. All ranks do so. These raise RuntimeError if the saved state does not fit."""
 
     def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
@@ -58,6 +58,14 @@ class WayBack:
                 raise Refused(f"{why}. Make it at the end of the epoch before")
         launcher.log_on_rank_0(f"{why}, so this epoch may repeat or leave out some samples")
         return None
+
+    def put_start(self, variables: Variables) -> None:
+        """Put back the state with which the pass of the point began."""
+        if "start" in self.began and self._saved.is_of_this_job:
+            self._put(self.began["start"], variables)
+            if self.place.reads_model:
+                with self._run.restoring():
+                    Restore(self._saved, self._run.state).put_weights()
 
     def put_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)
@@ -113,9 +121,10 @@ class WayBack:
         place, sizes = self.place, (self._saved.size, exchange.size())
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
         can_skip = self.position["can_skip"]
-        present.resume(
-            self.began["pass"], position, lambda it: place.index_at(it, sizes), after_first, can_skip=can_skip
-        )
+        with self._run.restoring():
+            present.resume(
+                self.began["pass"], position, lambda it: place.index_at(it, sizes), after_first, can_skip=can_skip
+            )
         if sizes[0] != sizes[1]:
             self.position |= {"batch": None, "input": None}
             places = (place.index, place.length), (present.index, present.length)

@@ -135,24 +135,32 @@ class TrainerRun(Run):
             with self.restoring():
                 self._restore.put_weights()  # for the loss that the replayed step logs
 
-    def follow_data(self, loader: Any, parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
-        """Call this after `begin` with the training's DataLoader, and then `begin_epoch` for each epoch. `parts_of`:
-        see `TrainerData`."""
+    def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
+        """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
+        `TrainerData.follow`."""
         if not self.is_armed:
             return
-        roots, names = {id(it) for _, it in self.state.objects.others}, self.state.graph.names
+        roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
 
         def is_foreign(it: object) -> bool:
             return id(it) in roots or (type(it) is Members and id(it) in names)  # such as the script's globals
 
-        self._data = TrainerData(
-            None if self.resumed is None else self.resumed.data, parts_of, self.restoring, is_foreign
-        )
-        self._data.follow(loader)
+        if self._data is None:
+            is_resized = saved is not None and saved.size != exchange.size()
+            self._data = TrainerData(
+                None if saved is None else saved.data, self._restoring_data, is_foreign, is_resized=is_resized
+            )
+            for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
+                self._processes.forks.watch(it, is_foreign)
+        self._data.follow(loaders, parts_of)
 
-    def begin_epoch(self, loader: Any) -> bool:
+    def forget_loaders(self, loaders: list[Any]) -> None:
+        """Call this before the trainer replaces them."""
+        self._processes.forget(loaders)
+
+    def begin_epoch(self) -> bool:
         """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
-        return self._data is not None and self._data.begin_epoch(loader)
+        return self._data is not None and self._data.begin_epoch()
 
     def gather(self, mine: Any) -> list[Any]:
         """Return a value of all ranks. Each step is copied with it, so it then has None except for the replicas."""
@@ -335,6 +343,17 @@ class TrainerRun(Run):
             found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
         self._processes.mark()
         return found
+
+    @contextmanager
+    def _restoring_data(self) -> Iterator[None]:
+        """A later job, or another size, may have other data."""
+        with self.restoring():
+            try:
+                yield
+            except Refused as why:
+                if self.resumed is None or self.resumed.is_of_this_job:
+                    raise
+                launcher.log_on_rank_0(str(why))
 
     def _close_data(self) -> None:
         self._processes.close()

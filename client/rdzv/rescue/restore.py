@@ -88,8 +88,8 @@ class SavedStep:
 
     @property
     def data(self) -> bytes | None:
-        """The same for `TrainerData.at_update`."""
-        return self.row.get("data") if self.size == exchange.size() else None
+        """The result of `TrainerData.at_update` on this rank."""
+        return self.row.get("data")
 
     @property
     def writer(self) -> str | None:

@@ -31,6 +31,14 @@ def before_each_fetch(call: Callable[[Any, Any], object]) -> Callable[[], None]:
     return lambda: calls.remove(call)
 
 
+def after_each_load(data_set: object, call: Callable[[], object]) -> Callable[[], None]:
+    """Call a function after each batch that this process has made of a data set. Return what ends this."""
+    _load_hooks()
+    calls, process = _hooks().loads, os.getpid()
+    calls.append(own := lambda it: it is data_set and process == os.getpid() and call())
+    return lambda: calls.remove(own)
+
+
 def follow_processes(follower: Follower) -> None:
     """Give all loaders with processes to this follower, in the place of an earlier one."""
     _hooks().follower = follower
@@ -44,6 +52,7 @@ def stop_following(follower: Follower) -> None:
 @dataclass
 class _LoaderHooks:
     fetches: list[Callable[[Any, Any], object]] = field(default_factory=list)
+    loads: list[Callable[[Any], object]] = field(default_factory=list)
     follower: Follower | None = None
 
 
@@ -115,6 +124,12 @@ def starts_for_good(loader: Any) -> bool:
     return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
 
 
+def keeps_iterator(loader: Any) -> bool:
+    """Return whether a subclass of DataLoader has its own iteration in an attribute."""
+    own = (it for name, it in getattr(loader, "__dict__", {}).items() if name != "_iterator")
+    return any(isinstance(it, dataloader._BaseDataLoaderIter) for it in own)
+
+
 def yielded(batches: Any) -> int:
     """Return how many batches the iterator of a DataLoader has returned."""
     return int(batches._num_yielded)
@@ -143,7 +158,7 @@ class LoaderProcesses:
 
     def __init__(self, batches: Any) -> None:
         self._batches: Callable[[], Any] = weakref.ref(batches)
-        self.data, self.collator = batches._dataset, batches._collate_fn
+        self.data: object = batches._dataset
         self.count, self.seed = int(batches._num_workers), int(batches._base_seed)
         self.loader: int | None = vars(batches).get("rdzv_loader")  # its id
         self.has_state = hasattr(batches, "state_dict")
@@ -236,7 +251,10 @@ def _load_hooks() -> dict[int, Callable[[Load, object], object]]:
 
     def fetch(fetcher: Any, indexes: object, *, stock: Callable[[Any, object], object]) -> object:
         call = calls.get(os.getpid())
-        return stock(fetcher, indexes) if call is None else call(Load(fetcher, stock), indexes)
+        batch = stock(fetcher, indexes) if call is None else call(Load(fetcher, stock), indexes)
+        for it in _hooks().loads:
+            it(fetcher.dataset)
+        return batch
 
     module = torch.utils.data._utils.fetch
     for kind in (module._MapDatasetFetcher, module._IterableDatasetFetcher):

@@ -165,6 +165,7 @@ class LightningAdapter:
     def on_train_start(self, trainer: Any, module: Any) -> None:
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
             (trainer.fit_loop, "on_advance_start", self._begin_epoch),
+            (trainer.fit_loop, "setup_data", self._load_data),
             (self._epoch, "advance", self._advance),
             (self._epoch, "on_advance_end", self._after_batch),
             (self._epoch.val_loop, "run", self._validate),
@@ -384,14 +385,25 @@ class LightningAdapter:
             self._begin()
         stock()
         if not self._must_resume:
-            self.run.begin_epoch(self._trainer.train_dataloader)
+            self.run.begin_epoch()
+
+    def _load_data(self, stock: Callable[[], None]) -> None:
+        """An epoch may get new loaders."""
+        if reloads := (fit_loop := self._trainer.fit_loop)._should_reload_train_dl:
+            self.run.forget_loaders(fit_loop._combined_loader.flattened)
+        stock()
+        if reloads:
+            self._follow_data()
+
+    def _follow_data(self) -> None:
+        self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
 
     def _begin(self) -> None:
         module = self._trainer.lightning_module
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         self.run.begin()
-        self.run.follow_data(self._trainer.train_dataloader, loaders.unsaved_parts)
+        self._follow_data()
         self._must_resume = self.run.resumed is not None
 
     def _resume(self) -> None:
@@ -407,15 +419,15 @@ class LightningAdapter:
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
             self._call._call_lightning_module_hook(trainer, "on_train_epoch_start")
-        if self.run.begin_epoch(trainer.train_dataloader) and trainer.current_epoch:
-            self._fork_again(trainer.train_dataloader)
+        if self.run.begin_epoch() and trainer.current_epoch:
+            self._fork_again(trainer.fit_loop._combined_loader.flattened)
         self._callback.end_restart()
 
-    def _fork_again(self, loader: Any) -> None:
+    def _fork_again(self, found: list[Any]) -> None:
         """Lightning starts loader processes before the hooks of its first epoch, and after those of later ones."""
-        if not loader.num_workers or loader.persistent_workers:
+        if not any(getattr(it, "num_workers", 0) and not it.persistent_workers for it in found):
             return
-        if isinstance(batches := loader.batch_sampler, loaders.Batches):
+        if isinstance(batches := getattr(found[0], "batch_sampler", None), loaders.Batches):
             batches.resume(batches.seed, batches.skip_batches)
             iter(self._trainer.fit_loop._data_fetcher)
         elif loop := self.run.resumed and self.run.resumed.position["position"]["loop"].get("state_dict"):

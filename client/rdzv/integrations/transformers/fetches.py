@@ -42,7 +42,7 @@ class Fetches:
         self.before_last: generators.States | None = None  # before the batch that was read last
         self.resumed: generators.States | None = None  # the same in the rescue
         self._before_next: generators.States | None = None
-        self._left = 0  # batches of this step that are still to be read
+        self._left: int | None = None  # batches of this step that are still to be read
         self._batches: object = None  # the iterator of the last step, which has read one in advance
         self._is_new = False
 
@@ -53,14 +53,14 @@ class Fetches:
         try:
             return stock(batches, count, *more, **named)
         finally:
-            self.resumed, self._left = None, 0
+            self.resumed = self._left = None
 
-    def collate(self, stock: Callable[[Any], Any], samples: Any) -> Any:
-        """Stands for the loader's `collate_fn`."""
-        batch, self.before_last = stock(samples), self._before_next
-        self._left -= 1
+    def note(self) -> None:
+        """Call this after each batch of the training's data set."""
+        if self._left is None:  # an evaluation
+            return
+        self.before_last, self._left = self._before_next, self._left - 1
         if self._left == 0 and self.resumed is not None:
             generators.put(self.resumed)
         if self._left == 1 or (self._left == 0 and self._is_new):  # the last one may follow
             self._before_next = generators.read()
-        return batch

@@ -1,6 +1,6 @@
 """All names of Transformers that this folder replaces, and the private ones that it reads.
 
-`trainer` is a new Trainer. `training` is one during `train()`, and `loader` its loader: only a test looks there.
+`trainer` is a new Trainer. `training` is one during `train()`: only a test looks there.
 `module` is transformers.trainer.
 """
 
@@ -31,7 +31,6 @@ NAMES = PrivateNames(
         "trainer.callback_handler.on_optimizer_step",
         "trainer.callback_handler.on_train_end",
         "trainer.get_batch_samples",
-        "loader.collate_fn",
         "module.deepspeed_load_checkpoint",
         "module.skip_first_batches",
     ),

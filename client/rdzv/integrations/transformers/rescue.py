@@ -176,7 +176,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
         own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
-        run.follow_data(loader := getattr(train_dataloader, "base_dataloader", train_dataloader))
+        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
@@ -194,16 +194,14 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
                 if data_set is loader.dataset:
                     draws.before_batch(is_replayed=run.is_replaying)
 
-            def collate(stock: Callable[[Any], Any], samples: Any) -> Any:
-                batch = stock(samples)
+            def after() -> None:
                 draws.after_batch(is_replayed=run.is_replaying)
-                return batch
 
             self._stack.callback(loader_private.before_each_fetch(before))
-            NAMES.wrap(self._stack, loader, "collate_fn", collate)
+            self._stack.callback(loader_private.after_each_load(loader.dataset, after))
         elif is_read_here:
             self._fetches.resumed = own.get("before_prefetch")
-            NAMES.wrap(self._stack, loader, "collate_fn", self._fetches.collate)
+            self._stack.callback(loader_private.after_each_load(loader.dataset, self._fetches.note))
             NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
         def fetch(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
@@ -215,8 +213,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
 
     def on_epoch_begin(self, args: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
-        self.run.begin_epoch(loader := getattr(train_dataloader, "base_dataloader", train_dataloader))
-        self._keep_epoch_random(args, loader)
+        self.run.begin_epoch()
+        self._keep_epoch_random(args, getattr(train_dataloader, "base_dataloader", train_dataloader))
         if self._draws is not None:
             self._draws.begin_epoch(self._epoch, is_replayed=self.run.is_replaying)
 

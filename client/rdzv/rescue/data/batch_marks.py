@@ -87,10 +87,8 @@ def is_sample_of(sample: list[Any], batch: Any) -> bool:
     return _bytes(sample) == _bytes(sample_of(batch))
 
 
-def other_input(step: int, rank: int, *, has_processes: bool) -> str:
+def other_input(step: int, rank: int) -> str:
     """Return a line about the first step of a loop's round."""
-    if has_processes:
-        return f"step {step} has other values than before, as when loader processes draw random numbers. {_NOT_EQUAL}"
     return (
         f"step {step} on rank {rank} has another input than before, so samples may be lost or repeated. Give the "
         "rdzv.State the source of the data, with state_dict() and load_state_dict()"

@@ -1,21 +1,22 @@
 """Tell the caches of a data set from its state, by what its loads do to them.
 
-A dictionary is a *cache* while loads only add open files to it, or add the very samples that they return and draw no
-random number. The next round fills it with the same values, so no rescue needs it.
+A dictionary is a *cache* while loads only add open files to it, or the pieces of a word as a tokenizer does, or the
+very samples that they return without a random number. The next round adds the same values, so no rescue needs them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from operator import is_
 from typing import Any
 
 from rdzv.state.changes import is_audit
-from rdzv.state.objects import codec
+from rdzv.state.objects import codec, tables
 from rdzv.state.objects.digests import Digest
 from rdzv.state.objects.graph import GraphPart, ObjectGraph
+from rdzv.state.objects.nodes import Node
 
 
 @dataclass
@@ -31,12 +32,14 @@ class Caches:
 
     def __init__(self, graph: ObjectGraph) -> None:
         self._graph, self._loads, self.misused = graph, 0, ""
-        nodes = graph.section(GraphPart.OBJECTS).nodes.values()
-        found = (it for it in nodes if it.place is graph.named[it.name] and isinstance(it.place, dict))
-        self._nodes = [it for it in found if not it.name.endswith("]")]  # those are rows
-        self._places = [it.place for it in self._nodes]
-        self._sizes = list(map(len, self._places))
         self._found: list[_Cache] = []
+        self._watch([])
+
+    def look(self) -> None:
+        """Call this when the graph has got other objects."""
+        nodes = self._graph.section(GraphPart.OBJECTS).nodes.values()
+        found = (it for it in nodes if it.place is self._graph.named[it.name] and isinstance(it.place, dict))
+        self._watch([it for it in found if not it.name.endswith("]")])  # those are rows
 
     @property
     def may_have_any(self) -> bool:
@@ -44,14 +47,15 @@ class Caches:
 
     def after_load(self, samples: list[object], has_drawn: Callable[[], bool]) -> None:
         self._loads, has_grown = self._loads + 1, self._sizes != list(map(len, self._places))
-        returned = set(map(id, samples)) if (has_grown or self._found) and not has_drawn() else set()
+        samples = _with_parts(samples) if has_grown or self._found else []
+        returned = set(map(id, samples)) if samples and not has_drawn() else set()
         if has_grown:
             self._find(returned)
         for it in self._found:
-            new = list(islice(reversed(it.place.values()), max(0, len(it.place) - len(it.values))))[::-1]
+            new = list(islice(reversed(it.place.items()), max(0, len(it.place) - len(it.values))))[::-1]
             is_intact = all(it.sums[id(at)] == _sum_of(at) for at in samples if id(at) in it.sums)
-            it.values += new
-            it.sums |= {id(at): _sum_of(at) for at in new if id(at) in returned}
+            it.values += (at for _, at in new)
+            it.sums |= {id(at): _sum_of(at) for _, at in new if id(at) in returned}
             is_intact &= not is_audit(self._loads) or all(map(is_, it.values, it.place.values()))
             if not (is_intact and len(it.values) == len(it.place) and _can_be_made_again(new, returned)):
                 self.misused = it.name
@@ -60,11 +64,13 @@ class Caches:
         """A dictionary gets one chance, when its size first changes."""
         grown = [it for it, size in zip(self._nodes, self._sizes, strict=True) if len(it.place) != size]
         for it in (it for it in grown if not it.dirty and it.first.keys().isdisjoint(it.changed())):
-            if _can_be_made_again(map(it.place.get, it.changed()), returned):
+            if _can_be_made_again(((key, it.place[key]) for key in it.changed()), returned):
                 self._found.append(_Cache(it.name, it.place, list(it.first.values())))
                 self._graph.hide([it.place])
-        self._nodes = [it for it in self._nodes if it not in grown]
-        self._places = [it.place for it in self._nodes]
+        self._watch([it for it in self._nodes if it not in grown])
+
+    def _watch(self, nodes: list[Node]) -> None:
+        self._nodes, self._places = nodes, [it.place for it in nodes]
         self._sizes = list(map(len, self._places))
 
 
@@ -75,12 +81,22 @@ def is_handle(value: object) -> bool:
         encoder.encode(value, "")
     except codec.Uncarried:
         return hasattr(value, "read") and hasattr(value, "seek")
-    return any(it is codec.KEPT or it[0] == "memmap" for it in encoder.result.table.values())
+    has_handle = any(it is codec.KEPT or it[0] == "memmap" for it in encoder.result.table.values())
+    return has_handle and not any(map(tables.is_image, encoder.result.alive))
 
 
-def _can_be_made_again(new: Iterable[object], returned: set[int]) -> bool:
-    """A count may be the same object as a sample that is a number."""
-    return all((id(it) in returned and type(it) not in (int, bool)) or is_handle(it) for it in new)
+def _can_be_made_again(new: Iterable[tuple[object, object]], returned: set[int]) -> bool:
+    return all(id(it) in returned or _is_split(key, it) or is_handle(it) for key, it in new)
+
+
+def _is_split(word: object, pieces: object) -> bool:
+    return type(word) is str and type(pieces) is str and word in pieces.replace(" ", "")
+
+
+def _with_parts(samples: list[Any]) -> list[object]:
+    """Return the samples and their members. A number among these may be the same object as a count."""
+    members = (it.values() if type(it) is dict else it for it in samples if type(it) in (dict, tuple))
+    return [it for it in chain(samples, *members) if type(it) not in (int, float, bool, type(None))]
 
 
 def _sum_of(sample: object) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -18,12 +18,12 @@ from torch.utils.data import IterableDataset
 
 from rdzv.rescue.data.caches import Caches, is_handle
 from rdzv.state import generators, tensors, values
-from rdzv.state.changes import AUDITED, checksums
+from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
 from rdzv.state.objects import codec, decoding, reach
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
-from rdzv.state.objects.nodes import Node
+from rdzv.state.objects.nodes import SAMPLED, Node
 from rendezvousd.common.text import size_text
 
 BYTES_MAX = 16 << 20  # of the changes, such as the order of an epoch
@@ -67,20 +67,28 @@ class _DataGraph(ObjectGraph):
     def __init__(self, is_foreign: Callable[[Any], bool], *, is_process: bool) -> None:
         super().__init__(lambda it, _: _Counted(it))
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
-        self.shared: dict[str, Tensor] = {}  # small memory that other processes have too
+        self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._is_foreign, self._is_process = is_foreign, is_process
 
+    def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
+        """New objects get the names of those that they replace."""
+        self._roots = list(roots)
+        self.collect()
+        self.add([])
+
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
-        if issubclass(kind, reach.Positioned):
+        if tag is not None and id(value) in self.names:  # the next round lacks what has been added to it
+            pass
+        elif issubclass(kind, reach.Positioned):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
         elif self._is_foreign(value) or _is_of_training(value):
             pass
         elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
             return super()._visit(it, tag)
         elif is_shared(value):
-            self.shared |= {it.name: found} if tensors.is_small(found) else {}
+            self.shared |= {it.name: found} if found.nbytes <= WHOLE_BYTES else {}
         elif tensors.is_plain(found) and found.nbytes > WHOLE_BYTES:
             self.sampled.setdefault(it.name, (some := tensors.sample(found, AUDITED), checksums([some])))
         else:
@@ -103,19 +111,27 @@ class DataState:
         is_process: bool = False,
         is_foreign: Callable[[Any], bool] = lambda _: False,
     ) -> None:
-        """`is_process`: of a loader, whose set-up is done. `is_foreign` returns whether to leave an object out."""
+        """`is_process`: this is a loader's process. `is_foreign` returns whether to leave an object out."""
         self._graph = _DataGraph(is_foreign, is_process=is_process)
         self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
-        self._is_set_up, self._is_stream = is_process, isinstance(sources.get("dataset"), IterableDataset)
         self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
-        with self._noting_problem():
-            self._graph.add((name, it, _PART) for name, it in sources.items())
-            self._first = self._packed(is_audit=True)[0]
         self._caches = Caches(self._graph)
+        self.follow(sources)
+
+    def follow(self, sources: Mapping[str, object]) -> None:
+        """Follow other sources. What they share with the earlier ones keeps its changes."""
+        self._is_stream = isinstance(sources.get("dataset"), IterableDataset)
+        with self._noting_problem():
+            self._graph.replace((name, it, _PART) for name, it in sources.items())
+            self._caches.look()
+            if sources and not self._first:
+                self._first = self._packed(is_audit=True)[0]
 
     def load(self, load: Load, indexes: object) -> object:
         """Return a batch, and note what its load does."""
-        shared, self.loads = self._graph.shared, self.loads + 1
+        self.loads += 1
+        is_due = self.loads <= RACES and is_audit(self.loads)
+        shared = {name: it for name, it in self._graph.shared.items() if is_due or tensors.is_small(it)}
         sums, drawn = checksums(list(shared.values())), self._caches.may_have_any and self._draws()
 
         def on_samples(samples: list[object]) -> None:
@@ -127,18 +143,8 @@ class DataState:
             found = zip(shared, sums, checksums(list(shared.values())), strict=True)
             if name := next((name for name, old, new in found if old != new), ""):
                 self._note_race(name)
-        self.end_setup()
+            self._caches.after_load([], bool)  # a collator may have one too
         return batch
-
-    def end_setup(self) -> None:
-        """Leave out the files that the first load has opened, and the flags and numbers beside them. The next round
-        gets its own in the same way."""
-        nodes, self._is_set_up = () if self._is_set_up else self._graph.section(_PART).nodes.values(), True
-        with self._noting_problem():
-            for node in (it for it in nodes if type(it.place) is dict):
-                new = {key: node.place.get(key) for key in node.changed() if key not in node.dirty}
-                if handles := {key: it for key, it in new.items() if is_handle(it)}:
-                    node.first |= handles | {key: it for key, it in new.items() if type(it) in tensors.CONSTANT}
 
     def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
         """Empty: nothing has changed. `may_be_late`: no earlier result is used. Raises Refused."""
@@ -157,28 +163,32 @@ class DataState:
             raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot have. {_CURE}")
         return b"" if data == self._first else data
 
-    def first_change(self) -> str:
-        """Return the name of something that has changed, for people. Empty: nothing has."""
-        graph, names = self._graph, list[str]()
-        with self._noting_problem():
-            graph.capture(_PART, is_audit=True)
-            graph.tensors.look(is_audit=True)
-            names = [*graph.tensors.small, *graph.tensors.large]
-            for node in (it for it in graph.section(_PART).nodes.values() if it.dirty):
-                keys = [key for key in node.changed() if not node.is_mapping or _differs(node, key)]
-                names += [f"{node.name}.{key}" if type(key) is str else node.name for key in keys]
-        return spelled(names[0]) if names else ""
+    def watch_attributes(self) -> Callable[[], str]:
+        """Return a function that names an attribute that has been assigned since. Empty: none has."""
+        nodes = (it for it in self._graph.section(_PART).nodes.values() if it.is_mapping and not it.is_sleepy)
+        seen = [(it, dict(it.pairs())) for it in nodes if len(it.place) <= SAMPLED]
 
-    def put(self, saved: bytes) -> None:
-        """Make a result of `read` the present state. Raises Refused."""
+        def find() -> str:
+            found = (f"{it.name}.{key}" for it, old in seen for key, new in it.pairs() if _differ(old.get(key), new))
+            return next(map(spelled, found), "")
+
+        return find
+
+    def put(self, saved: bytes, spared: tuple[str, ...] = ()) -> None:
+        """Make a result of `read` the present state. With `spared` sources, their objects and all generators stay as
+        they are. Raises Refused."""
+
+        def keys_of(node: Node) -> list[Any]:
+            return [None, *(node.place if node.is_mapping else ())] if node.name.startswith(spared) else []
+
         capture, elements = decoding.unpacked(saved or self._first)
-        left, watch = self._graph.put({_PART.value: capture}), self._graph.tensors
-        for name in (*left.lost, *(elements.keys() - left.large.keys() - watch.all.keys())):
-            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
+        left, watch = self._graph.put({_PART.value: capture}, keys_of if spared else None), self._graph.tensors
         for name, it in left.large.items():
             tensors.writable(it).copy_(elements.pop(name))
-        watch.put(elements)
+        watch.put(elements := {name: it for name, it in elements.items() if not name.startswith(spared)})
         left.finish()
+        for name in (it for it in (*left.lost, *(elements.keys() - watch.all.keys())) if not it.startswith(spared)):
+            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
 
     @contextmanager
     def _noting_problem(self) -> Iterator[None]:
@@ -198,6 +208,10 @@ class DataState:
     def _packed(self, *, is_audit: bool) -> tuple[bytes, str]:
         """Return the present state, and the name of its largest part if it is too large."""
         capture, watch = self._graph.capture(_PART, is_audit=is_audit), self._graph.tensors
+        section = self._graph.section(_PART)
+        if [it for it in section.nodes.values() if it.entries and _accept_handles(it)]:
+            section.wake()
+            capture = self._graph.capture(_PART, is_audit=False)
         watch.look(is_audit=is_audit)
         elements = watch.small | watch.large | self._graph.new_large(_PART)
         size = sum(it.nbytes for it in elements.values())
@@ -229,7 +243,9 @@ class DataState:
         parts |= {name: part for it in nodes for name, part in it.encoded.table.items()}
         sizes = Counter[str]()
         for name, it in (*parts.items(), *elements.items()):
-            sizes[re.split(r"[\[*]", name)[0]] += it.nbytes if isinstance(it, Tensor) else len(values.encode(it))
+            sizes[re.sub(r"(\[\d*\])*(\*.*)?$", "", name)] += (
+                it.nbytes if isinstance(it, Tensor) else len(values.encode(it))
+            )
         return sizes.most_common(1)[0][0]
 
 
@@ -238,10 +254,25 @@ def is_shared(value: Any) -> bool:
     return reach.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
 
 
-def _differs(node: Node, key: object) -> bool:
+def _accept_handles(node: Node) -> bool:
+    """Leave out the files that loads have opened in empty places. Return whether there were new ones."""
+    if not (node.encoded.has_code or node.uncarried):
+        return False
+    if node.is_mapping:
+        empty = (it for it in node.dirty if node.first.get(it) is None and it not in node.accepted)
+        found = {key: it for key in empty if is_handle(it := node.place.get(key))}
+    else:
+        pairs = [it for it in zip(node.first, node.place, strict=False) if it[0] is not it[1]]
+        is_filled = len(node.first) == len(node.place) and all(old is None and is_handle(new) for old, new in pairs)
+        found = {None: node.place} if is_filled else {}
+    if found:
+        node.accept(found)
+    return bool(found)
+
+
+def _differ(old: object, new: object) -> bool:
     """A script may assign an equal number again."""
-    old, new = node.first.get(key), node.place.get(key)
-    return not (type(old) is type(new) and type(old) in tensors.CONSTANT and old == new)
+    return old is not new and not (type(old) is type(new) and type(old) in tensors.CONSTANT and old == new)
 
 
 def _is_of_training(value: Any) -> bool:

@@ -208,7 +208,6 @@ class Pass:
         if self.index == 1 and self._inner is not None and loader_private.yielded(self._inner) == 1:
             self._data = None  # it does not read ahead, so a point has the state before its batch
             return
-        data.end_setup()
         try:
             self._data_before = data.read(is_audit=is_audit(self.index))
         except Refused as why:

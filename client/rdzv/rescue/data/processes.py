@@ -10,21 +10,21 @@ from __future__ import annotations
 import itertools
 import zlib
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import NamedTuple, TypedDict
 
 from torch.utils.data import IterableDataset
 
 from rdzv.rescue import launcher
-from rdzv.rescue.data.data_state import DataState, is_shared
+from rdzv.rescue.data.forks import Forks
 from rdzv.rescue.data.loader_process import CHANGES, PROBLEM, SETUP, ProcessState, order
 from rdzv.rescue.data.samplers import length_of
 from rdzv.state import exchange, values
 from rdzv.state.errors import Refused
 from rdzv.state.generators import States
 from rdzv.state.loader_private import LoaderProcesses, follow_processes, stop_following
-from rdzv.state.objects import decoding, reach
+from rdzv.state.objects import decoding
 
 PROCESSES_MAX = 512  # of a job: all ranks get the state of each one in each step, which has 10 kB of generators
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
@@ -38,36 +38,24 @@ class _AskedBatch(NamedTuple):
 
 class _SavedLoader(TypedDict):
     seed: int
+    fork: bytes | None  # a result of `Forks.read`
     batches: dict[tuple[int, int], tuple[int, States | None]]  # by key: the process, and its states before that batch
     after: list[States | None]  # of each persistent process, for the next epoch
 
 
-_NOTHING = _SavedLoader(seed=0, batches={}, after=[])
+_NOTHING = _SavedLoader(seed=0, fork=None, batches={}, after=[])
 
 
 class _Loader:
     """The batches that the processes of one loader were asked for."""
 
-    def __init__(self, processes: LoaderProcesses, kind: str, after: list[States | None]) -> None:
-        self.processes, self.kind, self.seed = processes, kind, processes.seed
+    def __init__(self, processes: LoaderProcesses, kind: str, after: list[States | None], fork: bytes | None) -> None:
+        self.processes, self.kind, self.seed, self.fork = processes, kind, processes.seed, fork
         self.is_persistent, self.is_stream = processes.is_persistent, isinstance(processes.data, IterableDataset)
         self.last, self.capacity = [ProcessState(it) for it in after], processes.capacity
         self.recent: deque[_AskedBatch] = deque(maxlen=self.capacity + AHEAD)
         self.window: list[_AskedBatch] = []  # those with which the next round may begin
         self.has_numbers = False  # the batches of this iteration have the numbers of the saved ones
-        self.problem = ""
-        self._at_start: DataState | None = None  # the worker's own copy of what persistent processes have
-
-    def compare_with_start(self) -> None:
-        """Call this when an iteration of persistent processes begins."""
-        if self._at_start is None:
-            sources = {"dataset": self.processes.data, "collate_fn": self.processes.collator}
-            self._at_start = DataState(sources, is_foreign=_is_not_copied)
-        elif not self.problem and (name := self._at_start.first_change()):
-            self.problem = (
-                f"{name} has changed, but the persistent processes of its loader keep the old value, and new ones "
-                "would not. Set persistent_workers=False"
-            )
 
     def saved(self, earlier: _SavedLoader, pick: Callable[[States | None], States | None]) -> _SavedLoader:
         """`earlier`: that of the iteration before. Without shuffling, it has the same indexes."""
@@ -75,9 +63,8 @@ class _Loader:
         batches |= {it.key: (it.turn, pick(it.before.states)) for it in list(self.recent) if it.key in batches}
         is_near_end = self.processes.outstanding < self.capacity
         after = [pick(it.states) if is_near_end else None for it in self.last] if self.is_persistent else []
-        return _SavedLoader(
-            seed=self.seed, batches={key: it for key, it in batches.items() if it[1] is not None}, after=after
-        )
+        batches = {key: it for key, it in batches.items() if it[1] is not None}
+        return _SavedLoader(seed=self.seed, fork=self.fork, batches=batches, after=after)
 
     def needed_states(self) -> list[States]:
         """Return the known states on which later batches depend. A stream is read again from its beginning."""
@@ -86,16 +73,14 @@ class _Loader:
         return [states for it in found if (states := it.states)]
 
 
-def _is_not_copied(value: object) -> bool:
-    """Return whether this is shared with processes, carried for each one, or the variables of a module."""
-    return is_shared(value) or reach.is_generator(value) or type(value) is reach.Members
-
-
 class ProcessStates:
     """Follows all loaders of a training from `begin` until `close`."""
 
     def __init__(self) -> None:
-        self.starts_late = False  # the next round starts persistent processes with the data of its own epoch
+        self.forks = Forks()
+        self.is_at_top = True  # of an epoch, whose data the next round has when it forks
+        self._fork: bytes | None = None  # of the processes that are starting
+        self._problem = ""
         self._saved: dict[str, _SavedLoader] = {}  # by the kind of loader
         self._loaders: dict[int, _Loader] = {}  # by the id of the first process, the latest last. Any thread adds
         self._has_arrived = self._has_warned = False
@@ -114,6 +99,11 @@ class ProcessStates:
         for it in (it for it in list(self._loaders.values()) if not it.is_stream):
             it.window = list(it.recent)[-(it.processes.outstanding + AHEAD) :][: len(it.last) + AHEAD]
 
+    def forget(self, loaders: Iterable[object]) -> None:
+        """Call this before others replace these loaders, whose processes may live on until a collection."""
+        gone = set(map(id, loaders))
+        self._loaders = {key: it for key, it in list(self._loaders.items()) if it.processes.loader not in gone}
+
     def arrive(self) -> None:
         """Call this when those fetches are repeated. Only persistent processes that have yet to start stay saved."""
         started = {it.kind for it in list(self._loaders.values())}
@@ -122,7 +112,9 @@ class ProcessStates:
 
     def position(self) -> bytes | None:
         """Return what the next round needs for the fetches since `mark`. None: nothing. Raises Refused."""
-        found = {kind: _SavedLoader(seed=it["seed"], batches={}, after=it["after"]) for kind, it in self._saved.items()}
+        if self._problem:
+            raise Refused(self._problem)
+        found = {kind: it | {"batches": {}} for kind, it in self._saved.items()}
         for it in list(self._loaders.values()):
             found[it.kind] = it.saved(found.get(it.kind, _NOTHING), self._carried_of(it))
         return values.encode(found) if found else None
@@ -130,7 +122,7 @@ class ProcessStates:
     def _carried_of(self, it: _Loader) -> Callable[[States | None], States | None]:
         """Return a function that picks what is saved of a process. Raises Refused."""
         states, count = it.needed_states(), len(it.last) * exchange.size()
-        if problem := next((at[PROBLEM].decode() for at in states if PROBLEM in at), it.problem):
+        if problem := next((at[PROBLEM].decode() for at in states if PROBLEM in at), ""):
             raise Refused(problem)
         if count <= PROCESSES_MAX:
             return lambda at: at
@@ -149,6 +141,7 @@ class ProcessStates:
             length = None if isinstance(new.data, IterableDataset) else length_of(new.data)
         kind = f"{type(new.data).__name__} {length} {new.count} {new.is_persistent}"
         alike = [it for it in list(self._loaders.values()) if it.kind.startswith(kind) and it.processes.are_alive]
+        alike = [it for it in alike if it.is_persistent or it.processes.outstanding]  # others have no batch left
         for it in alike:
             if it.processes.loader == new.loader or (
                 it.processes.data is new.data and new.is_persistent and not it.recent
@@ -158,7 +151,15 @@ class ProcessStates:
         return next(name for at in itertools.count() if (name := f"{kind} {at}") not in taken)
 
     def seed_of(self, processes: LoaderProcesses) -> int:
-        return saved["seed"] if (saved := self._saved.get(self._kind_of(processes))) is not None else processes.seed
+        if (saved := self._saved.get(self._kind_of(processes))) is not None:
+            self._fork = saved["fork"]
+            self.forks.give(processes.data, self._fork)
+            return saved["seed"]
+        try:
+            self._fork = self.forks.read(processes.data) if processes.is_persistent or not self.is_at_top else None
+        except Refused as why:
+            self._problem = str(why)
+        return processes.seed
 
     def _loader_of(self, new: LoaderProcesses) -> _Loader:
         after = self._saved.get(kind := self._kind_of(new), _NOTHING)["after"]
@@ -166,14 +167,13 @@ class ProcessStates:
             self._saved.pop(kind, None)
         # A trainer finishes its epoch with a copy of its loader, and the original goes on from there.
         twins = [it for it in list(self._loaders.values()) if after and it.kind == kind]
-        return twins[0] if twins else _Loader(new, kind, after or [{}] * new.count)
+        return twins[0] if twins else _Loader(new, kind, after or [{}] * new.count, self._fork)
 
     def ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
+        self.forks.give(None, None)
         known = self._loaders.pop(processes.id, None)
         it = self._loaders[processes.id] = self._loader_of(processes) if known is None else known
         it.processes, indexes, is_first = processes, take(), processes.asked < processes.count
-        if self.starts_late and it.is_persistent and not processes.asked:
-            it.compare_with_start()
         if it.is_stream and (processes.has_state or not it.is_persistent):
             return indexes  # it loads its own state, or is read again with its seed
         key = (processes.asked, 0) if it.is_stream else (zlib.crc32(repr(indexes).encode()), processes.number)

@@ -298,9 +298,9 @@ class Encoder:
 
 
 def _wraps_native(value: object) -> bool:
-    """Return whether a library's object stands for one of its compiled extension, as a file of h5py does."""
+    """Return whether an object stands for one of its package's compiled extension, as a file of h5py does."""
     package = type(value).__module__.partition(".")[0]
-    if package in ("builtins", "torch") or not reach.is_installed(type(value).__module__):
+    if package in ("builtins", "torch"):
         return False
     parts = (it for it in getattr(value, "__dict__", {}).values() if type(it).__module__.partition(".")[0] == package)
     return any(not (hasattr(it, "__dict__") or hasattr(it, "__slots__")) for it in parts)

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
-from rdzv.state import fsdp, shards, tensors, torch_private, values
+from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
 from rdzv.state.objects import codec, contents, decoding, reach, statics
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns, columns_of
@@ -208,6 +208,7 @@ class ObjectGraph:
         follow = self._follow if spared is None else _refuse
         decoder = Decoder(self.named, table, self._moments() if GraphPart.MOMENTS.value in captures else {}, follow)
         nodes = {name: it for part in captures for name, it in self._sections[GraphPart(part)].nodes.items()}
+        self._open_files(nodes, entries)
         decoded = {}
         for name in (*states, *entries):  # iterators first, because they may change anything on their way
             try:
@@ -231,6 +232,14 @@ class ObjectGraph:
     def collect(self) -> None:
         """Let go of the objects that the training has replaced."""
         self._keep_only(self._walk(None))
+
+    def _open_files(self, nodes: Mapping[str, Node], entries: Mapping[str, Any]) -> None:
+        """Let a data set load a sample if it has yet to open a file. That may also make objects which a rescue has."""
+        for name in (it for it in entries if it in nodes and _lacks_file(self.named[it], nodes[it], entries[it])):
+            states = generators.of_host()
+            with suppress(Exception):  # it may have other indexes
+                self.named[name][0]
+            generators.put(states)
 
     def _moments(self) -> dict[str, Tensor]:
         """An optimizer that has made its state keeps those tensors. They may be in special memory."""
@@ -375,6 +384,15 @@ class ObjectGraph:
         if id(value) not in self._followers:
             self._followers[id(value)] = self.leftovers.get(id(value)) or self._follow(value, name)
         return self._followers[id(value)]
+
+
+def _lacks_file(owner: object, node: Node, entries: Any) -> bool:
+    """Return whether a data set had a handle and new objects, and does not have that handle in this process."""
+    is_data_set = node.place is not owner and hasattr(type(owner), "__getitem__") and hasattr(type(owner), "__len__")
+    if not is_data_set or type(entries) is not list or isinstance(owner, Module | Mapping):
+        return False
+    is_closed = any(it == codec.KEPT and node.place.get(key) is None for key, it in entries if type(key) is str)
+    return is_closed and any(type(it) is tuple and it[0] == "new" for _, it in entries)
 
 
 def _is_own(value: object, node: Node) -> bool:

@@ -6,6 +6,7 @@ nodes are as in the last step, and only the others are read.
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -46,6 +47,7 @@ class Node:
         self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
         self.encoded = Encoded()
         self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
+        self.accepted: dict[Any, object] = {}  # members that belong to the process, by key
         self.static: object = None  # the class or module through which it was found; see statics.py
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
@@ -76,6 +78,15 @@ class Node:
         """Carry all members, whatever they are in the next process."""
         self.dirty |= dict.fromkeys(self.first if self.is_mapping else [None])
         self._sight, self.may_drop_names = None, True
+
+    def accept(self, handles: Mapping[Any, object]) -> None:
+        """Leave these members to the process, until they are replaced. A sequence does so with all present ones."""
+        if self.is_mapping:
+            self.accepted |= handles
+        else:
+            self.dirty = {}
+            self.begin_anew()
+        self._sight, self._is_stale = None, True
 
     def forget(self) -> None:
         """Let go of the members that were replaced, and of the last result."""
@@ -175,6 +186,9 @@ class Node:
 
     def _entry(self, encoder: Encoder, key: Any, path: str) -> tuple[Any, Any]:
         value = self.place.get(key, ABSENT)
+        is_pid = type(value) is int and type(key) is str and "pid" in key and value == os.getpid()
+        if is_pid or self.accepted.get(key, KEPT) is value:
+            return encoder.encode_key(key, path), KEPT
         try:
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
@@ -234,6 +248,7 @@ class Node:
                     self.place.pop(key, None)
                 elif it is not KEPT and key not in spared:
                     self.place[key] = it
+            self.accepted = {key: it for key, it in self.accepted.items() if self.place.get(key) is it}
             if type(self.place) is OrderedDict and saved and self.place.keys() <= saved.keys():
                 for key in filter(self.place.__contains__, saved):
                     self.place.move_to_end(key)

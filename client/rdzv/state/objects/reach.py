@@ -34,7 +34,7 @@ from rdzv.state.tensors import CONSTANT
 
 CONTAINERS = (dict, list, tuple, deque, set)
 _FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
-_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "tokenizers", "vllm", "ray", "_pytest"}
+_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "PIL", "tokenizers", "vllm", "ray", "_pytest"}
 _LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
 _RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}
 _FOREIGN = (_FRAMEWORKS | _SERVICES | _LOGGERS | sys.stdlib_module_names) - _RECORDS
@@ -46,7 +46,7 @@ _OPEN = (
     *("rdzv.state.declared", "torch.distributions."),
 )
 _FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
-_OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn", "base_dataloader"})
+_OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn"})
 _REGISTRIES = frozenset({"training", "_parameters", "_buffers", "_modules"})
 _HOOKS = frozenset(vars(Module())) - _REGISTRIES
 # By class: the attributes of a framework that are state.
@@ -58,6 +58,8 @@ _STATE_OF = {
     "LightningModule": {"_hparams"},
     "BatchEncoding": {"data"},
     "BatchFeature": {"data"},
+    "DatasetInfoMixin": {"_format_kwargs"},  # the transform of a table of `datasets`
+    "DataLoaderAdapter": {"base_dataloader"},
     "RemoveColumnsCollator": {"data_collator"},
     "IterableDatasetShard": {"dataset"},
     "BatchSamplerShard": {"batch_sampler"},
@@ -257,7 +259,7 @@ def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]
         kind = kind.__bases__[-1]
     bases = [it for it in kind.__mro__ if is_foreign(it.__module__)]
     is_closed = kind in bases
-    own = [it for it in kind.__mro__ if it not in bases and it.__module__ != "builtins"]
+    own = [it for it in kind.__mro__ if it not in bases and "__slots__" in vars(it)]
     slots = tuple(name for it in own for name, slot in vars(it).items() if type(slot) is types.MemberDescriptorType)
     wanted = {name for it in kind.__mro__ for name in _STATE_OF.get(it.__name__, ())}
     stock = frozenset() if is_closed else _HOOKS.union(*map(_assigned_by, bases))
