@@ -125,6 +125,13 @@ class Tokenizing(Rows):
         return len(self.kept.setdefault(word, f"{word[:9]} {word[9:]}</w>")) / LARGE + torch.rand(4)
 
 
+class Prompts(Rows):
+    """It remembers a random choice, which looks like the cache of a tokenizer."""
+
+    def more(self, index):
+        return len(self.kept.setdefault(str(index), f"{index} " + "!" * int(torch.randint(9, ()))))
+
+
 def transformed():
     import datasets
 
@@ -310,6 +317,7 @@ CARRIED = named(
     Parts,
     Pairs,
     Images,
+    Prompts,
     Tokenizing,
     transformed,
 )

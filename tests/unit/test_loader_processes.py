@@ -222,6 +222,14 @@ def at_the_top(script, rows, loader):
             script.learn(batch)
 
 
+def in_place(script, rows, loader):
+    rows.level = torch.zeros(4)
+    for epoch in rdzv.epochs(script.state, range(3)):
+        rows.level.fill_(epoch)
+        for _, batch in rdzv.batches(script.state, loader):
+            script.learn(batch)
+
+
 def before_a_new_iterator(script, rows, loader):
     batches = iter(loader)
     for step, _ in rdzv.batches(script.state, range(20)):
@@ -239,7 +247,7 @@ def in_each_step(script, rows, loader):
 
 
 @pytest.mark.parametrize("is_persistent", [False, slow(True)])
-@pytest.mark.parametrize("loop", [before_a_new_iterator, slow(at_the_top), slow(in_each_step)])
+@pytest.mark.parametrize("loop", [before_a_new_iterator, slow(at_the_top), slow(in_place), slow(in_each_step)])
 def test_processes_get_the_data_set_that_they_were_forked_with(job, caplog, loop, is_persistent):
     def run(script):
         loader = DataLoader(rows := KINDS["curriculum"](), 2, num_workers=2, persistent_workers=is_persistent)

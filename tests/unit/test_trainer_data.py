@@ -1,7 +1,10 @@
 """The data set, the collator and the sampler of a trainer go on after a rescue as they would have without one."""
 
 # ruff: noqa: F811
+import logging
 import random
+from functools import partial
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,6 +15,7 @@ from rdzv import stopping
 from rdzv.rescue import launcher
 from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.trainer_data import SAMPLERS
+from rdzv.state.errors import Refused
 from tests.unit.data_sets import CARRIED, KINDS, REFUSED, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -234,11 +238,30 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
     assert (lines(caplog), "resuming from the rescue of step 5" in caplog.text) == ([], True)
 
 
-def test_at_another_size_a_data_set_keeps_its_changes_and_a_sampler_does_not():
-    def make():
-        return (sources := {"dataset": Curriculum(), "sampler": OwnOrder("python")}), DataState(sources)
+def test_at_another_size_a_data_set_keeps_only_its_numbers():
+    def make(rank, size):
+        (rows := Curriculum()).share = list(range(rank, 8, size))
+        return rows, DataState({"dataset": rows, "sampler": OwnOrder("python")})
 
-    (old, saved), (new, state) = make(), make()
-    old["dataset"].level, old["sampler"].order = 3, [1, 0]
-    state.put(saved.read(is_audit=True), SAMPLERS)
-    assert (new["dataset"].level, new["sampler"].order) == (3, list(range(ROWS)))
+    (old, saved), (new, state) = make(0, 2), make(2, 4)
+    old.level = 3
+    old.share.reverse()
+    assert state.put_numbers(saved.read(is_audit=True), SAMPLERS) == "`dataset.share`"
+    assert (new.level, new.share) == (3, [2, 6])
+
+
+@pytest.mark.parametrize("make", [partial(SimpleNamespace, level=3, log=logging.getLogger()), lambda: partial(abs)])
+def test_a_new_object_with_a_part_of_its_process_is_no_open_file(make):
+    state = DataState({"dataset": (rows := Curriculum())})
+    rows.made = make()
+    with pytest.raises(Refused, match="gets a new handle"):
+        state.read(is_audit=True)
+
+
+@pytest.mark.parametrize("shares", [[1, 1], np.ones(2)])
+def test_a_change_inside_a_stream_is_noticed(shares):
+    (rows := Stream()).shares = shares
+    find = DataState({"dataset": rows}).watch_members()
+    assert not find()
+    shares[1] = 2
+    assert find().startswith("`dataset.shares")

@@ -389,10 +389,11 @@ class LightningAdapter:
 
     def _load_data(self, stock: Callable[[], None]) -> None:
         """An epoch may get new loaders."""
-        if reloads := (fit_loop := self._trainer.fit_loop)._should_reload_train_dl:
-            self.run.forget_loaders(fit_loop._combined_loader.flattened)
+        before = (fit_loop := self._trainer.fit_loop)._combined_loader
+        if before is not None and fit_loop._should_reload_train_dl:
+            self.run.forget_loaders(before.flattened)
         stock()
-        if reloads:
+        if fit_loop._combined_loader not in (None, before):
             self._follow_data()
 
     def _follow_data(self) -> None:
@@ -425,7 +426,7 @@ class LightningAdapter:
 
     def _fork_again(self, found: list[Any]) -> None:
         """Lightning starts loader processes before the hooks of its first epoch, and after those of later ones."""
-        if not any(getattr(it, "num_workers", 0) and not it.persistent_workers for it in found):
+        if not any(getattr(it, "num_workers", 0) and not getattr(it, "persistent_workers", True) for it in found):
             return
         if isinstance(batches := getattr(found[0], "batch_sampler", None), loaders.Batches):
             batches.resume(batches.seed, batches.skip_batches)

@@ -6,10 +6,13 @@ very samples that they return without a random number. The next round adds the s
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, islice
 from operator import is_
+from types import MethodType
 from typing import Any
 
 from rdzv.state.changes import is_audit
@@ -38,6 +41,10 @@ class Caches:
     def look(self) -> None:
         """Call this when the graph has got other objects."""
         nodes = self._graph.section(GraphPart.OBJECTS).nodes.values()
+        held = {id(part) for it in nodes if self._found and not it.is_long for _, part in it.pairs()}
+        for it in (it for it in self._found if id(it.place) not in held):
+            self._graph.release(it.place)
+        self._found = [it for it in self._found if id(it.place) in held]
         found = (it for it in nodes if it.place is self._graph.named[it.name] and isinstance(it.place, dict))
         self._watch([it for it in found if not it.name.endswith("]")])  # those are rows
 
@@ -75,14 +82,17 @@ class Caches:
 
 
 def is_handle(value: object) -> bool:
-    """Return whether this is or has something of its process, such as an open file or a database."""
+    """Return whether this belongs to its process, as an open file or a database does. An object that only has such a
+    member may have state beside it."""
+    if isinstance(value, partial | MethodType) or tables.is_image(value):
+        return False
     encoder = codec.Encoder({}, {}, codec.always)
     try:
         encoder.encode(value, "")
     except codec.Uncarried:
         return hasattr(value, "read") and hasattr(value, "seek")
-    has_handle = any(it is codec.KEPT or it[0] == "memmap" for it in encoder.result.table.values())
-    return has_handle and not any(map(tables.is_image, encoder.result.alive))
+    [own, *_] = *encoder.result.table.values(), ("constant",)
+    return own is codec.KEPT or own[0] == "memmap"
 
 
 def _can_be_made_again(new: Iterable[tuple[object, object]], returned: set[int]) -> bool:
@@ -90,7 +100,7 @@ def _can_be_made_again(new: Iterable[tuple[object, object]], returned: set[int])
 
 
 def _is_split(word: object, pieces: object) -> bool:
-    return type(word) is str and type(pieces) is str and word in pieces.replace(" ", "")
+    return type(word) is str and type(pieces) is str and word == re.sub(" |</w>|@@", "", pieces)
 
 
 def _with_parts(samples: list[Any]) -> list[object]:

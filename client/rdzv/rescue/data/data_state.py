@@ -6,9 +6,11 @@ Loaders work ahead of the training, and often in other processes, so this state 
 from __future__ import annotations
 
 import re
+import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import islice
 from typing import Any
 
 import torch
@@ -22,6 +24,7 @@ from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
 from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
 from rdzv.state.objects.nodes import SAMPLED, Node
 from rendezvousd.common.text import size_text
@@ -115,7 +118,7 @@ class DataState:
         self._graph = _DataGraph(is_foreign, is_process=is_process)
         self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
         self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
-        self._caches = Caches(self._graph)
+        self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of some small tensors
         self.follow(sources)
 
     def follow(self, sources: Mapping[str, object]) -> None:
@@ -124,6 +127,10 @@ class DataState:
         with self._noting_problem():
             self._graph.replace((name, it, _PART) for name, it in sources.items())
             self._caches.look()
+            small = (
+                it for it in self._graph.tensors.all.items() if tensors.is_readable(it[1]) and tensors.is_small(it[1])
+            )
+            self._first_elements = {name: it.clone() for name, it in islice(small, SAMPLED)}
             if sources and not self._first:
                 self._first = self._packed(is_audit=True)[0]
 
@@ -163,32 +170,44 @@ class DataState:
             raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot have. {_CURE}")
         return b"" if data == self._first else data
 
-    def watch_attributes(self) -> Callable[[], str]:
-        """Return a function that names an attribute that has been assigned since. Empty: none has."""
-        nodes = (it for it in self._graph.section(_PART).nodes.values() if it.is_mapping and not it.is_sleepy)
+    def watch_members(self) -> Callable[[], str]:
+        """Return a function that names a small object or tensor that has changed since. Empty: none has."""
+        nodes = (it for it in self._graph.section(_PART).nodes.values() if not it.is_sleepy)
         seen = [(it, dict(it.pairs())) for it in nodes if len(it.place) <= SAMPLED]
+        small = {name: self._graph.tensors.all[name] for name in self._first_elements}
+        sums = checksums(list(small.values()))
 
         def find() -> str:
-            found = (f"{it.name}.{key}" for it, old in seen for key, new in it.pairs() if _differ(old.get(key), new))
-            return next(map(spelled, found), "")
+            names = [path_of(it.name, key, {}) for it, old in seen for key in _differing(old, dict(it.pairs()))]
+            names += _differing(*(dict(zip(small, it, strict=True)) for it in (sums, checksums(list(small.values())))))
+            return spelled(names[0]) if names else ""
 
         return find
 
-    def put(self, saved: bytes, spared: tuple[str, ...] = ()) -> None:
-        """Make a result of `read` the present state. With `spared` sources, their objects and all generators stay as
-        they are. Raises Refused."""
-
-        def keys_of(node: Node) -> list[Any]:
-            return [None, *(node.place if node.is_mapping else ())] if node.name.startswith(spared) else []
-
+    def put(self, saved: bytes) -> None:
+        """Make a result of `read` the present state. Raises Refused."""
         capture, elements = decoding.unpacked(saved or self._first)
-        left, watch = self._graph.put({_PART.value: capture}, keys_of if spared else None), self._graph.tensors
+        left, watch = self._graph.put({_PART.value: capture}), self._graph.tensors
+        for name in (*left.lost, *(elements.keys() - left.large.keys() - watch.all.keys())):
+            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
         for name, it in left.large.items():
             tensors.writable(it).copy_(elements.pop(name))
-        watch.put(elements := {name: it for name, it in elements.items() if not name.startswith(spared)})
+        watch.put({name: it for name, it in self._first_elements.items() if name in watch.small} | elements)
         left.finish()
-        for name in (it for it in (*left.lost, *(elements.keys() - watch.all.keys())) if not it.startswith(spared)):
-            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
+
+    def put_numbers(self, saved: bytes, spared: tuple[str, ...]) -> str:
+        """Put back only the attributes that are numbers or texts, except those of the `spared` sources. All else may
+        be the share of one rank. Return the name of such a change. Empty: there is none."""
+        (capture, elements), nodes = decoding.unpacked(saved or self._first), self._graph.section(_PART).nodes
+        entries, left = decoding.unpacked(zlib.decompress(capture["calm"]))["entries"] | capture["entries"], [*elements]
+        left += (name for name, it in self._graph.with_own_state(_PART).items() if values.has_state_dict(it))
+        for name, found in (it for it in entries.items() if not it[0].startswith(spared)):
+            for key, it in found if type(found) is list and name in nodes else [(None, found)]:
+                if type(key) is str and type(it) in tensors.CONSTANT:
+                    nodes[name].place[key] = it
+                elif it != codec.KEPT:
+                    left.append(name if key is None else f"{name}.{key}")
+        return next((spelled(it) for it in left if not it.startswith(spared)), "")
 
     @contextmanager
     def _noting_problem(self) -> Iterator[None]:
@@ -270,9 +289,14 @@ def _accept_handles(node: Node) -> bool:
     return bool(found)
 
 
-def _differ(old: object, new: object) -> bool:
-    """A script may assign an equal number again."""
-    return old is not new and not (type(old) is type(new) and type(old) in tensors.CONSTANT and old == new)
+def _differing(old: Mapping[Any, object], new: Mapping[Any, object]) -> list[Any]:
+    """Return the keys with other values. A script may assign an equal number again."""
+    pairs = ((key, old.get(key), new.get(key)) for key in {**old, **new})
+    return [
+        key
+        for key, one, other in pairs
+        if one is not other and not (type(one) is type(other) and type(one) in tensors.CONSTANT and one == other)
+    ]
 
 
 def _is_of_training(value: Any) -> bool:

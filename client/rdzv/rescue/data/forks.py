@@ -1,24 +1,13 @@
-"""Give a loader's processes the data set that they were forked with, although the worker has changed it since."""
+"""Give a loader's processes the data set that they were started with, although the worker has changed it since."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from typing import Any
 
 from rdzv.rescue.data.data_state import DataState, is_shared
+from rdzv.state.errors import Refused
 from rdzv.state.objects import reach
-
-_given: list[tuple[DataState, bytes]] = []  # to the processes that are starting
-
-
-def _take_given() -> None:
-    while _given:
-        state, saved = _given.pop()
-        state.put(saved)
-
-
-os.register_at_fork(after_in_child=_take_given)
 
 
 class Forks:
@@ -26,9 +15,10 @@ class Forks:
 
     def __init__(self) -> None:
         self._states: dict[int, DataState] = {}  # by the id of the data set
+        self._present: list[tuple[DataState, bytes]] = []  # while processes start with an earlier state
 
     def watch(self, loader: Any, is_foreign: Callable[[Any], bool] = lambda _: False) -> None:
-        """Call this at the same place in each round. Shared memory and global variables are not forked data."""
+        """Call this at the same place in each round. Shared memory and global variables are left out."""
         if loader.num_workers and id(loader.dataset) not in self._states:
             self._states[id(loader.dataset)] = DataState(
                 {"dataset": loader.dataset, "collate_fn": loader.collate_fn},
@@ -40,7 +30,16 @@ class Forks:
         state = self._states.get(id(data_set))
         return None if state is None else state.read(is_audit=True, may_be_late=True)
 
-    def give(self, data_set: object, saved: bytes | None) -> None:
-        """Let the next forks have a result of `read`, until the next call."""
-        state = self._states.get(id(data_set))
-        _given[:] = [] if state is None or saved is None else [(state, saved)]
+    def lend(self, data_set: object, saved: bytes | None) -> None:
+        """Give the data a result of `read` until `take_back`. Raises RuntimeError if that does not fit."""
+        try:
+            if saved is not None and (present := self.read(data_set)) not in (None, saved):
+                self._present.append((state := self._states[id(data_set)], present or b""))
+                state.put(saved)
+        except Refused as why:
+            raise RuntimeError(f"rdzv: cannot start the loader's processes as before: {why}") from None
+
+    def take_back(self) -> None:
+        while self._present:
+            state, present = self._present.pop()
+            state.put(present)

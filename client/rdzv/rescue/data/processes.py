@@ -153,7 +153,7 @@ class ProcessStates:
     def seed_of(self, processes: LoaderProcesses) -> int:
         if (saved := self._saved.get(self._kind_of(processes))) is not None:
             self._fork = saved["fork"]
-            self.forks.give(processes.data, self._fork)
+            self.forks.lend(processes.data, self._fork)
             return saved["seed"]
         try:
             self._fork = self.forks.read(processes.data) if processes.is_persistent or not self.is_at_top else None
@@ -170,7 +170,7 @@ class ProcessStates:
         return twins[0] if twins else _Loader(new, kind, after or [{}] * new.count, self._fork)
 
     def ask(self, processes: LoaderProcesses, take: Callable[[], object]) -> object:
-        self.forks.give(None, None)
+        self.forks.take_back()
         known = self._loaders.pop(processes.id, None)
         it = self._loaders[processes.id] = self._loader_of(processes) if known is None else known
         it.processes, indexes, is_first = processes, take(), processes.asked < processes.count

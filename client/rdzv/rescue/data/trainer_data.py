@@ -36,7 +36,7 @@ class TrainerData:
         is_resized: bool,
     ) -> None:
         """`saved`: a result of `at_update` in an earlier round. `restoring` surrounds each use of it."""
-        self._restoring, self._spared = restoring, SAMPLERS if is_resized else ()
+        self._restoring, self._is_resized = restoring, is_resized
         states, moments = ([], {}) if saved is None else decoding.unpacked(saved)
         self._saved: dict[object, bytes] = {moment: states[at] for moment, at in moments.items()}
         self._state, self._data_sets = DataState({}, is_foreign=is_foreign), list[object]()
@@ -88,7 +88,7 @@ class TrainerData:
             try:
                 return load(indexes)
             finally:
-                self._assigned = self._state.watch_attributes()
+                self._assigned = self._state.watch_members()
         self._put(key := (number, zlib.crc32(repr(indexes).encode())))
         self._loads.append((key, self._read(is_audit=False)))
         return self._state.load(load, indexes)
@@ -101,9 +101,13 @@ class TrainerData:
             )
 
     def _put(self, moment: object) -> None:
-        if moment in self._saved:
-            with self._restoring():
-                self._state.put(self._saved[moment], self._spared)
+        if moment not in self._saved:
+            return
+        with self._restoring():
+            if not self._is_resized:
+                self._state.put(self._saved[moment])
+            elif (name := self._state.put_numbers(self._saved[moment], SAMPLERS)) and moment == UPDATE:
+                raise Refused(f"{name} of its data is not restored at another size")
 
     def _read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
         try:

@@ -119,6 +119,10 @@ class ObjectGraph:
         self._hidden |= {id(it): it for it in found}
         self.collect()
 
+    def release(self, found: object) -> None:
+        """Let go of an object of `hide` that no root reaches."""
+        del self._hidden[id(found)]
+
     def node_of(self, value: object) -> Node | None:
         name = self.names.get(id(value), "")
         return next((it.nodes[name] for it in self._sections.values() if name in it.nodes), None)
