@@ -77,7 +77,7 @@ def test_the_first_difference_is_named(jobs, project, words, code, text):
     ("words", "code", "text"),
     [
         ("workers=5", 0, "after the rescue of step 10"),
-        ("workers=5 calls", 1, "the loader's dataset.calls (2, not 6), on rank 1 in step 11"),
+        ("workers=5 calls", 1, "the loader's dataset.calls (4, not 6), on rank 1 in step 11"),
         ("workers=5 mosaic", 1, "dataset.mosaic"),
         ("trainer", 0, PASSED),
         ("trainer calls", 1, "the loader's dataset.calls ("),
