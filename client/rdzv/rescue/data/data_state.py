@@ -174,7 +174,7 @@ class DataState:
         """Return a function that names a small object or tensor that has changed since. Empty: none has."""
         nodes = (it for it in self._graph.section(_PART).nodes.values() if not it.is_sleepy)
         seen = [(it, dict(it.pairs())) for it in nodes if len(it.place) <= SAMPLED]
-        small = {name: self._graph.tensors.all[name] for name in self._first_elements}
+        small = {name: self._graph.tensors.all[name] for name in self._first_elements.keys() & self._graph.tensors.all}
         sums = checksums(list(small.values()))
 
         def find() -> str:
