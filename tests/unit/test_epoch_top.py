@@ -317,3 +317,18 @@ def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, capl
     run(second := Script(), 7)
     assert (second.trained[0], "resumes" in words) == (9, False)
     assert "has made another `the iterable of batches()` than before" in caplog.text
+
+
+class Output(dict):
+    def update(self, *_):
+        raise RuntimeError("no update")  # as the output of a model of Transformers
+
+
+def test_a_result_that_refuses_update_is_put_back(job):
+    def run(script):
+        for _ in rdzv.epochs(script.state, range(3)):
+            found = Output(level=script.model[0].bias.sum().item())
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch + found["level"])
+
+    job.resume(run, ("backward", 9))

@@ -244,8 +244,7 @@ class EpochTop:
         elif node.place is value and data[0] != "members":
             if len(new := decoder.another(name)) != len(value) and not may_resize:
                 return False
-            value.clear()
-            value.extend(new) if hasattr(value, "extend") else value.update(new)
+            _fill(value, new)
         else:
             found = {key: it if it == KEPT else decoder.decode(it) for key, it in data[2]}
             if value is self._variables:  # each process opens its own log file when it first needs one
@@ -280,8 +279,20 @@ def _name_of(name: str, key: Any) -> str:
     return name if key is None else f"{name}.{key}"
 
 
+def _fill(value: Any, new: Any) -> None:
+    """A subclass may refuse its container's methods, as the output of a model of Transformers does."""
+    base: Any = next(it for it in codec.BASES if isinstance(value, it))
+    base.clear(value)
+    if isinstance(value, dict):
+        for key, it in base.items(new):
+            base.__setitem__(value, key, it)
+        getattr(value, "__dict__", {}).update(getattr(new, "__dict__", {}))
+    else:
+        (base.update if base is set else base.extend)(value, new)
+
+
 def _succeeds(put: Callable[..., bool], *arguments: Any) -> bool:
-    with suppress(Uncarried, KeyError, TypeError, AttributeError):  # it refers to an object that cannot be made here
+    with suppress(Exception):  # it refers to an object that cannot be made here, or refuses a change
         return put(*arguments)
     return False
 
