@@ -37,7 +37,7 @@ class StepWatch:
         self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
         self._declared, self._run = declared, run
         self._stepped: list[Any] = []  # optimizers, in this iteration
-        self._is_forward_last = False
+        self._is_forward_last = self._has_resumed = False
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
 
     def begin(self, hooks: TorchHooks, stack: ExitStack) -> None:
@@ -97,7 +97,7 @@ class StepWatch:
 
     def put_back(self, buckets: dict[str, list[list[int]]]) -> None:
         """Give the model the restored `gradients`, and DDP its buckets, on which the rounding of its sums depends."""
-        self.buckets = buckets
+        self.buckets, self._has_resumed = buckets, True
         for name in sorted(buckets.keys() & self._wrappers.keys()):
             torch_private.put_bucket_layout(self._wrappers[name], buckets[name])
         for name, it in self.gradients.items():
@@ -121,6 +121,8 @@ class StepWatch:
         if id(module) not in self._models:
             return
         self.has_used_model = True
+        if self._has_resumed and isinstance(wrapper := getattr(module, "_orig_mod", module), DistributedDataParallel):
+            _sort_before_evaluation(wrapper)
         if self.is_in_body and torch.is_grad_enabled() and module.training and not _infers_shapes():
             if (wrapper := getattr(module, "_orig_mod", module)) in self._wrappers.values():
                 torch_private.sort_buckets(wrapper)  # as this very call would
@@ -159,6 +161,17 @@ class StepWatch:
                 reporting.report_step(self.count if self.numbers_steps else None)
             self._stepped.append(optimizer)
             self.on_update(True)
+
+
+def _sort_before_evaluation(wrapper: DistributedDataParallel) -> None:
+    """DDP sorts its buckets in the second step of each round, with a collective before its broadcast of the buffers. A
+    rank that evaluates alone in that step would begin with the broadcast."""
+    if (
+        not (torch.is_grad_enabled() or torch_private.has_sorted_buckets(wrapper))
+        and wrapper.will_sync_module_buffers()
+    ):
+        with torch.inference_mode(False):
+            torch_private.sort_buckets(wrapper)
 
 
 def _infers_shapes() -> bool:
