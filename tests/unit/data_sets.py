@@ -206,6 +206,50 @@ class Counted(Rows):
         return Counted.calls / 10
 
 
+class Jitter:
+    noise = None
+
+
+JITTER = Jitter()
+
+
+def jitter():
+    return JITTER.noise.random()
+
+
+class Global(Rows):
+    def __init__(self):
+        JITTER.noise = random.Random(0)
+
+    def more(self, _):
+        return jitter()
+
+
+class Guarded(Rows):
+    """As the collator of Transformers for masked language models."""
+
+    def more(self, _):
+        if getattr(self, "pid", None) != os.getpid():
+            self.pid, self.made = os.getpid(), random.Random(3)
+        return self.made.random()
+
+
+class Chats(Rows):
+    def __init__(self):
+        self.rows = [{"turns": [{"text": str(at)} for at in range(50)]} for _ in range(100)]
+
+    def more(self, index):
+        return len(self.rows[index]["turns"]) / 50 + random.random()
+
+
+class Labelled(Rows):
+    def __init__(self):
+        self.labels = np.zeros(100_000)
+
+    def more(self, index):
+        return float(self.labels[index])
+
+
 class Mosaic(Rows):
     def more(self, index):
         self.kept[index] = torch.rand(LARGE)
@@ -319,6 +363,9 @@ CARRIED = named(
     Images,
     Prompts,
     Tokenizing,
+    Global,
+    Guarded,
+    Chats,
     transformed,
 )
 OF_PROCESSES = named(Lazy, Reseeded, Descriptor, Reader, Counted)
@@ -332,5 +379,5 @@ KINDS = (
     CARRIED
     | OF_PROCESSES
     | STREAMS
-    | named(Mosaic, Switching, Advancing, Spoiled, Shared, SharedCounts, Curriculum, Level)
+    | named(Mosaic, Switching, Advancing, Spoiled, Shared, SharedCounts, Curriculum, Level, Labelled)
 )

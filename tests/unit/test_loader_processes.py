@@ -199,7 +199,7 @@ def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", ["seeding", "images", "tokenizing", "transformed"])
+@pytest.mark.parametrize("kind", ["seeding", "images", "tokenizing", "transformed", "global", "guarded"])
 def test_a_data_set_in_the_loops_own_process_goes_on(job, kind):
     job.resume(lambda it: by_epochs(it, DataLoader(KINDS[kind](), 2, collate_fn=stacked)), ("backward", 10))
 
@@ -259,6 +259,86 @@ def test_processes_get_the_data_set_that_they_were_forked_with(job, caplog, loop
     job.fail(run, Script(("backward", 10)))
     job.resume(run, ("backward", 16))
     assert ["resuming" in it for it in caplog.messages] == [True] * 2
+
+
+def relabelling(when, batches_of):
+    def run(script):
+        loader = DataLoader(rows := KINDS["labelled"](), 2, num_workers=1, persistent_workers=batches_of is None)
+
+        def labels():
+            return np.sin(np.arange(len(rows.labels)) * 1e4 * script.model[0].bias.sum().item())
+
+        try:
+            for _ in rdzv.epochs(script.state, range(3)):
+                if when == "top":
+                    rows.labels[:] = labels()
+                for _, batch in rdzv.batches(script.state, loader if batches_of is None else batches_of(loader)):
+                    script.learn(batch)
+                    if when == "step":
+                        rows.labels[:] = labels()
+                if when == "end":
+                    rows.labels[:] = labels()
+                elif when == "replaced":
+                    rows.labels = labels()
+        finally:
+            end_loader_processes()
+
+    return run
+
+
+@pytest.mark.parametrize("when", ["replaced", slow("top"), slow("step"), slow("end")])
+def test_processes_get_the_large_arrays_of_their_epochs_beginning(job, caplog, when):
+    run = relabelling(when, lambda it: it)
+    for step in (3, 15):
+        job.fail(run, Script(("backward", step)))
+    job.resume(run, ("backward", 18))
+    assert ["resuming" in it for it in caplog.messages] == [True] * 3
+
+
+@pytest.mark.parametrize("when", ["step", "end"])
+def test_a_generator_gets_the_large_array_that_it_took_its_order_from(job, when):
+    def hardest_first(loader):
+        for index in loader.dataset.labels[:7].argsort():
+            yield torch.arange(8.0).view(2, 4).add(index).sin()
+
+    job.resume(relabelling(when, hardest_first), ("backward", 17))
+
+
+@pytest.mark.slow
+def test_a_change_after_the_start_of_persistent_processes_has_no_limit(job, caplog, monkeypatch):
+    monkeypatch.setattr(data_state, "BYTES_MAX", 100_000)
+    job.resume(relabelling("replaced", None), ("backward", 17))
+    assert ["resuming" in it for it in caplog.messages] == [True]
+
+
+def test_a_collator_that_is_a_method_of_the_model_has_the_attributes_that_it_uses():
+    class Model(torch.nn.Linear):
+        def draw(self):
+            return self.noise.random()
+
+        def collate(self):
+            return self.draw()
+
+    model = Model(1, 1)
+    model.noise, model.losses = random.Random(0), []
+    state = data_state.DataState({"collate_fn": model.collate}, is_process=True)
+    model.losses.append(1.0)
+    assert state.read(is_audit=True) == b""
+    model.collate()
+    saved, wanted = state.read(is_audit=False), model.collate()
+    state.put(saved)
+    assert model.collate() == wanted
+
+
+def test_a_change_deep_in_nested_rows_is_carried_or_gets_its_cure(monkeypatch):
+    rows, other = KINDS["chats"](), KINDS["chats"]()
+    state = data_state.DataState({"dataset": rows}, is_process=True)
+    rows.rows[7]["turns"][3]["text"] = "other"
+    monkeypatch.setattr(state, "_bytes_max", 1000)
+    data_state.DataState({"dataset": other}, is_process=True).put(state.read_whole())
+    assert other.rows == rows.rows
+    with pytest.raises(Refused, match=r"Copy a row before a load changes it\. Otherwise give Chats state_dict"):
+        state.read(is_audit=True)
 
 
 def test_a_loader_that_keeps_its_iterator_for_all_epochs_is_named(job, caplog):

@@ -17,7 +17,6 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 import torch
-from torch.utils.data import Sampler
 
 from rdzv.loops.top_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
 from rdzv.state import shards, tensors, values
@@ -36,7 +35,8 @@ ROW_DEPTH = 6  # of the parts of older rows
 
 class EpochTop:
     """The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
-    with their earlier values. The iterable has the objects in `held`."""
+    with their earlier values. The iterable has the objects in `held`. A point has the `early` tensors too, but
+    the skip to it needs their present elements."""
 
     def __init__(
         self,
@@ -45,6 +45,8 @@ class EpochTop:
         variables: dict[str, Any],
         assigned: Mapping[str, Any],
         held: tuple[object, ...],
+        *,
+        early: Collection[str],
     ) -> None:
         self._graph, self._variables, self._assigned, self._held, own = graph, variables, assigned, held, set(names)
         older = {at: it for at, it in graph.names.items() if it not in own}
@@ -67,7 +69,7 @@ class EpochTop:
         self._parts: dict[str, dict[str, Any]] = {}  # by the same name: the objects of that table
         self._compared: list[tuple[str, Any]] = [(ITERABLE, None)]  # a name, and a key or None
         self._paths: dict[str, str] = {}
-        self._read()
+        self._read({it: graph.named[it] for it in sorted(early)})
 
     def record(self, path: Path) -> bytes | int:
         """Return the record, or its checksum if it is written to this path."""
@@ -86,6 +88,8 @@ class EpochTop:
             return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
         entries, digests, paths = decoding.unpacked(data)
         other, now = list[str](), self
+        # This round has yet to change the early tensors that only steps, or the end of an epoch, write to.
+        self._new |= {it: self._graph.named[it] for it in entries if it in self._graph.tensors.all}
         if not entries.items() <= self._entries.items():
             other, fresh = self._put(entries, moved_folders(paths, self._paths), may_resize=may_resize)
             now = again()
@@ -97,12 +101,8 @@ class EpochTop:
 
     # ------------------------------------------------------------------------------------------------------ reading
 
-    def _read(self) -> None:
-        graph, watch = self._graph, self._graph.tensors
-        # A point has these too, but a sampler needs its weights before the skip.
-        samplers = (it for it in graph.named.values() if issubclass(type(it), Sampler))
-        owned = (graph.names.get(id(part), "") for it in samplers for part in vars(it).values())
-        early = {it: graph.named[it] for it in owned if it in watch.small or it in watch.large}
+    def _read(self, early: dict[str, Any]) -> None:
+        watch = self._graph.tensors
         self._encoder.bytes_left += sum(map(size_of, early.values()))
         of_large = {*map(_memory_of, watch.large.values()), None} - {0}
         self._new |= early

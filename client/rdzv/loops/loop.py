@@ -115,7 +115,7 @@ class ResumableLoop:
         with run.reading():
             run.state.add([("gradients", steps.gradients, GraphPart.OBJECTS)], OUTER)
             if self._outer is not None:
-                run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER)
+                run.state.add([("", self._outer.values, GraphPart.OUTER)], OUTER, with_globals=True)
                 self._outer.write()
                 run.watch_loaders()
         self._hooks = TorchHooks(self._stack)
@@ -293,7 +293,9 @@ class ResumableLoop:
     def _name_variables(self) -> None:
         state, graph = self.run.state, self.run.state.graph
         roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
-        self._inner_names = state.add([(*it, GraphPart.OBJECTS) for it in roots], INNER)
+        self._inner_names = state.add(
+            [(*it, GraphPart.OBJECTS) for it in roots], INNER, with_globals=self._outer is None
+        )
         self._inner.write()
         if self._outer is not None:
             shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
@@ -316,7 +318,8 @@ class ResumableLoop:
         def read() -> EpochTop:
             assert self._outer is not None
             assigned = inner.assigned_since(self._outer)
-            return EpochTop(run.state.graph, self._inner_names, inner.values, assigned, arguments.held)
+            early = run.state.read_by_passes([*arguments.held, *arguments.used])
+            return EpochTop(run.state.graph, self._inner_names, inner.values, assigned, arguments.held, early=early)
 
         def again() -> EpochTop:
             arguments.write()

@@ -18,12 +18,14 @@ from typing import Any
 
 from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
 from rdzv.state.objects.reach import is_foreign
+from rdzv.state.objects.uses import globals_in
 from rdzv.state.tensors import CONSTANT
 
 WRAPPERS = 8  # around an iterable
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
+_OF_CELLS = ("LOAD_CLOSURE", "LOAD_DEREF", "DELETE_DEREF", "STORE_DEREF")
 
 
 def stack() -> Iterator[FrameType]:
@@ -93,12 +95,13 @@ class Variables:
 
 class Arguments:
     """What an iterable was made of, which no variable need have. `values` has the arguments of generators that have not
-    begun. `held` has all else, which cannot be replaced."""
+    begun. `held` has all else, which cannot be replaced. `used` has all that those generators may read."""
 
     def __init__(self, iterable: object, variables: dict[str, Any]) -> None:
         self._shared = {(key.rpartition(".")[2], id(it)) for key, it in variables.items()}  # through closures
         self.values: dict[str, Any] = {}
         self._places: dict[str, tuple[FrameType, str, Any, bool]] = {}
+        self.used: list[object] = []
         self.held = tuple(self._unwrapped(iterable, WRAPPERS))
         self.parts = self.values, self.held
 
@@ -118,6 +121,7 @@ class Arguments:
             found = gc.get_referents(value) if package in ("builtins", "itertools") else []
             parts = [part for it in found for part in (it if type(it) is tuple and it and _is_wrapper(it[0]) else [it])]
         elif (frame := value.gi_frame) is not None and inspect.getgeneratorstate(value) == inspect.GEN_CREATED:
+            self.used += (*frame.f_locals.values(), *map(frame.f_globals.get, sorted(globals_in(frame.f_code))))
             parts = [it for name, it in list(frame.f_locals.items()) if not self._take(frame, name, it)]
         for it in parts if depth else ():
             yield from self._unwrapped(it, depth - 1)
@@ -161,31 +165,32 @@ def live_at(code: CodeType, offset: int, may_end: bool) -> tuple[str, ...]:
     for entry in getattr(listing, "exception_entries", ()):
         for at in handlers.keys() & range(entry.start, entry.end):
             handlers[at].append(entry.target)
+    jumps = {it.offset: [it.argval] for it in found if it.opcode in _JUMPS}
+    # A block such as that of `autocast` lets exceptions through, so the lines after it see only what it has assigned.
+    for it in (it for it in found if it.opname == "WITH_EXCEPT_START" and "suppress" not in code.co_names):
+        del jumps[min(at for at in jumps if at > it.offset)]
     live, has_grown = {it.offset: frozenset[str]() for it in found}, True
     while has_grown:
         has_grown = False
         for it in reversed(found):
-            following = [*after.get(it.offset, ()), *([it.argval] if it.opcode in _JUMPS else [])]
+            following = [*after.get(it.offset, ()), *jumps.get(it.offset, ())]
             names = _before(it, frozenset[str]().union(*(live[at] for at in following)))
             names = names.union(*(live[at] for at in handlers[it.offset]))
             has_grown, live[it.offset] = has_grown or names != live[it.offset], names
     present = next(it for it in reversed(found) if it.offset <= max(offset, 0))
     start = after[present.offset][0] if present.opname == "FOR_ITER" and not may_end else present.offset
-    shared = _globals_in(code) if code.co_name == "<module>" else {*code.co_cellvars, *code.co_freevars}
+    # Any line may call a closure that an earlier one has made. Python 3.13 loads its cells with LOAD_FAST.
+    loads = (it for it in found if it.offset < offset and ("LOAD_FAST" in it.opname or it.opname == "LOAD_CLOSURE"))
+    cells = {name for it in loads for name in _before(it, frozenset()) if name in code.co_cellvars}
+    shared = globals_in(code) if code.co_name == "<module>" else {*cells, *code.co_freevars}
     return tuple(sorted(live[start] | shared))
 
 
 def _before(instruction: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
     """Since Python 3.13, an instruction can stand for two."""
-    if instruction.opname.startswith(_OF_VARIABLES) and instruction.opname != "LOAD_FAST_AND_CLEAR":
+    if instruction.opname.startswith(_OF_VARIABLES + _OF_CELLS) and instruction.opname != "LOAD_FAST_AND_CLEAR":
         names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
         verbs = [it for it in instruction.opname.split("_") if it in ("LOAD", "STORE", "DELETE")]
         for verb, name in reversed(list(zip(verbs, names, strict=False))):
             live = live - {name} if verb == "STORE" else live | {name}
     return live
-
-
-def _globals_in(code: CodeType) -> set[str]:
-    """Return the variables of a module that its functions read."""
-    own = {it.argval for it in dis.get_instructions(code) if it.opname == "LOAD_GLOBAL"}
-    return own.union(*(_globals_in(it) for it in code.co_consts if isinstance(it, CodeType)))

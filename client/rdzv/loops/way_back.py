@@ -63,9 +63,9 @@ class WayBack:
         """Put back the state with which the pass of the point began."""
         if "start" in self.began and self._saved.is_of_this_job:
             self._put(self.began["start"], variables)
-            if self.place.reads_model:
-                with self._run.restoring():
-                    Restore(self._saved, self._run.state).put_weights()
+        elif "start" in self.began and self._saved.size != exchange.size():  # no record of the top has its large data
+            with self._run.restoring():
+                Restore(self._saved, self._run.state).put_others()
 
     def put_end(self, number: int, variables: Variables) -> None:
         variables.read(may_end=True)

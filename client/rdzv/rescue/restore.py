@@ -128,6 +128,10 @@ class Restore:
         """Put back the large tensors that the script has made before its training."""
         self._fill(self._state.graph.tensors.all, (WEIGHT, OTHER))
 
+    def put_others(self) -> None:
+        """The same for those that no optimizer trains."""
+        self._fill(self._state.graph.tensors.all, (OTHER,))
+
     def put_rank_state(self) -> None:
         self.put_small(small_in(self._saved.row))
 

@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
+from torch.utils.data import DataLoader
+from torch.utils.data import Sampler as IndexSampler
 
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
@@ -80,7 +82,7 @@ class TrainingState:
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
         self.hooks, self._has_named_cost = LayerHooks(), False
-        self.add(self._roots())
+        self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
         self._gathered = fsdp.GatheredWeights(self.of_kind(Module))
@@ -98,10 +100,12 @@ class TrainingState:
         self.graph.tensors.look(is_audit=True)
         self.required = set(self.graph.tensors.large)  # each saved step has these, unless the training replaces them
 
-    def add(self, roots: Iterable[tuple[str, Any, GraphPart]], tag: str = "") -> list[str]:
+    def add(
+        self, roots: Iterable[tuple[str, Any, GraphPart]], tag: str = "", *, with_globals: bool = False
+    ) -> list[str]:
         """Follow more objects; see `ObjectGraph.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
-        names = self.graph.add(roots, [*self._stateful, *declared], tag)
+        names = self.graph.add(roots, [*self._stateful, *declared], tag, with_globals=with_globals)
         self._lenders = fsdp.lenders(self.of_kind(Module).values())
         self.optimizers = [it for it in self.of_kind(torch.optim.Optimizer).values() if "param_groups" in vars(it)]
         self._trained = self._carry([*self._masters, *modules.optimized(self.optimizers)], as_large=True)
@@ -119,6 +123,20 @@ class TrainingState:
 
     def of_kind(self, kind: Any) -> dict[str, Any]:
         return {name: it for name, it in self.graph.named.items() if issubclass(type(it), kind)}
+
+    def read_by_passes(self, sources: Iterable[object]) -> set[str]:
+        """Return the carried tensors from which a pass may take its order, or that loader processes get a copy of.
+        These are those of samplers, and those of the host that loaders or the `sources` reach, except for models."""
+        graph, watch, readers = self.graph, self.graph.tensors, [*self.of_kind(DataLoader).values(), *sources]
+        found = graph.reached_by(readers, [*self.objects.models.values(), *self.optimizers]) & watch.all.keys()
+        found = {
+            it for it in found - self._trained if watch.all[it].is_cpu and not shards.is_distributed(watch.all[it])
+        }
+        owned = (id(part) for it in self.of_kind(IndexSampler).values() for part in vars(it).values())
+        found |= {graph.names.get(it, "") for it in owned} & watch.all.keys()
+        if found - watch.small.keys() - watch.large.keys():
+            watch.look(is_audit=True)
+        return {it for it in found if it in watch.small or it in watch.large}
 
     def state_bytes(self) -> int:
         """Return about the size of this rank's part of a checkpoint."""

@@ -6,11 +6,13 @@ Loaders work ahead of the training, and often in other processes, so this state 
 from __future__ import annotations
 
 import re
+import sys
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
+from types import MethodType
 from typing import Any
 
 import torch
@@ -23,18 +25,18 @@ from rdzv.state import generators, tensors, values
 from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
-from rdzv.state.objects import codec, decoding, reach
+from rdzv.state.objects import codec, decoding, reach, uses
 from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
-from rdzv.state.objects.nodes import SAMPLED, Node
+from rdzv.state.objects.nodes import LONG, SAMPLED, Node
 from rendezvousd.common.text import size_text
 
-BYTES_MAX = 16 << 20  # of the changes, such as the order of an epoch
-PROCESS_BYTES_MAX = 256 << 10  # the same in a loader's process. All ranks get those of several batches in each step
+BYTES_MAX = 16_000_000  # of the changes, such as the order of an epoch
+PROCESS_BYTES_MAX = 300_000  # the same in a loader's process. All ranks get those of several batches in each step
 WHOLE_BYTES = 256 << 20  # of an array that a process compares whole. Each epoch may start new processes
 RACES = 8  # loads. Shared memory may change in one of them, because a new epoch has been set
 _PART = GraphPart.OBJECTS
-_CURE = "If it is only a cache, use functools.cache. Otherwise give the data set state_dict() and load_state_dict()"
+_OF_CACHE, _OF_ROWS = "If it is only a cache, use functools.cache", "Copy a row before a load changes it"
 
 
 class _Counted(reach.Positioned):
@@ -72,16 +74,29 @@ class _DataGraph(ObjectGraph):
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
+        self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
         self._is_foreign, self._is_process = is_foreign, is_process
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
         """New objects get the names of those that they replace."""
         self._roots = list(roots)
-        self.collect()
-        self.add([])
+        if self.named:
+            self.collect()
+        self.add([], with_globals=True)
+
+    def _is_long(self, node: Node) -> bool:
+        """Each epoch may start new processes, so in these the containers and arrays inside the rows count too."""
+        if self._is_process and SAMPLED < (count := len(node.place)) <= LONG and type(node.place) is list:
+            return count * _containers_in(node.place[0]) > LONG
+        return super()._is_long(node)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
+        if kind is MethodType and issubclass(type(value.__self__), Module) and _is_of_training(value.__self__):
+            used = uses.attributes_of(value) - {"training"}
+            members = reach.Members(vars(value.__self__), lambda name, _: name in used)
+            own = it._replace(name=f"{it.name}.self", value=self._borrowed.setdefault(value, members))
+            return [*super()._visit(it, tag), own]
         if tag is not None and id(value) in self.names:  # the next round lacks what has been added to it
             pass
         elif issubclass(kind, reach.Positioned):
@@ -99,9 +114,7 @@ class _DataGraph(ObjectGraph):
         return []
 
     def _has_own_state(self, value: object) -> bool:
-        kind = type(value)
-        is_data_set = hasattr(kind, "__getitem__") and not issubclass(kind, Module | IterableDataset)
-        return (is_data_set and values.has_state_dict(kind)) or super()._has_own_state(value)
+        return (_is_data_set(type(value)) and values.has_state_dict(type(value))) or super()._has_own_state(value)
 
 
 class DataState:
@@ -167,8 +180,16 @@ class DataState:
         if largest:
             name, what = largest, f"over {size_text(self._bytes_max)} of changes"
         if name:
-            raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot have. {_CURE}")
+            raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot save. {self._cure(name)}")
         return b"" if data == self._first else data
+
+    def read_whole(self) -> bytes:
+        """The same without a limit, for a result that stays in this process."""
+        limit, self._bytes_max = self._bytes_max, sys.maxsize
+        try:
+            return self.read(is_audit=True, may_be_late=True)
+        finally:
+            self._bytes_max = limit
 
     def watch_members(self) -> Callable[[], str]:
         """Return a function that names a small object or tensor that has changed since. Empty: none has."""
@@ -220,7 +241,8 @@ class DataState:
         if self.loads <= self._races_until:
             self._problem = (
                 f"{spelled(name.removesuffix('._obj'))} is shared between the loader's processes, and changes while "
-                "they load. Take it from the epoch and the indexes, or set num_workers=0"
+                "they load. Take it from the epoch and the indexes, or set num_workers=0. If it is only a cache, give "
+                "the data set an empty state_dict() and load_state_dict()"
             )
         self._races_until = self.loads + RACES
 
@@ -255,6 +277,15 @@ class DataState:
             if node.encoded.has_code:
                 found += [(name, "a new handle") for name, it in node.encoded.table.items() if it is codec.KEPT]
         return found[0] if found else ("", "")
+
+    def _cure(self, name: str) -> str:
+        """A job has several data sets, so this names the class."""
+        kinds = [type(it) for at, it in self._graph.named.items() if name.startswith(f"{at}.")]
+        owner = next(
+            (it.__name__ for it in reversed(kinds) if _is_data_set(it) and not issubclass(it, Mapping)), "the data set"
+        )
+        cure = _OF_ROWS if re.search(r"\[\d*\]", name) else _OF_CACHE
+        return f"{cure}. Otherwise give {owner} state_dict() and load_state_dict()"
 
     def _largest(self, capture: dict[str, Any], elements: Mapping[str, Tensor]) -> str:
         nodes = self._graph.section(_PART).nodes.values()
@@ -297,6 +328,19 @@ def _differing(old: Mapping[Any, object], new: Mapping[Any, object]) -> list[Any
         for key, one, other in pairs
         if one is not other and not (type(one) is type(other) and type(one) in tensors.CONSTANT and one == other)
     ]
+
+
+def _is_data_set(kind: type) -> bool:
+    """Return whether this is the class of one with indexes."""
+    return (
+        hasattr(kind, "__getitem__") and kind not in reach.CONTAINERS and not issubclass(kind, Module | IterableDataset)
+    )
+
+
+def _containers_in(row: Any, depth: int = 3) -> int:
+    if type(row) not in (dict, list, tuple) or not depth:
+        return int(type(row).__name__ in ("Tensor", "ndarray"))
+    return 1 + sum(_containers_in(it, depth - 1) for it in islice(row.values() if type(row) is dict else row, SAMPLED))
 
 
 def _is_of_training(value: Any) -> bool:

@@ -18,7 +18,7 @@ class Forks:
         self._present: list[tuple[DataState, bytes]] = []  # while processes start with an earlier state
 
     def watch(self, loader: Any, is_foreign: Callable[[Any], bool] = lambda _: False) -> None:
-        """Call this at the same place in each round. Shared memory and global variables are left out."""
+        """Call this at the same place in each round. Shared memory and global numbers are left out."""
         if loader.num_workers and id(loader.dataset) not in self._states:
             self._states[id(loader.dataset)] = DataState(
                 {"dataset": loader.dataset, "collate_fn": loader.collate_fn},
@@ -32,9 +32,11 @@ class Forks:
 
     def lend(self, data_set: object, saved: bytes | None) -> None:
         """Give the data a result of `read` until `take_back`. Raises RuntimeError if that does not fit."""
+        if saved is None or (state := self._states.get(id(data_set))) is None:
+            return
         try:
-            if saved is not None and (present := self.read(data_set)) not in (None, saved):
-                self._present.append((state := self._states[id(data_set)], present or b""))
+            if (present := state.read_whole()) != saved:
+                self._present.append((state, present))
                 state.put(saved)
         except Refused as why:
             raise RuntimeError(f"rdzv: cannot start the loader's processes as before: {why}") from None

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from rdzv.rescue.data.data_state import DataState
-from rdzv.state import generators, values
+from rdzv.state import generators, tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
@@ -102,6 +102,7 @@ class _Process:
             self._problem = ""  # its buffers may be empty by now
             self._ends.append((token, self._read()))
             raise
+        _share(batch)
         if self._data is None:
             self._watch(load, _packed(indexes))
         return _OnArrival(_note, token, self._read(), batch)
@@ -128,6 +129,13 @@ class _Process:
             except Refused as why:
                 self._problem = str(why)
         return found | {PROBLEM: self._problem.encode(errors="replace")}
+
+
+def _share(batch: object) -> None:
+    """A batch may have the data set's own tensors. The thread that sends it would move them while they are compared."""
+    with suppress(Exception):  # that thread reports it
+        for it in filter(tensors.is_plain, tensors.leaves(batch)):
+            it.share_memory_()
 
 
 def _packed(indexes: object) -> bytes | None:

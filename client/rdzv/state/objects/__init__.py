@@ -1,7 +1,7 @@
 """Observe what a training changes in the objects that it reaches, and put that into the objects of another process.
 
 reach.py    which members of an object belong to the training, and which to its process
-statics.py  state in the script's classes and modules
+statics.py  state in the script's classes and modules; uses.py finds the global objects that its code reads
 contents.py the content of buffers, queues and tables
 columns.py  the insides of the items of long containers; digests.py notices their changes, and those of tables
 rows.py     recognises those items in another process

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
-from rdzv.state.objects import codec, contents, decoding, reach, statics
+from rdzv.state.objects import codec, contents, decoding, reach, statics, uses
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns, columns_of
 from rdzv.state.objects.decoding import Decoder
@@ -98,14 +98,20 @@ class ObjectGraph:
         self.leftovers: dict[int, reach.Leftover] = {}  # the same, for those that the caller gives up
 
     def add(
-        self, roots: Iterable[tuple[str, Any, GraphPart]], declared: Iterable[object] = (), tag: str = ""
+        self,
+        roots: Iterable[tuple[str, Any, GraphPart]],
+        declared: Iterable[object] = (),
+        tag: str = "",
+        *,
+        with_globals: bool = False,
     ) -> list[str]:
         """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
-        `declared`: objects whose `state_dict()` has their state."""
+        `declared`: objects whose `state_dict()` has their state. `with_globals`: also the global objects that their
+        code reads. Ask for those only before the training, because no capture has an assignment to them."""
         before = set(self.named)
         self._roots += roots
         self._declared |= set(map(id, declared))
-        self._walk(tag)
+        self._walk(tag, with_globals=with_globals)
         self._logs = {it: {} for it in GraphPart}
         return [it for it in self.named if it not in before]
 
@@ -122,6 +128,15 @@ class ObjectGraph:
     def release(self, found: object) -> None:
         """Let go of an object of `hide` that no root reaches."""
         del self._hidden[id(found)]
+
+    def reached_by(self, found: Iterable[object], beyond: Iterable[object]) -> set[str]:
+        """Return the names of all that these objects and their code reach, without passing those in `beyond`."""
+        seen = {id(it): it for it in beyond} | self._hidden
+        left_out = set(seen)
+        roots = {id(it): it for it in found if id(it) not in seen and type(it) not in CONSTANT}
+        seen |= roots
+        self._spread([Visit("", it, GraphPart.OBJECTS) for it in roots.values()], seen, None, with_globals=True)
+        return {self.names[at] for at in (seen.keys() - left_out) & self.names.keys()}
 
     def node_of(self, value: object) -> Node | None:
         name = self.names.get(id(value), "")
@@ -235,7 +250,7 @@ class ObjectGraph:
 
     def collect(self) -> None:
         """Let go of the objects that the training has replaced."""
-        self._keep_only(self._walk(None))
+        self._keep_only(self._walk(None, with_globals=True))
 
     def _open_files(self, nodes: Mapping[str, Node], entries: Mapping[str, Any]) -> None:
         """Let a data set load a sample if it has yet to open a file. That may also make objects which a rescue has."""
@@ -265,19 +280,12 @@ class ObjectGraph:
                 node.forget()
             section.wake()
 
-    def _walk(self, tag: str | None) -> set[str]:
+    def _walk(self, tag: str | None, *, with_globals: bool) -> set[str]:
         """Return the names of all that the roots reach. With a tag, objects that have no name get one."""
         seen, self._followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
         # The variables around an epoch are those of its beginning, so a later walk finds nothing new there.
-        for root in (
-            it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names
-        ):
-            queue = deque([Visit(*root)])
-            while queue:
-                for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
-                    if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
-                        seen[id(it.value)] = it.value
-                        queue.append(it)
+        roots = (it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names)
+        self._spread([Visit(*it) for it in roots], seen, tag, with_globals=with_globals)
         while self._unbegun:
             self._unbegun.pop().begin(self.names)
         for section in self._sections.values() if tag is not None else ():
@@ -286,6 +294,29 @@ class ObjectGraph:
                 node.reread()
                 node.may_drop_names = bool(node.dirty)
         return {name for at in seen.keys() - self._hidden if (name := self.names.get(at)) is not None}
+
+    def _spread(self, roots: list[Visit], seen: dict[int, object], tag: str | None, *, with_globals: bool) -> None:
+        """Global objects come last, so that each object keeps the name that a root gives it."""
+        codes, users = set[int](), list[object]()
+        for root in roots:
+            queue = deque([root])
+            while queue:
+                for it in (*self._visit(of := queue.popleft(), tag), *_beside(of)):
+                    if type(it.value) not in CONSTANT and id(it.value) not in seen and it.depth < DEPTH:
+                        seen[id(it.value)] = it.value
+                        queue.append(it)
+                if with_globals and of.depth <= STATIC_DEPTH and id(of.value) in self.names:
+                    users.append(of.value)
+            if root is roots[-1]:
+                for name, value in (it for it in uses.globals_of(users, codes) if id(it[1]) not in seen):
+                    seen[id(value)] = value
+                    depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
+                    roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
+                users = []
+
+    def _is_long(self, node: Node) -> bool:
+        """Return whether the members of a node are too many to give each one its own."""
+        return len(node.place) > LONG and not _is_of_weights(node.place)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
@@ -348,7 +379,7 @@ class ObjectGraph:
         kind, count = type(of.value), len(node.place)
         stem = of.name if tag is None else node.name.removesuffix(tag)
         is_registry = stem.endswith(_REGISTRIES)
-        is_long = count > LONG and not is_registry and not _is_of_weights(node.place)
+        is_long = not is_registry and self._is_long(node)
         is_deepest = (
             of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module) and _is_own(of.value, node)
         )

@@ -227,6 +227,10 @@ class Node:
         found = {decoder.decode(key): _mark(it) or decoder.decode(it) for key, it in entries}
         for column in found.values() if type(self.place) is Columns else ():
             self.place.rows.find(column[0])  # `put` must not fail
+        # The id of a process guards a file that the next one must open, or a generator that it must not seed again.
+        kept = [key for key, it in found.items() if it is KEPT]
+        if len(kept) == 1 and "pid" in str(kept[0]) and any(map(reach.is_generator, found.values())):
+            found[kept[0]] = os.getpid()
         if any(it is KEPT and self.place.get(key) is None for key, it in found.items()):
             # A flag may say that a log file is open, which this process has yet to open.
             found |= {key: KEPT for key, it in found.items() if type(it) is bool and key != "training"}

@@ -1,7 +1,7 @@
 """State beside an object: in its class, in the variables of its module, or in the attributes of a function or a weight.
 
-Only the script's own code is looked at, and only numbers, tensors and containers. The rest there is code, or belongs to
-the process. So does a whole module or class once the training adds code to it, as to a registry of plugins.
+Only the script's own code is looked at, and only numbers, tensors and containers; see uses.py for other objects. A
+module or class belongs to the process once the training adds code to it, as to a registry of plugins.
 """
 
 from __future__ import annotations
@@ -71,11 +71,16 @@ def of_main() -> list[object]:
     return [it for _, it in _of_module("__main__")]
 
 
+def is_own(module: str | None) -> bool:
+    """Return whether this module is a part of the script."""
+    return bool(_of_module(module))
+
+
 @functools.cache
 def _of_module(name: str | None) -> list[tuple[str, Any]]:
     module = sys.modules.get(name or "")
-    is_own = hasattr(module, "__file__") and not reach.is_installed(name) and not _is_from_pip(str(name))
-    return [(str(name), reach.Members(vars(module), _is_data))] if is_own else []
+    is_found = hasattr(module, "__file__") and not reach.is_installed(name) and not _is_from_pip(str(name))
+    return [(str(name), reach.Members(vars(module), _is_data))] if is_found else []
 
 
 @functools.cache
