@@ -15,6 +15,7 @@ from rdzv.node.launcher.rehearsal import comparison, verdict
 from rdzv.rescue.rehearsal.census import CHUNK, census, census_of_data, sketch
 from rdzv.rescue.rehearsal.recorder import is_too_early
 from rdzv.rescue.rehearsal.records import LoadRecord, Moment, Take
+from tests.unit.data_sets import Declared
 
 ROW = torch.linspace(1, 2, 64)
 
@@ -226,3 +227,10 @@ def test_the_census_reaches_helpers_generators_and_closures_and_draws_nothing():
 def test_options_that_cannot_be_rehearsed_are_refused(line):
     with pytest.raises(UsageError, match="--rehearse"):
         parse([*line.split(), __file__], {})
+
+
+def test_a_data_set_with_its_own_state_may_have_any_cache():
+    (rows := Declared())[0]
+    found = census_of_data(rows, None)
+    assert {"dataset.calls", "dataset.state_dict()['calls']"} <= found.keys()
+    assert not [it for it in found if "kept" in it]

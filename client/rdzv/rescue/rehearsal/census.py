@@ -19,11 +19,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import IterableDataset
 
 from rdzv.rescue.rehearsal.records import KEYS, LENGTH, Sketch, Sketches
 from rdzv.state.declared import State
 from rdzv.state.shards import local_of
 from rdzv.state.tensors import CONSTANT, dense, is_readable
+from rdzv.state.values import has_state_dict
 
 CHUNK, NUMBERS = 1 << 20, 8  # elements that are read at once, and of a sketch
 OBJECTS_MAX, ITEMS_MAX, ARRAY_MAX = 200_000, 5000, 1 << 24
@@ -155,6 +157,14 @@ def _parts_of_data(name: str, value: Any) -> Iterator[tuple[str, object]]:
     elif kind.__module__.startswith(("torch.utils.data.", "datasets.")) and _is_library(module):
         # A stream of `datasets` writes the same position in other numbers after a resume.
         yield from ((f"{name}.{key}", it) for key, it in vars(value).items() if not key.endswith("state_dict"))
+    elif (
+        hasattr(kind, "__getitem__")
+        and has_state_dict(kind)
+        and not isinstance(value, torch.nn.Module | IterableDataset)
+    ):
+        # It has declared all else a cache, but it may have overlooked a counter.
+        yield from (it for it in _parts(name, value) if type(it[1]) in CONSTANT)
+        yield f"{name}.state_dict()", value.state_dict()
     elif not (hasattr(kind, "close") and _package(module) in sys.stdlib_module_names):
         yield from _parts(name, value)  # not those of an open file, which depend on all earlier reads
         yield from ((it.__name__, it) for it in kind.__mro__ if not _is_library(vars(sys.modules[it.__module__])))

@@ -38,7 +38,7 @@ T = TypeVar("T")
 POLL_S = 0.02
 OTHERS_S = 600.0  # for the other nodes to finish the same step
 _NO_RESULT = re.compile(
-    rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)|\.lock$"
+    rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)|\.(lock|pyc)$"
 )
 
 
