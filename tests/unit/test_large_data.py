@@ -335,3 +335,16 @@ def test_a_digest_holds_in_another_process():
         subprocess.check_output([sys.executable, "-c", code], env=os.environ | {"PYTHONHASHSEED": it}) for it in "12"
     ]
     assert found[0] == found[1]
+
+
+def test_a_short_list_of_nested_rows_is_carried_as_a_long_one(job, caplog):
+    def run(script):
+        rows = [{"x": at / 100, "seen": 0, "turns": [[{}, {}, {}] for _ in range(50)]} for at in range(100)]
+        for _ in rdzv.epochs(script.state, range(3)):
+            rows[:] = [rows[at] for at in torch.randperm(len(rows))]
+            for _, row in rdzv.batches(script.state, rows[:4] * 2):
+                row["seen"] += 1
+                script.learn(torch.rand(2, 4) + row["x"] + row["seen"])
+
+    job.resume(run, ("backward", 13))
+    assert ["resuming" in it for it in caplog.messages] == [True]

@@ -75,6 +75,7 @@ class _DataGraph(ObjectGraph):
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
+        self._parts_max = LONG if is_process else self._parts_max  # each epoch may start new processes
         self._is_foreign, self._is_process = is_foreign, is_process
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
@@ -83,12 +84,6 @@ class _DataGraph(ObjectGraph):
         if self.named:
             self.collect()
         self.add([], with_globals=True)
-
-    def _is_long(self, node: Node) -> bool:
-        """Each epoch may start new processes, so in these the containers and arrays inside the rows count too."""
-        if self._is_process and SAMPLED < (count := len(node.place)) <= LONG and type(node.place) is list:
-            return count * _containers_in(node.place[0]) > LONG
-        return super()._is_long(node)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
@@ -335,12 +330,6 @@ def _is_data_set(kind: type) -> bool:
     return (
         hasattr(kind, "__getitem__") and kind not in reach.CONTAINERS and not issubclass(kind, Module | IterableDataset)
     )
-
-
-def _containers_in(row: Any, depth: int = 3) -> int:
-    if type(row) not in (dict, list, tuple) or not depth:
-        return int(type(row).__name__ in ("Tensor", "ndarray"))
-    return 1 + sum(_containers_in(it, depth - 1) for it in islice(row.values() if type(row) is dict else row, SAMPLED))
 
 
 def _is_of_training(value: Any) -> bool:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import islice
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -77,6 +78,7 @@ class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
+    _parts_max = 4 * LONG  # of a list of records. One with more counts as long
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
         """`hidden`: objects that are not followed."""
@@ -316,7 +318,11 @@ class ObjectGraph:
 
     def _is_long(self, node: Node) -> bool:
         """Return whether the members of a node are too many to give each one its own."""
-        return len(node.place) > LONG and not _is_of_weights(node.place)
+        if type(rows := node.place) is list and SAMPLED < len(rows) <= LONG and type(rows[0]) is dict:
+            if self.node_of(rows) is node:  # a shuffle must not change the answer
+                return node.columns is not None
+            return sum(map(_parts_in, rows)) > self._parts_max
+        return len(rows) > LONG and not _is_of_weights(rows)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         """Name a value, and return its members."""
@@ -455,6 +461,13 @@ def _refuse(*_: object) -> NoReturn:
 
 def _without_none(found: Mapping[str, Any]) -> dict[str, Any]:
     return {name: it for name, it in found.items() if it is not None}
+
+
+def _parts_in(row: Any, depth: int = 3) -> int:
+    """Return about how many containers and arrays a row has."""
+    if type(row) not in (dict, list, tuple) or not depth:
+        return int(type(row).__name__ in ("Tensor", "ndarray"))
+    return 1 + sum(_parts_in(it, depth - 1) for it in islice(row.values() if type(row) is dict else row, SAMPLED))
 
 
 def _is_of_weights(place: Any) -> bool:

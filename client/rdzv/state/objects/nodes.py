@@ -92,7 +92,7 @@ class Node:
         """Let go of the members that were replaced, and of the last result."""
         if self.is_mapping:
             self.first |= {key: KEPT for key in self.dirty if type(self.first.get(key)) not in CONSTANT}
-        elif self.dirty and len(self.first) <= LONG:
+        elif self.dirty and len(self.first) <= LONG and self.columns is None:
             self.first = []
         self.has_garbage = False
         self.reread()
@@ -200,8 +200,8 @@ class Node:
         return self._rows
 
     def _items(self, encoder: Encoder) -> tuple[str, Any] | None:
-        is_data = len(self.first) > LONG and type(self.first[0]) not in CONSTANT
-        if is_data and (rows := self._first_rows()).ids.issuperset(map(id, self.place)):  # such as after a shuffle
+        is_data = self.columns is not None or (len(self.first) > LONG and type(self.first[0]) not in CONSTANT)
+        if is_data and (rows := self._first_rows()).items and rows.ids.issuperset(map(id, self.place)):  # a shuffle
             rows.basis[0] = True
             encoder.result.places.append(rows.basis)
             return "order", rows.numbers(self.place)
