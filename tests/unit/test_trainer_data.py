@@ -38,6 +38,29 @@ class Collator:
         return {"rows": stacked(samples) + self.level + (self.noise.random() if self.noise else 0)}
 
 
+class Masking:
+    level = 0
+
+    def __init__(self):
+        import tokenizers
+        import transformers
+
+        words = tokenizers.Tokenizer(tokenizers.models.WordLevel({it: at for at, it in enumerate("PMUabcd")}, "U"))
+        tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="P", mask_token="M")
+        self.stock = transformers.DataCollatorForLanguageModeling(tokenizer, mlm_probability=0.5, seed=3)
+
+    def __call__(self, samples):
+        return {"rows": stacked(samples) + self.stock([[3, 4, 5, 6]] * len(samples))["input_ids"] / 9}
+
+
+class ConstantStream(IterableDataset):
+    def __len__(self):
+        return ROWS
+
+    def __iter__(self):
+        return (torch.full([4], it / ROWS) for it in range(ROWS))
+
+
 class OwnOrder(Sampler):
     def __init__(self, kind):
         self.kind, self.order = kind, list(range(ROWS))
@@ -64,6 +87,8 @@ class Script:
         self.workers, self.breaks_at, self.accumulation = workers, breaks_at, accumulation
         self.kind, self.sampler, self.is_persistent = kind, sampler and OwnOrder(sampler), kind == "persistent"
         self.loaders = loaders
+        if kind.startswith("masked"):
+            self.rows, self.collator = ConstantStream() if "stream" in kind else self.rows, Masking()
 
     def transformers(self):
         import transformers
@@ -182,6 +207,15 @@ def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), *
 @pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum"])
 def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
     resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
+
+
+@pytest.mark.parametrize(
+    ("framework", "kind"),
+    [("transformers", "masked"), ("transformers", "masked stream"), ("lightning", "masked")],
+    indirect=["framework"],
+)
+def test_a_seeded_collator_of_transformers_keeps_its_generator(job, monkeypatch, caplog, framework, kind):
+    resumes_exactly(job, monkeypatch, caplog, framework, kind, 0)
 
 
 def test_persistent_processes_keep_the_data_of_the_first_epoch(job, monkeypatch, caplog, framework):

@@ -16,12 +16,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -78,6 +78,16 @@ class _LastUpdate:
     updated: dict[str, Any] | None = None  # None: it could not be read
 
 
+class Reloading(Protocol):
+    """What a trainer needs that makes new loaders during its training."""
+
+    def read(self) -> bytes:
+        """Return the "loaders" of this rank's row. Raises Refused."""
+
+    def rebind(self) -> None:
+        """The replayed step has restored the small state."""
+
+
 class TrainerRun(Run):
     """The `Run` of one call of a trainer's `train()` or `fit()`. All ranks make the same calls, from one thread."""
 
@@ -87,6 +97,7 @@ class TrainerRun(Run):
         self._ranks.waits_before_steps = False  # `_read_row` does
         self.batches = BatchMarks()  # the framework notes each batch of the training there
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
+        self.reloads: Reloading | None = None
         self._stage, self._put_shared = _Stage.STEPPING, put_shared
         self._data: TrainerData | None = None
         self._restore: Restore | ReleasedRestore | None = None
@@ -125,15 +136,31 @@ class TrainerRun(Run):
             self.end = reading.read(self.folder.file(".end"), mmap=True)
         return checkpoint
 
-    def begin(self) -> None:
+    def begin(self, make_loaders: Callable[[], object] = bool) -> None:
+        """`make_loaders` runs before anything is restored, and may call `follow_data` and `put_earlier`."""
         super().begin()
         self._sentinel = self.sentinel(lambda: None if self.is_replaying else self._step, lambda: self._batch)
         self._guards.callback(self._sentinel.close)
         if (saved := self.resumed) is not None:
             state = self.state
             self._restore = ReleasedRestore(saved, state.objects) if saved.is_released else Restore(saved, state)
+        make_loaders()
+        if self._restore is not None:
             with self.restoring():
                 self._restore.put_weights()  # for the loss that the replayed step logs
+            if self._data is not None:
+                self._data.put_made()
+
+    def put_earlier(self, small: Mapping[str, Any], large: Mapping[str, Tensor]) -> None:
+        """Put back a result of `TrainingState.small` from before the saved step, and some large tensors by name."""
+        assert isinstance(self._restore, Restore)
+        graph = self.state.graph
+        with self.restoring():
+            self._restore.put_earlier(small)
+        graph.capture(GraphPart.OBJECTS, is_audit=False)
+        for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
+            if name in large and large[name].shape == it.shape:
+                tensors.writable(it).copy_(large[name])
 
     def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
         """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
@@ -148,7 +175,7 @@ class TrainerRun(Run):
         if self._data is None:
             is_resized = saved is not None and saved.size != exchange.size()
             self._data = TrainerData(
-                None if saved is None else saved.data, self._restoring_data, is_foreign, is_resized=is_resized
+                None if saved is None else saved.data, self.restoring_data, is_foreign, is_resized=is_resized
             )
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
@@ -195,6 +222,8 @@ class TrainerRun(Run):
             with self.restoring():
                 self._adapter.seek(self.resumed.position)
                 self._restore.put_rank_state()
+            if self.reloads is not None:
+                self.reloads.rebind()
         if self.store is not None:
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
@@ -339,13 +368,16 @@ class TrainerRun(Run):
         if self._data is not None:
             self._data.put_update()
         with self.reading():
+            caches = self._data.caches if self._data is not None and self.reloads is not None else []
+            if caches := [it for it in caches if id(it) in self.state.graph.names]:
+                self.state.graph.hide(caches)  # the maker of the loaders reaches them too
             found["drawn"] = self._processes.position()
             found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
         self._processes.mark()
         return found
 
     @contextmanager
-    def _restoring_data(self) -> Iterator[None]:
+    def restoring_data(self) -> Iterator[None]:
         """A later job, or another size, may have other data."""
         with self.restoring():
             try:
@@ -395,6 +427,8 @@ class TrainerRun(Run):
         """Raises Refused."""
         if self.problem:
             raise Refused(self.problem)
+        if self.reloads is not None:
+            self._own["loaders"] = self.reloads.read()
         position = self._adapter.position()
         others = position, self.batches.leaves
         small = self._read_step(

@@ -141,24 +141,24 @@ class FitBatch:
         elif now is not None and trainer.global_step and trainer.ckpt_path and trainer.is_global_zero:
             # Lightning stores neither the number of workers nor the batch, so a change cannot be detected.
             log.warning("%s", describe_unknown(trainer.ckpt_path, now))
-        self._skip_trained()
+        skip_trained(trainer, self._saved)
         self._saved, self._before = {}, None
 
-    def _skip_trained(self) -> None:
-        """Let the loader begin after the trained batches, without reading them."""
-        trainer = self._trainer
-        loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
-        batches, trained = getattr(loader, "batch_sampler", None), loop.batch_progress.current.processed
-        is_begun = trained > 0 or self._saved.get("is_begun", False)  # a rescue repeats the first step of its epoch
-        is_within = loop.restarting and is_begun and trained < trainer.num_training_batches
-        if not isinstance(batches, Batches) or not (is_within or trainer.current_epoch):
-            return
-        if type(batches.sampler) is DistributedSampler:  # loader processes have begun with the order of epoch 0
-            batches.sampler.set_epoch(trainer.current_epoch)
-        if is_within:
-            batches.resume(self._saved["seed"] if "seed" in self._saved else batches.next_seed(), trained)
-        loader._iterator = None  # with persistent workers, it would reuse the iterator that Lightning has made
-        iter(trainer.fit_loop._data_fetcher)
+
+def skip_trained(trainer: Any, saved: dict[str, Any]) -> None:
+    """Let the loader begin after the trained batches, without reading them. `saved`: see `FitBatch.state`."""
+    loader, loop = trainer.train_dataloader, trainer.fit_loop.epoch_loop
+    batches, trained = getattr(loader, "batch_sampler", None), loop.batch_progress.current.processed
+    is_begun = trained > 0 or saved.get("is_begun", False)  # a rescue repeats the first step of its epoch
+    is_within = loop.restarting and is_begun and trained < trainer.num_training_batches
+    if not isinstance(batches, Batches) or not (is_within or trainer.current_epoch):
+        return
+    if type(batches.sampler) is DistributedSampler:  # loader processes have begun with the order of epoch 0
+        batches.sampler.set_epoch(trainer.current_epoch)
+    if is_within:
+        batches.resume(saved["seed"] if "seed" in saved else batches.next_seed(), trained)
+    loader._iterator = None  # with persistent workers, it would reuse the iterator that Lightning has made
+    iter(trainer.fit_loop._data_fetcher)
 
 
 def _scale_position(trainer: Any, before: int, now: int) -> None:

@@ -19,7 +19,9 @@ from torch import Tensor
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.lightning import RendezvousCallback
 from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
+from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun, start_workers
@@ -27,6 +29,7 @@ from rdzv.rescue.run import outermost
 from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
+from rdzv.state.objects import reach
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
@@ -154,6 +157,8 @@ class LightningAdapter:
         self._closure: Any = None  # of the present update
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._must_resume = self._has_validated = False
+        self._reloads: Reloads | None = None
+        self._makes_loaders = False  # again, as an earlier round has
         callback.puts_off_stop = self.run.puts_off_stop
         stack.callback(setattr, callback, "puts_off_stop", bool)
         self._replace(trainer._checkpoint_connector, "_restore_modules_and_callbacks", self._restore)
@@ -216,6 +221,7 @@ class LightningAdapter:
             "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
+            "loaded_in": self._trainer.fit_loop._last_train_dl_reload_epoch,
         }
 
     def seek(self, position: dict[str, Any]) -> None:
@@ -281,10 +287,15 @@ class LightningAdapter:
         if _STRATEGIES.isdisjoint(it.__name__ for it in type(trainer.strategy).__mro__):
             launcher.name_untested(type(trainer.strategy).__name__)
         wrappers = [("wrapper", trainer.model)] if shards.has_private_shards(trainer.model) else []
+        data: list[tuple[str, object]] = []
+        if self._reloads is not None:  # a loader's data leaves out a root, which may have its collator
+            data = [("trainer", SimpleNamespace(datamodule=trainer.datamodule))]
+        elif trainer.datamodule is not None:
+            data = [("datamodule", reach.Members(vars(trainer.datamodule), _is_no_data))]
         found = Objects(
             models={"model": module},
             optimizers=trainer.optimizers,
-            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks, *wrappers],
+            others=[("the model", SimpleNamespace(hparams=module.hparams)), *callbacks, *wrappers, *data],
             stateful=[*(it.scheduler for it in trainer.lr_scheduler_configs), trainer.precision_plugin],
             kept_frozen=list(module.parameters()),  # a checkpoint of Lightning has all weights
         )
@@ -306,7 +317,8 @@ class LightningAdapter:
         fit_loop = self._trainer.fit_loop
         if self.run.resumed is not None:
             fit_loop.load_state_dict(self.run.resumed.position["position"]["loop"])
-            self._load_loader_states()
+            if not self._makes_loaders:
+                self._load_loader_states()
             warnings.filterwarnings("ignore", "You're resuming from a checkpoint that ended before the epoch ended")
 
     def _load_loader_states(self) -> None:
@@ -314,6 +326,10 @@ class LightningAdapter:
         if fit_loop._data_fetcher is not None and fit_loop._combined_loader_states_to_load:  # it has its loader
             fit_loop._load_combined_loader_states()
             iter(fit_loop._data_fetcher)
+
+    def _load_datamodule(self, own: dict[str, Any]) -> None:
+        if own["position"]["data"] and self._trainer.datamodule is not None:
+            self._trainer.datamodule.load_state_dict(own["position"]["data"])
 
     def _note_place(self) -> None:
         """Experiments with one root folder differ in their `version_N`."""
@@ -361,6 +377,8 @@ class LightningAdapter:
         """Lightning reads its checkpoint here. The process group exists by now."""
         trainer, run, asked = self._trainer, self.run, None if path is None else os.fspath(path)
         self._note_place()
+        if trainer.reload_dataloaders_every_n_epochs:  # the hook `setup` may have set it
+            run.reloads = self._reloads = Reloads(trainer, run, self._stack)
         chosen = run.resume(asked, asks_newest=self._asks_newest, advice=ADVICE)
         if chosen != asked and chosen is not None and not chosen.startswith(str(run.folder.stem)):
             for saver in self._without_folder:  # or it would forget its best models
@@ -373,8 +391,13 @@ class LightningAdapter:
         if run.resumed is not None:
             own = run.resumed.position
             self._callback.load_state_dict(own["batch"] | {"is_begun": True})
-            if own["position"]["data"] and trainer.datamodule is not None:
-                trainer.datamodule.load_state_dict(own["position"]["data"])
+            if self._reloads is not None and (saved := run.resumed.row.get("loaders")):
+                self._makes_loaders = True
+                self._reloads.resume(saved)
+            else:
+                self._load_datamodule(own)
+            if self._reloads is None and "loaded_in" in own and "seed" in own["batch"]:  # others may resume by it
+                self._replace(trainer.fit_loop, "setup_data", partial(self._load_in, own["loaded_in"]))
         if trainer.strategy.restore_checkpoint_after_setup:  # `on_fit_start` has passed
             self._put_position()
 
@@ -383,29 +406,45 @@ class LightningAdapter:
         epoch, which another round may not run."""
         if not self._has_begun:
             self._begin()
+        if self._reloads is not None:
+            self._reloads.begin_epoch()
         stock()
         if not self._must_resume:
             self.run.begin_epoch()
 
+    def _load_in(self, epoch: int, stock: Callable[[], None]) -> None:
+        """The only loader of a training may depend on the epoch in which it was made."""
+        done = self._trainer.fit_loop.epoch_progress.current
+        now, done.completed = done.completed, epoch
+        try:
+            stock()
+        finally:
+            done.completed = now
+
     def _load_data(self, stock: Callable[[], None]) -> None:
-        """An epoch may get new loaders."""
+        """A script may also set the option during its training, or drop the loaders."""
         before = (fit_loop := self._trainer.fit_loop)._combined_loader
-        if before is not None and fit_loop._should_reload_train_dl:
-            self.run.forget_loaders(before.flattened)
         stock()
-        if fit_loop._combined_loader not in (None, before):
-            self._follow_data()
+        if self._reloads is None and fit_loop._combined_loader is not before:
+            self.run.problem = "it gets a new loader. Pass reload_dataloaders_every_n_epochs to its Trainer"
 
     def _follow_data(self) -> None:
         self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
+        if self._reloads is not None:
+            self._reloads.begin()
 
     def _begin(self) -> None:
         module = self._trainer.lightning_module
         self._has_begun = True
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
-        self.run.begin()
-        self._follow_data()
+        if self._reloads is not None:
+            self._reloads.prepare()
+        self.run.begin(self._follow_data)
         self._must_resume = self.run.resumed is not None
+        if self._makes_loaders and self.run.resumed is not None:
+            self._load_datamodule(own := self.run.resumed.position)
+            skip_trained(self._trainer, own["batch"] | {"is_begun": True})
+            self._load_loader_states()
 
     def _resume(self) -> None:
         """Call this before the first batch of the replayed step."""
@@ -415,7 +454,8 @@ class LightningAdapter:
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
         validation = self._epoch.val_loop._combined_loader
-        if saved.position["has_validated"] or trainer.num_sanity_val_steps:
+        is_kept = not self._epoch.val_loop._should_reload_val_dl
+        if is_kept and (saved.position["has_validated"] or trainer.num_sanity_val_steps):
             start_workers(validation.flattened if validation is not None else ())
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
@@ -522,6 +562,13 @@ def _is_own(method: Any) -> bool:
 
 def _has_large_state(callback: Any) -> bool:
     return not all(map(tensors.is_small, tensors.leaves(callback.state_dict())))
+
+
+def _is_no_data(_: str, value: object) -> bool:
+    """Return whether this attribute of a datamodule may be a schedule. A flag may only say that data is loaded."""
+    if (tensor := reach.as_tensor(value)) is not None:
+        return tensors.is_small(tensor)
+    return value is None or type(value) is int or isinstance(value, float) or reach.is_generator(value)
 
 
 def _is_number(value: Any) -> bool:

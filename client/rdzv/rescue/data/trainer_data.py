@@ -2,11 +2,13 @@
 
 The replayed step needs them at three moments: when its epoch began, because the order and the loader's processes come
 from that; before its loads, because a loader may read the next step's batch ahead; and at its update.
+Loaders that replace others add a fourth one: when they were made, because persistent processes start then.
 A stream that the worker reads again has only the first one, so nothing but its loads may change it within an epoch.
 """
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
@@ -18,10 +20,26 @@ from rdzv.rescue.data.data_state import DataState
 from rdzv.state import loader_private, values
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
+from rdzv.state.objects.graph import GraphPart
 
 SAMPLERS = ("sampler", "batch_sampler")
 PARTS = ("dataset", "collate_fn", *SAMPLERS)  # of a loader
-EPOCH, UPDATE = "epoch", "update"  # the moments. A load has the number of its loader and a checksum of its indexes
+# The moments. A load has the number of its loader and a checksum of its indexes.
+MADE, EPOCH, UPDATE = "made", "epoch", "update"
+
+
+class _State(DataState):
+    @property
+    def caches(self) -> list[object]:
+        return self._caches.places
+
+    def put(self, saved: bytes) -> None:
+        """A collator of Transformers seeds its generator again unless it finds the id of this process beside it. No
+        rescue has such an id, because it usually guards an open file."""
+        super().put(saved)
+        for node in self._graph.section(GraphPart.OBJECTS).nodes.values():
+            if "_generator_pid" in node.dirty and node.place.get("generator") is not None:
+                node.place["_generator_pid"] = os.getpid()
 
 
 class TrainerData:
@@ -39,12 +57,16 @@ class TrainerData:
         self._restoring, self._is_resized = restoring, is_resized
         states, moments = ([], {}) if saved is None else decoding.unpacked(saved)
         self._saved: dict[object, bytes] = {moment: states[at] for moment, at in moments.items()}
-        self._state, self._data_sets = DataState({}, is_foreign=is_foreign), list[object]()
-        self._epoch = b""
+        self._state, self._data_sets = _State({}, is_foreign=is_foreign), list[object]()
+        self._epoch, self._made = b"", dict[object, bytes]()
         self._loads: list[tuple[object, bytes]] = []  # the last one of the step before, and all since
         self._problem, self._is_read_again = "", False
         self._assigned: Callable[[], str] = str  # returns what has been assigned since the last load of a stream
         self.close = loader_private.around_loads(self._load)
+
+    @property
+    def caches(self) -> list[object]:
+        return self._state.caches
 
     def follow(self, loaders: Iterable[Any], parts_of: Callable[[Any], Iterable[str]]) -> None:
         """Take the new objects of these loaders for unchanged. `parts_of` returns the attributes of a loader that its
@@ -54,8 +76,14 @@ class TrainerData:
             f"{name}{at or ''}": getattr(it, name) for at, it in enumerate(loaders) for name in parts_of(it)
         }
         self._state.follow(sources)
+        self._made = {}
+        if self._data_sets and any(it.persistent_workers for it in loaders):
+            self._made[MADE] = self._saved.get(MADE) or self._read(is_audit=True, may_be_late=True)
         self._data_sets = [it.dataset for it in loaders]
         self._is_read_again = isinstance(sources.get("dataset"), IterableDataset) and not loaders[0].num_workers
+
+    def put_made(self) -> None:
+        self._put(MADE)
 
     def begin_epoch(self) -> bool:
         """Call this after the hooks for its beginning. Return whether the data had changed by then."""
@@ -69,7 +97,7 @@ class TrainerData:
 
     def at_update(self, *, is_audit: bool) -> bytes:
         """Return what the next round needs to replay this step. Raises Refused."""
-        moments, self._loads = {EPOCH: self._epoch, **dict[Any, bytes](self._loads)}, self._loads[-1:]
+        moments, self._loads = self._made | {EPOCH: self._epoch} | dict(self._loads), self._loads[-1:]
         if self._is_read_again:
             self._check_stream()
         else:

@@ -1,0 +1,338 @@
+"""Make the loaders of `reload_dataloaders_every_n_epochs` again, from the state that they were made from.
+
+The next round repeats the calls that preceded the training, so that it begins with the same objects. It then repeats
+the last call for the training and for the validation, each with the state of its moment, and compares the results.
+No rescue has the weights of that moment.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from operator import length_hint
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Parameter
+from torch.overrides import TorchFunctionMode
+from torch.utils.data import DataLoader, Dataset, IterableDataset
+
+from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.private import NAMES
+from rdzv.rescue.replay import TrainerRun
+from rdzv.rescue.shards.parts import OTHER
+from rdzv.rescue.training_state import SLOW_OBJECTS
+from rdzv.state import exchange, generators, tensors, values
+from rdzv.state.errors import Refused
+from rdzv.state.objects import codec, decoding, tables
+from rdzv.state.objects.graph import GraphPart, ObjectGraph
+from rdzv.state.objects.rows import ContentDigests
+
+LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
+DEPTH = 4  # of data sets in data sets
+_CURE = "Compute its input in on_train_epoch_end(), and keep that in an attribute of the module"
+_Call = dict[str, Any]  # the inputs of a call, as data
+_Place = tuple[int, str]  # the number of an owner, and its attribute
+
+
+@dataclass
+class _Source:
+    """The loaders of the training, or those of the validation."""
+
+    name: str  # in the private names of its loop
+    loop: Any
+    setup: Callable[[], None]
+    early: list[_Call] = field(default_factory=list)  # before the training
+    last: bytes = b""  # the last one since
+    problem: str = ""  # of that
+    count: int = 0  # of the calls since
+    lasting: dict[str, object] = field(default_factory=dict)  # the parts that all its loaders have had
+    left_out: list[object] = field(default_factory=list)  # results of the last call that no step carries
+
+    @property
+    def loaders(self) -> list[Any]:
+        return [] if self.loop._combined_loader is None else list(self.loop._combined_loader.flattened)
+
+    @property
+    def is_due(self) -> bool:
+        return not self.loaders or bool(getattr(self.loop, f"_should_reload_{self.name}_dl"))
+
+    @property
+    def epoch(self) -> Any:
+        return getattr(self.loop, f"_last_{self.name}_dl_reload_epoch")
+
+    @epoch.setter
+    def epoch(self, epoch: float) -> None:
+        setattr(self.loop, f"_last_{self.name}_dl_reload_epoch", epoch)
+
+
+class Reloads:
+    """Follows one call of `fit()`. All ranks make the same calls."""
+
+    def __init__(self, trainer: Any, run: TrainerRun, stack: ExitStack) -> None:
+        self._trainer, self._run, self._has_begun = trainer, run, False
+        loops = {"train": trainer.fit_loop, "val": trainer.fit_loop.epoch_loop.val_loop}
+        self._sources = [_Source(name, it, it.setup_data) for name, it in loops.items()]
+        self._train, self._validation = self._sources
+        self._saved: dict[str, Any] = {}  # a result of `read` in an earlier round
+        self._held: dict[_Place, object] = {}  # attributes that are parts of the training's loaders
+        for it in self._sources:
+            NAMES.replace(stack, it.loop, "setup_data", lambda it=it: self._setup(it))
+
+    def resume(self, saved: bytes) -> None:
+        self._saved = decoding.unpacked(saved)
+
+    def prepare(self) -> None:
+        """Call this before the run begins. A resumed trainer leaves out the call for its sanity check."""
+        for it in self._sources if self._saved else ():
+            for _ in self._saved[it.name]["early"][len(it.early) :]:
+                self._setup_early(it)
+
+    def begin(self) -> None:
+        """Call this when the run follows the first loaders. Raises RuntimeError if it cannot make the saved ones."""
+        self._has_begun = True
+        for it in self._sources:
+            it.lasting = _parts_of(it.loaders)
+        if not self._saved:
+            return
+        calls = [(decoding.unpacked(last), it) for it in self._sources if (last := self._saved[it.name]["last"])]
+        for call, it in sorted(calls, key=lambda it: it[0]["counters"]):
+            self._repeat(it, call)
+        for it in self._sources:
+            it.epoch, it.last, it.count = (self._saved[it.name][name] for name in ("epoch", "last", "count"))
+
+    def begin_epoch(self) -> None:
+        if (it := self._validation).is_due:  # its present loaders get no further use
+            it.last, it.problem = b"", ""
+            self._run.forget_loaders(it.loaders)
+
+    def read(self) -> bytes:
+        """Return what the next round needs to replay this step. Raises Refused."""
+        if problem := self._train.problem or self._validation.problem:
+            raise Refused(problem)
+        owners = self._owners()
+        held = [(at, key) for (at, key), it in self._held.items() if vars(owners[at]).get(key) is it]
+        found = {
+            it.name: {"early": it.early, "last": it.last, "epoch": it.epoch, "count": it.count} for it in self._sources
+        }
+        return values.encode(found | {"held": held})
+
+    def rebind(self) -> None:
+        """Call this when the small state is restored. It has copies of the objects that the loaders share with it."""
+        for at, key in self._held.keys() & self._saved.get("held", ()):
+            vars(self._owners()[at])[key] = self._held[at, key]
+
+    def _setup(self, it: _Source) -> None:
+        if not it.is_due:
+            return
+        if not self._has_begun:
+            self._setup_early(it)
+        elif not self._run.is_armed:
+            it.setup()
+        else:
+            it.count += 1
+            with self._run.reading():
+                call = self._inputs() | {"small": self._run.state.small([GraphPart.OBJECTS], is_audit=True)}
+                call["large"] = self._write_large(it)
+            self._make(it)
+            with self._run.reading():
+                if not self._run.problem:
+                    it.last = values.encode(call | {"digest": self._digest(it), "lasting": list(it.lasting)})
+
+    def _setup_early(self, it: _Source) -> None:
+        if not self._saved:
+            call = {}
+            with self._run.reading():
+                call = self._inputs() | {"random": generators.read()}
+            it.setup()
+            it.early += [call] * bool(it.loaders)
+        for call in self._saved[it.name]["early"][len(it.early) :][:1] if self._saved else ():
+            it.early.append(call)
+            with self._as_at(it, call):
+                if self._run.resumed is not None and exchange.rank() < self._run.resumed.size:
+                    generators.put(call["random"])
+                self._put_position_of_data(it)
+                it.setup()
+
+    def _repeat(self, it: _Source, call: _Call) -> None:
+        run = self._run
+        assert run.resumed is not None
+        it.count = self._saved[it.name]["count"]
+        it.lasting = {name: it.lasting[name] for name in call["lasting"] if name in it.lasting}
+        with self._as_at(it, call):
+            run.put_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
+            has_moved = self._put_position_of_data(it)
+            self._make(it)
+        with run.restoring_data():
+            if run.resumed.size == exchange.size() and not has_moved and self._digest(it) != call["digest"]:
+                raise Refused(f"{it.name}_dataloader() returns other data than before. {_CURE}")
+
+    def _make(self, it: _Source) -> None:
+        run, before, reads = self._run, self._attributes(), _WeightReads(self._trainer.lightning_module.parameters())
+        run.forget_loaders(it.loaders)
+        with ExitStack() as stack:
+            NAMES.wrap(stack, it.loop._data_source, "dataloader", reads.watch)
+            it.setup()
+        it.problem = f"{it.name}_dataloader() reads weights that later steps change. {_CURE}" * reads.has_any
+        with run.reading():
+            self._sort_results(it, before)
+        if it is self._train:
+            run.follow_data(it.loaders, loaders.unsaved_parts)
+
+    def _sort_results(self, source: _Source, before: dict[_Place, object]) -> None:
+        """The next round makes the data of a call again, so no step needs to copy it."""
+        graph, parts = self._run.state.graph, set(map(id, _parts_of(source.loaders).values()))
+        source.lasting = {name: it for name, it in source.lasting.items() if id(it) in parts}
+        if kept := [key for (_, key), it in before.items() if id(it) in parts and id(it) in map(id, source.left_out)]:
+            source.problem = (
+                f"{source.name}_dataloader() uses `{kept[0]}` of an earlier call, which a rescue does not have. "
+                "Make it in each call"
+            )
+        new = {place: it for place, it in self._attributes().items() if id(it) not in graph.names}
+        source.left_out = []
+        for (at, key), it in new.items():
+            is_result = before.get((at, key)) is not it and (id(it) in parts or isinstance(it, Dataset | DataLoader))
+            if is_result and _is_costly(it, graph) and (node := graph.node_of(self._owners()[at])) is not None:
+                node.accept({key: it})
+                source.left_out.append(it)
+        if source is self._train:
+            followed = set(map(id, _parts_of(filter(loaders.is_mapped, source.loaders)).values()))
+            self._held = {place: it for place, it in new.items() if id(it) in followed}
+
+    def _digest(self, source: _Source) -> bytes:
+        """Older objects count by their names, because their changes are carried and their caches are not."""
+        names = self._run.state.graph.names | {id(it): name for name, it in source.lasting.items()}
+        found = [[getattr(it, name, None) for name in ("dataset", "collate_fn", "batch_size")] for it in source.loaders]
+        samplers = [getattr(it, "sampler", None) for it in source.loaders]
+        found += [[getattr(it, name, None) for name in ("weights", "indices")] for it in samplers]
+        return ContentDigests(names).of(found)
+
+    def _owners(self) -> list[Any]:
+        trainer = self._trainer
+        return [it for it in (trainer.lightning_module, trainer.datamodule, *trainer.callbacks) if it is not None]
+
+    def _attributes(self) -> dict[_Place, object]:
+        return {(at, key): it for at, owner in enumerate(self._owners()) for key, it in vars(owner).items()}
+
+    def _inputs(self) -> _Call:
+        """Return what a call may read of the trainer."""
+        trainer = self._trainer
+        metrics = {name: it.detach().cpu() for name, it in trainer._logger_connector._callback_metrics.items()}
+        data = {}
+        if trainer.datamodule is not None and (self._has_begun or trainer.ckpt_path):
+            with suppress(Exception):  # it may need its loader
+                data = trainer.datamodule.state_dict()
+        return {
+            "counters": (trainer.current_epoch, trainer.global_step),
+            "declared": values.encode((metrics, codec.detached(data))),
+        }
+
+    @contextmanager
+    def _as_at(self, source: _Source, call: _Call) -> Iterator[None]:
+        """Give the trainer a result of `_inputs`. Only the last loaders get their saved position, later."""
+        trainer, (metrics, data) = self._trainer, decoding.unpacked(call["declared"])
+        fit, device = trainer.fit_loop, trainer.strategy.root_device
+        steps = fit.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
+        if data := decoding.attached(data):
+            trainer.datamodule.load_state_dict(data)
+        source.epoch = float("-inf")
+        with ExitStack() as stack:
+            for target, name, value in (
+                (fit.epoch_progress.current, "processed", call["counters"][0]),
+                (fit.epoch_progress.current, "completed", call["counters"][0]),
+                (steps, "completed", call["counters"][1]),
+                (trainer._logger_connector, "_callback_metrics", {name: it.to(device) for name, it in metrics.items()}),
+                (fit, "_combined_loader_states_to_load", []),
+            ):
+                stack.callback(setattr, target, name, getattr(target, name))
+                setattr(target, name, value)
+            yield
+
+    def _put_position_of_data(self, source: _Source) -> bool:
+        """If only the datamodule knows the position in the epoch, it needs that for its loader. Return whether so."""
+        assert self._run.resumed is not None
+        own = self._run.resumed.position
+        is_known = "seed" in own["batch"] or own["position"]["loop"].get("state_dict")
+        if needs := source is self._train and not is_known and bool(own["position"]["data"]):
+            self._trainer.datamodule.load_state_dict(own["position"]["data"])
+        return needs
+
+    def _path(self, source: _Source, rank: int) -> Path:
+        return self._run.folder.file(f".draws-{rank}-{source.count % 2}{source.name}")
+
+    def _write_large(self, source: _Source) -> int | None:
+        """Keep the large tensors that are no weights, such as a score for each sample. Return the file's checksum."""
+        state, found, left = self._run.state, {}, LARGE_BYTES
+        others = [(name, it) for (name, kind), it in state.large().items() if kind == OTHER and tensors.is_plain(it)]
+        for name, it in sorted(others, key=lambda it: it[1].nbytes):
+            if not isinstance(state.graph.named.get(name), Parameter) and (left := left - it.nbytes) >= 0:
+                found[name] = it.detach()
+        if not found:
+            return None
+        data = values.encode(found)
+        with suppress(OSError):  # the digest shows whether the next round needs it
+            self._path(source, exchange.rank()).write_bytes(data)
+        return zlib.crc32(data)
+
+    def _read_large(self, source: _Source, checksum: int | None, rank: int) -> dict[str, Tensor]:
+        with suppress(OSError):
+            if zlib.crc32(data := self._path(source, rank).read_bytes()) == checksum:
+                return dict(decoding.unpacked(data))
+        return {}
+
+
+class _WeightReads(TorchFunctionMode):  # type: ignore[misc]  # it has no types here
+    """Notices that a call uses the elements of a trained weight, and not only its shape or its device."""
+
+    def __init__(self, weights: Iterable[Tensor]) -> None:
+        super().__init__()
+        self._weights, self.has_any = {id(it) for it in weights if it.requires_grad}, False
+
+    def watch(self, call: Callable[[], object]) -> object:
+        with self:
+            return call()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor | float | list) or type(result) is tuple:
+            given = (*args, *(kwargs or {}).values())
+            given = (*given, *(part for it in given if type(it) in (list, tuple) for part in it[:1]))
+            self.has_any |= any(id(it) in self._weights and it is not result for it in given)
+        return result
+
+
+def _parts_of(found: Iterable[Any]) -> dict[str, object]:
+    """Return the data sets and the collators of these loaders with their attributes, by name."""
+    level = {
+        f"{name}{at}": getattr(it, name, None) for at, it in enumerate(found) for name in ("dataset", "collate_fn")
+    }
+    parts = dict(level)
+    for _ in range(DEPTH):
+        level = {f"{name}.{key}": part for name, it in level.items() for key, part in _members_of(it)}
+        parts |= level
+        level = {name: it for name, it in level.items() if isinstance(it, Dataset | list | tuple)}
+    return {name: it for name, it in parts.items() if type(it) not in tensors.CONSTANT}
+
+
+def _members_of(value: Any) -> Iterable[tuple[object, object]]:
+    if type(value) in (list, tuple):
+        is_of_parts = 0 < len(value) <= SLOW_OBJECTS and isinstance(value[0], Dataset | Tensor)
+        return enumerate(value if is_of_parts else ())
+    return dict(getattr(value, "__dict__", {})).items()
+
+
+def _is_costly(value: Any, graph: ObjectGraph) -> bool:
+    """Return whether a step cannot or should not copy this. Tensors and lists of numbers are cheap."""
+    if isinstance(value, DataLoader | IterableDataset) or tables.is_dataset(value) or tables.is_table(value):
+        return True
+    has_rows = isinstance(value, Dataset) or (type(value) is list and value and type(value[0]) not in (int, float))
+    if has_rows and length_hint(value) > SLOW_OBJECTS:
+        return True
+    try:
+        (encoder := codec.Encoder(graph.named, graph.names, codec.is_large)).encode(value, "")
+    except codec.Uncarried:
+        return True
+    return encoder.result.has_code or len(encoder.result.table) > SLOW_OBJECTS
