@@ -95,10 +95,11 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
         return kind(rows, 2, kind is DataLoader, num_workers=workers, persistent_workers="persistent" in variant)
 
     class Data(lightning.LightningDataModule):
-        total = 0.0
+        total, phase = 0.0, ""
 
         def setup(self, stage):
             self.loss, self.calls, self.scores, self.order = 0.0, 0, np.zeros(50_000), np.arange(50_000)
+            self.history = {"losses": []}
             self.rows, self.chosen, self.cached = Rows(), Rows(), Cached()
 
         def train_dataloader(self):
@@ -120,7 +121,9 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
             self.steps, data = self.steps + 1, trainer.datamodule
             data.loss = data.scores[self.steps] = outputs["loss"].item()
             data.rows.level += 0.1
-            data.total += data.loss
+            data.history["losses"].append(data.loss)
+            data.phase += "."
+            data.total += sum(data.history["losses"]) + data.scores.sum() + len(data.phase)
 
     class Model(lightning.LightningModule):
         stage, validated = 0, 0.0
@@ -218,8 +221,17 @@ def test_an_input_that_no_rescue_has_is_named_before_any_failure(job, caplog, ma
     assert [f"cannot save this training: train_dataloader() {line}" in it for it in lines(caplog)] == [True]
 
 
-def test_an_only_loader_keeps_its_epoch_and_its_datamodule_keeps_its_numbers(resumes_exactly):
+def test_an_only_loader_keeps_its_epoch_and_its_datamodule_keeps_its_state(resumes_exactly):
     resumes_exactly("epoch", (6, 9), every=0)
+
+
+def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):
+    def make(model, _):
+        model.trainer.reload_dataloaders_every_n_epochs = 1
+        return Rows()
+
+    train(make, every=0)
+    assert ["cannot save this training: it gets a new loader" in it for it in lines(caplog)] == [True]
 
 
 def test_other_data_ends_the_round(job):

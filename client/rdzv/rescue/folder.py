@@ -13,7 +13,7 @@ NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
-NAME.draws-*  see rdzv.rescue.data.draws and rdzv.loops.epoch_top
+NAME.draws-*  see rdzv.rescue.data.draws, rdzv.loops.epoch_top and rdzv.integrations.lightning.reloads
 NAME.*.tmp    a rescue that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.

@@ -3,7 +3,7 @@
 step, job, is_final, place   see rdzv.rescue.resuming
 writer   the uid of its job
 ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch";
-         what its loader processes have "drawn"; the "data" of a trainer
+         what its loader processes have "drawn"; the "data" of a trainer, and how it has made its "loaders"
 updated  packed captures of the optimizers, if "state" does not have them
 more     what the adapter knows for all ranks
 settled  how often hooks had run since the update

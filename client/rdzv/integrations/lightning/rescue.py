@@ -7,9 +7,11 @@ import importlib
 import os
 import warnings
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -30,6 +32,7 @@ from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.objects import reach
+from rdzv.state.objects.digests import is_of_script
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
@@ -564,11 +567,15 @@ def _has_large_state(callback: Any) -> bool:
     return not all(map(tensors.is_small, tensors.leaves(callback.state_dict())))
 
 
-def _is_no_data(_: str, value: object) -> bool:
-    """Return whether this attribute of a datamodule may be a schedule. A flag may only say that data is loaded."""
-    if (tensor := reach.as_tensor(value)) is not None:
-        return tensors.is_small(tensor)
-    return value is None or type(value) is int or isinstance(value, float) or reach.is_generator(value)
+def _is_no_data(name: str, value: Any) -> bool:
+    """Return whether this attribute of a datamodule is state. Data sets are followed around their loads, and each round
+    makes those of the validation, with their transforms."""
+    if type(value) in (dict, list, tuple):
+        return all(_is_no_data(name, it) for it in islice(value.values() if type(value) is dict else value, 1))
+    if type(value) in tensors.CONSTANT or isinstance(value, Tensor | deque | set) or reach.is_generator(value):
+        return True
+    is_data = any(hasattr(type(value), it) for it in ("__getitem__", "__iter__", "__call__"))
+    return type(value).__module__ == "numpy" or (name != "trainer" and is_of_script(value) and not is_data)
 
 
 def _is_number(value: Any) -> bool:

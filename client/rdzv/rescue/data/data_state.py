@@ -129,6 +129,10 @@ class DataState:
         self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of some small tensors
         self.follow(sources)
 
+    @property
+    def caches(self) -> list[object]:
+        return self._caches.places
+
     def follow(self, sources: Mapping[str, object]) -> None:
         """Follow other sources. What they share with the earlier ones keeps its changes."""
         self._is_stream = isinstance(sources.get("dataset"), IterableDataset)

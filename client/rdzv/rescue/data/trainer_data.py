@@ -8,7 +8,6 @@ A stream that the worker reads again has only the first one, so nothing but its 
 
 from __future__ import annotations
 
-import os
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
@@ -20,26 +19,11 @@ from rdzv.rescue.data.data_state import DataState
 from rdzv.state import loader_private, values
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
-from rdzv.state.objects.graph import GraphPart
 
 SAMPLERS = ("sampler", "batch_sampler")
 PARTS = ("dataset", "collate_fn", *SAMPLERS)  # of a loader
 # The moments. A load has the number of its loader and a checksum of its indexes.
 MADE, EPOCH, UPDATE = "made", "epoch", "update"
-
-
-class _State(DataState):
-    @property
-    def caches(self) -> list[object]:
-        return self._caches.places
-
-    def put(self, saved: bytes) -> None:
-        """A collator of Transformers seeds its generator again unless it finds the id of this process beside it. No
-        rescue has such an id, because it usually guards an open file."""
-        super().put(saved)
-        for node in self._graph.section(GraphPart.OBJECTS).nodes.values():
-            if "_generator_pid" in node.dirty and node.place.get("generator") is not None:
-                node.place["_generator_pid"] = os.getpid()
 
 
 class TrainerData:
@@ -57,7 +41,7 @@ class TrainerData:
         self._restoring, self._is_resized = restoring, is_resized
         states, moments = ([], {}) if saved is None else decoding.unpacked(saved)
         self._saved: dict[object, bytes] = {moment: states[at] for moment, at in moments.items()}
-        self._state, self._data_sets = _State({}, is_foreign=is_foreign), list[object]()
+        self._state, self._data_sets = DataState({}, is_foreign=is_foreign), list[object]()
         self._epoch, self._made = b"", dict[object, bytes]()
         self._loads: list[tuple[object, bytes]] = []  # the last one of the step before, and all since
         self._problem, self._is_read_again = "", False
