@@ -160,6 +160,7 @@ class Declared(Rows):
 
     def more(self, index):
         self.kept[index], self.calls = torch.zeros(LARGE), self.calls + 1
+        STORE.cache = torch.zeros(LARGE)
         return self.calls / 10
 
     def state_dict(self):
@@ -207,10 +208,10 @@ class Counted(Rows):
 
 
 class Jitter:
-    noise = None
+    noise = cache = None
 
 
-JITTER = Jitter()
+JITTER, STORE = Jitter(), Jitter()
 
 
 def jitter():
@@ -236,7 +237,7 @@ class Guarded(Rows):
 
 class Chats(Rows):
     def __init__(self):
-        self.rows = [{"turns": [{"text": str(at)} for at in range(50)]} for _ in range(100)]
+        self.rows = [{"turns": [{"text": str(at)} for at in range(50)]} for _ in range(400)]
 
     def more(self, index):
         return len(self.rows[index]["turns"]) / 50 + random.random()

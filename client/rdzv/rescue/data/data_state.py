@@ -28,7 +28,7 @@ from rdzv.state.loader_private import Load
 from rdzv.state.objects import codec, decoding, reach, uses
 from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
-from rdzv.state.objects.nodes import LONG, SAMPLED, Node
+from rdzv.state.objects.nodes import SAMPLED, Node
 from rendezvousd.common.text import size_text
 
 BYTES_MAX = 16_000_000  # of the changes, such as the order of an epoch
@@ -75,7 +75,6 @@ class _DataGraph(ObjectGraph):
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
-        self._parts_max = LONG if is_process else self._parts_max  # each epoch may start new processes
         self._is_foreign, self._is_process = is_foreign, is_process
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
@@ -281,7 +280,8 @@ class DataState:
         """A job has several data sets, so this names the class."""
         kinds = [type(it) for at, it in self._graph.named.items() if name.startswith(f"{at}.")]
         owner = next(
-            (it.__name__ for it in reversed(kinds) if _is_data_set(it) and not issubclass(it, Mapping)), "the data set"
+            (it.__name__ for it in reversed(kinds) if _is_data_set(it) and not issubclass(it, Mapping | tuple)),
+            "the data set",
         )
         cure = _OF_ROWS if re.search(r"\[\d*\]", name) else _OF_CACHE
         return f"{cure}. Otherwise give {owner} state_dict() and load_state_dict()"

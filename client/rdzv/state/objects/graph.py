@@ -34,6 +34,7 @@ from rdzv.state.tensors import CONSTANT
 DEPTH = 12  # of objects in objects, below a root or a module
 STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole library
 FAMILY = 16  # members
+PARTS_MAX = 4 * LONG  # of a list of records. One with more counts as long
 _REGISTRIES = ("._parameters", "._buffers", "._modules")
 
 
@@ -78,7 +79,6 @@ class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
-    _parts_max = 4 * LONG  # of a list of records. One with more counts as long
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
         """`hidden`: objects that are not followed."""
@@ -310,6 +310,8 @@ class ObjectGraph:
                 if with_globals and of.depth <= STATIC_DEPTH and id(of.value) in self.names:
                     users.append(of.value)
             if root is roots[-1]:
+                declared = {id(it) for part in self._stateful.values() for it in part.values()}
+                users = [it for it in users if id(it) not in declared]
                 for name, value in (it for it in uses.globals_of(users, codes) if id(it[1]) not in seen):
                     seen[id(value)] = value
                     depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
@@ -321,7 +323,7 @@ class ObjectGraph:
         if type(rows := node.place) is list and SAMPLED < len(rows) <= LONG and type(rows[0]) is dict:
             if self.node_of(rows) is node:  # a shuffle must not change the answer
                 return node.columns is not None
-            return sum(map(_parts_in, rows)) > self._parts_max
+            return sum(map(_parts_in, rows)) > PARTS_MAX
         return len(rows) > LONG and not _is_of_weights(rows)
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
