@@ -63,3 +63,14 @@ def test_a_loop_that_cannot_be_followed_trains_on(jobs, words, why):
     jobs.daemon()
     assert (node := launch(jobs, "a", "1", *words)).ends() == 0
     assert f"--rescue cannot save this training: {why}" in node.text()
+
+
+@SLOW
+def test_a_large_value_with_resize_may_have_another_shape_at_another_size(jobs):
+    jobs.daemon()
+    worker = ("-m", f"tests.e2e.workers.{SCRIPT}", str(jobs.directory / "job"), "batches", "bank", "forward-6")
+    first = jobs.launch("a", "1", nproc=2, options=(*WARM, "--rescue"), worker=worker, restarts=0, run_id="first")
+    assert first.ends() != 0
+    options = ("--rescue", re.findall(r"--rescue-from=\S+", first.text())[-1])
+    _, steps = run_loop(jobs, "job", 1, "batches", "bank", options=options, script=SCRIPT)
+    assert len(steps) <= 12 + 2

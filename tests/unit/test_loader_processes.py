@@ -311,6 +311,49 @@ def test_a_change_after_the_start_of_persistent_processes_has_no_limit(job, capl
     assert ["resuming" in it for it in caplog.messages] == [True]
 
 
+def test_a_generator_gets_the_models_buffer_that_it_took_its_order_from(job):
+    def hardest_first(model):
+        for index in model.scores[:7].argsort():
+            yield torch.arange(8.0).view(2, 4).add(index).sin()
+
+    def run(script):
+        script.model.register_buffer("scores", torch.zeros(100_000))
+        for _ in rdzv.epochs(script.state, range(3)):
+            script.model.scores[:7] = torch.arange(7).mul(1e4 * script.model(torch.ones(2, 4)).sum().item()).sin()
+            for _, batch in rdzv.batches(script.state, hardest_first(script.model)):
+                script.learn(batch)
+
+    job.resume(run, ("backward", 17))
+
+
+class Tracker:
+    def __init__(self, folder=None):
+        self.folder, self.is_ready, self.count = folder, False, 0
+
+    def log(self):
+        if not self.is_ready:
+            self.folder.mkdir()
+            self.is_ready = True
+        self.count += 1
+        (self.folder / str(self.count)).touch()
+
+
+TRACKER = Tracker()
+
+
+def test_a_global_logger_keeps_its_count_and_sets_itself_up_again(tmp_path):
+    def collate():
+        TRACKER.log()
+
+    saved = b""
+    for name in ("first", "second"):
+        TRACKER.__init__(tmp_path / name)
+        (state := data_state.DataState({"collate_fn": collate})).put(saved)
+        collate()
+        saved = state.read(is_audit=True)
+    assert [it.name for it in (tmp_path / "second").iterdir()] == ["2"]
+
+
 def test_a_collator_that_is_a_method_of_the_model_has_the_attributes_that_it_uses():
     class Model(torch.nn.Linear):
         def draw(self):

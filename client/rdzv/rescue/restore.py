@@ -194,6 +194,10 @@ class Restore:
         """Return the names of the saved tensors of these kinds."""
         state, fields, snapshot = self._state, self._saved.fields, self._saved.snapshot
         fsdp.drop_gathered(state.of_kind(torch.nn.Module).values())
+        if resized := self._resized():  # their shapes may depend on the size
+            found = [vars(state.objects.declared)[it] for it in resized]
+            own = {state.graph.names.get(id(it)) for it in (*found, *tensors.leaves(found))}
+            targets = {name: it for name, it in targets.items() if name not in own}
         if snapshot is None:
             keys = [key for key in fields["tensors"] if key[1] in kinds]
             for key in keys:
@@ -220,11 +224,16 @@ class Restore:
             if (target := targets.get(key)) is not None and count:
                 _overwrite(target, sent.view(target.dtype).view(target.shape) if target.nbytes == count else sent, key)
 
+    def _resized(self) -> dict[str, Any]:
+        """Return the `resize` of each `PerRank` value that needs it now."""
+        if (declared := self._state.objects.declared) is None or self._saved.size == exchange.size():
+            return {}
+        return {name: it for name, it in per_rank_of(declared).items() if it}
+
     def _resize(self) -> None:
         """Give each `PerRank` value the result of its `resize`."""
         saved, declared = self._saved, self._state.objects.declared
-        wanted = {name: it for name, it in per_rank_of(declared).items() if it} if declared is not None else {}
-        if not wanted or saved.size == exchange.size():
+        if not (wanted := self._resized()):
             return
         rows = dict(enumerate(saved.fields["ranks"]))
         for it in () if saved.snapshot is None else saved.snapshot.images():

@@ -35,6 +35,7 @@ from rendezvousd.common.text import size_text
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
 SLOW_OBJECTS, TENSORS_MAX, OBJECTS_MAX = 2048, 16384, 32768  # new ones in one place, which each step copies
 SLOW_BYTES = 8 << 20  # of a table
+SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
 _UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
@@ -126,11 +127,17 @@ class TrainingState:
 
     def read_by_passes(self, sources: Iterable[object]) -> set[str]:
         """Return the carried tensors from which a pass may take its order, or that loader processes get a copy of.
-        These are those of samplers, and those of the host that loaders or the `sources` reach, except for models."""
+        These are those of samplers, and those that loaders or the `sources` reach, except for the models' weights."""
         graph, watch, readers = self.graph, self.graph.tensors, [*self.of_kind(DataLoader).values(), *sources]
-        found = graph.reached_by(readers, [*self.objects.models.values(), *self.optimizers]) & watch.all.keys()
+        weights = [it for model in self.objects.models.values() for it in model.parameters()]
+        shapes = {it.shape for it in weights}
+
+        def may_be_data(it: Tensor) -> bool:
+            return tensors.is_plain(it) and (it.is_cpu or (it.shape not in shapes and it.nbytes <= SCORES_BYTES))
+
+        found = graph.reached_by(readers, [*weights, *self.optimizers]) & watch.all.keys()
         found = {
-            it for it in found - self._trained if watch.all[it].is_cpu and not shards.is_distributed(watch.all[it])
+            it for it in found - self._trained - (self._buffers & watch.small.keys()) if may_be_data(watch.all[it])
         }
         owned = (id(part) for it in self.of_kind(IndexSampler).values() for part in vars(it).values())
         found |= {graph.names.get(it, "") for it in owned} & watch.all.keys()

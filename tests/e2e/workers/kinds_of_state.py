@@ -134,6 +134,9 @@ state = rdzv.State(
     total=rdzv.PerRank(0.0, resize=lambda old, rank, size: sum(old) / size),
     best=9.0,
 )
+if "bank" in FEATURES:  # the shape of this one depends on the size
+    ones = torch.ones(400_000 // dist.get_world_size())
+    state.bank = rdzv.PerRank(ones, resize=lambda old, rank, size: torch.cat(old).chunk(size)[rank])
 if CALL == "rounds":
     for world in rdzv.rounds(state):
         with world.process_group("gloo"):
@@ -148,6 +151,9 @@ if CALL == "batches":
     for steps in [STEPS // 2] * 2 if "stages" in FEATURES else [STEPS]:
         for _ in rdzv.batches(state, range(steps)):
             print(f"step {state.step} begins with {state.total}", flush=True)
+            if "bank" in FEATURES:
+                assert state.bank.sum() * dist.get_world_size() == 400_000 * (state.step + 1)
+                state.bank += 1
             learn(ddp)
             state.step += 1
 else:

@@ -357,6 +357,7 @@ class ObjectGraph:
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
+            members = members if it.static is None else uses.without_guards(members, type(value))
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.static = it.static

@@ -8,8 +8,10 @@ from collections.abc import Iterable, Iterator
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from rdzv.state.objects import statics
+from rdzv.state.objects import reach, statics
 from rdzv.state.tensors import CONSTANT
+
+_SETUPS = ({"makedirs"}, {"mkdir"}, {"wandb", "init"}, {"start_run"})  # the names in a method that begins a log
 
 
 def globals_of(found: Iterable[Any], seen: set[int]) -> Iterator[tuple[str, Any]]:
@@ -38,6 +40,22 @@ def attributes_of(method: MethodType) -> set[str]:
     while new := {at for name, it in methods if name in found for at in _names_in(it.__code__)} - found:
         found |= new
     return found
+
+
+def without_guards(members: reach.Members, kind: type) -> reach.Members:
+    """Leave out each flag with which a global logger sets itself up once. The next process must do that again."""
+    if (counts := members.counts) is None or not (guards := _guards_of(kind)):
+        return members
+    return reach.Members(
+        members.place, lambda name, it: (name not in guards or type(it) is not bool) and counts(name, it)
+    )
+
+
+@functools.cache
+def _guards_of(kind: type) -> set[str]:
+    codes = (it.__code__ for name, it in _methods_of(kind) if name != "__init__")
+    setups = (it for it in codes if any(names.issubset(it.co_names) for names in _SETUPS))
+    return {it.argval for code in setups for it in dis.get_instructions(code) if it.opname == "STORE_ATTR"}
 
 
 @functools.lru_cache(maxsize=4096)
