@@ -232,5 +232,5 @@ def test_options_that_cannot_be_rehearsed_are_refused(line):
 def test_a_data_set_with_its_own_state_may_have_any_cache():
     (rows := Declared())[0]
     found = census_of_data(rows, None)
-    assert {"dataset.calls", "dataset.state_dict()['calls']"} <= found.keys()
+    assert found["dataset.calls"] == sketch(1)
     assert not [it for it in found if "kept" in it]

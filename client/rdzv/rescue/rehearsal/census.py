@@ -163,8 +163,8 @@ def _parts_of_data(name: str, value: Any) -> Iterator[tuple[str, object]]:
         and not isinstance(value, torch.nn.Module | IterableDataset)
     ):
         # It has declared all else a cache, but it may have overlooked a counter.
-        yield from (it for it in _parts(name, value) if type(it[1]) in CONSTANT)
-        yield f"{name}.state_dict()", value.state_dict()
+        own = {key: it for key, it in _parts(name, value) if type(it) in CONSTANT}
+        yield from (own | {f"{name}.{key}": it for key, it in value.state_dict().items()}).items()
     elif not (hasattr(kind, "close") and _package(module) in sys.stdlib_module_names):
         yield from _parts(name, value)  # not those of an open file, which depend on all earlier reads
         yield from ((it.__name__, it) for it in kind.__mro__ if not _is_library(vars(sys.modules[it.__module__])))
