@@ -38,6 +38,23 @@ class Collator:
         return {"rows": stacked(samples) + self.level + (self.noise.random() if self.noise else 0)}
 
 
+LEVEL, IS_HARD = 0.0, False
+
+
+class Switched(Curriculum):
+    """Hooks change the global variables that it reads."""
+
+    def __init__(self):
+        globals().update(LEVEL=0.0, IS_HARD=False)
+
+    def more(self, index):
+        return super().more(index) + LEVEL + IS_HARD
+
+    def end_epoch(self):
+        global LEVEL, IS_HARD
+        LEVEL, IS_HARD = LEVEL + 0.3, not IS_HARD
+
+
 class Masking:
     level = 0
 
@@ -83,7 +100,10 @@ class Script:
         random.seed(0)
         torch.manual_seed(0)
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3))
-        self.rows, self.collator = (KINDS | {"stream": Stream}).get(kind, Curriculum)(), Collator(kind == "collator")
+        self.rows, self.collator = (
+            (KINDS | {"stream": Stream, "switched": Switched, "persistent": Switched}).get(kind, Curriculum)(),
+            Collator(kind == "collator"),
+        )
         self.workers, self.breaks_at, self.accumulation = workers, breaks_at, accumulation
         self.kind, self.sampler, self.is_persistent = kind, sampler and OwnOrder(sampler), kind == "persistent"
         self.loaders = loaders
@@ -101,12 +121,15 @@ class Script:
             def forward(self, rows):
                 if trainer.state.global_step == breaks_at:
                     raise Broken
-                return {"loss": (self.net(rows) - rows.sin()).square().mean()}
+                return {"loss": (self.net(rows) - rows.sin() + IS_HARD).square().mean()}
 
         class Hooks(transformers.TrainerCallback):
             def on_epoch_begin(self, args, state, control, train_dataloader, **_):
                 if isinstance(rows := train_dataloader.dataset, Curriculum):
                     rows.epoch += 1
+
+            def on_epoch_end(self, args, state, control, train_dataloader, **_):
+                getattr(train_dataloader.dataset, "end_epoch", bool)()
 
             def on_step_end(self, args, state, control, train_dataloader, model, **_):
                 if isinstance(rows := train_dataloader.dataset, Curriculum):
@@ -148,6 +171,9 @@ class Script:
             def on_train_epoch_start(self):
                 if isinstance(rows := getattr(self.trainer.train_dataloader, "dataset", None), Curriculum):
                     rows.epoch += 1
+
+            def on_train_epoch_end(self):
+                getattr(getattr(self.trainer.train_dataloader, "dataset", None), "end_epoch", bool)()
 
             def on_train_batch_end(self, *_):
                 if isinstance(rows := getattr(self.trainer.train_dataloader, "dataset", None), Curriculum):
@@ -204,7 +230,7 @@ def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), *
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum"])
+@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum", "switched"])
 def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
     resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
 

@@ -75,6 +75,7 @@ class _DataGraph(ObjectGraph):
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
+        self._rewinds_globals = not is_process
         self._is_foreign, self._is_process = is_foreign, is_process
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
@@ -95,7 +96,9 @@ class _DataGraph(ObjectGraph):
             pass
         elif issubclass(kind, reach.Positioned):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
-        elif self._is_foreign(value) or _is_of_training(value):
+        elif (self._is_foreign(value) and not (kind is reach.Members and uses.is_variable(value))) or _is_of_training(
+            value
+        ):
             pass
         elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
             return super()._visit(it, tag)

@@ -18,7 +18,7 @@ class Forks:
         self._present: list[tuple[DataState, bytes]] = []  # while processes start with an earlier state
 
     def watch(self, loader: Any, is_foreign: Callable[[Any], bool] = lambda _: False) -> None:
-        """Call this at the same place in each round. Shared memory and global numbers are left out."""
+        """Call this at the same place in each round. Shared memory and whole modules are left out."""
         if loader.num_workers and id(loader.dataset) not in self._states:
             self._states[id(loader.dataset)] = DataState(
                 {"dataset": loader.dataset, "collate_fn": loader.collate_fn},

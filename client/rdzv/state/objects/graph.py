@@ -79,6 +79,7 @@ class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
+    _rewinds_globals = False  # it follows each global number that code reads, and `put` undoes later changes of globals
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
         """`hidden`: objects that are not followed."""
@@ -243,7 +244,7 @@ class ObjectGraph:
             except Uncarried as why:
                 left.lost[name] = str(why)
         for name, node in nodes.items():
-            if name not in left.lost and (node.static is None or name in decoded):
+            if name not in left.lost and (node.static is None or name in decoded or self._rewinds_globals):
                 node.put(decoded.get(name), () if spared is None else spared(node))
         for section in self._sections.values():
             section.wake()
@@ -312,7 +313,8 @@ class ObjectGraph:
             if root is roots[-1]:
                 declared = {id(it) for part in self._stateful.values() for it in part.values()}
                 users = [it for it in users if id(it) not in declared]
-                for name, value in (it for it in uses.globals_of(users, codes) if id(it[1]) not in seen):
+                found = uses.globals_of(users, codes, with_numbers=self._rewinds_globals)
+                for name, value in (it for it in found if id(it[1]) not in seen):
                     seen[id(value)] = value
                     depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
                     roots.append(Visit(name, value, GraphPart.OBJECTS, depth, static=value))
@@ -455,7 +457,11 @@ def _beside(of: Visit) -> list[Visit]:
 
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
-    return "`" + re.sub(r"[@^*]|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".") + "`"
+    return (
+        "`"
+        + re.sub(r"[@^*]|<\w+>(?=\.)|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".")
+        + "`"
+    )
 
 
 def _refuse(*_: object) -> NoReturn:
