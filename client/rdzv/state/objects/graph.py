@@ -457,11 +457,8 @@ def _beside(of: Visit) -> list[Visit]:
 
 def spelled(name: str) -> str:
     """Return a name without its tags, for people."""
-    return (
-        "`"
-        + re.sub(r"[@^*]|<\w+>(?=\.)|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)", "", name).lstrip(".")
-        + "`"
-    )
+    tags = r"[@^*]|<\w+>(?=\.)|\[\]|(?<=\(\))\[0\]|\._(buffers|parameters|modules)"
+    return f"`{re.sub(tags, '', name).lstrip('.')}`"
 
 
 def _refuse(*_: object) -> NoReturn:

@@ -30,11 +30,10 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_numbers: bool) -> I
         elif type(owner) is FunctionType:
             queue.append(vars(owner).get("__wrapped__"))
             for module, name, it in _read_by(owner):
+                is_switch = type(it) in (bool, str) and name in _switches(module)
                 if type(it) is FunctionType:
                     queue.append(it)
-                elif (
-                    with_numbers if type(it) in (int, float) else type(it) in (bool, str) and name in _switches(module)
-                ):
+                elif is_switch or (with_numbers and type(it) in (int, float)):
                     yield f"{module}<{name}>", _variable(module, name)
                 elif type(it) not in CONSTANT and not issubclass(type(it), type | ModuleType):
                     yield f"{module}.{name}", it
