@@ -337,6 +337,7 @@ def test_a_digest_holds_in_another_process():
     assert found[0] == found[1]
 
 
+@pytest.mark.slow
 def test_a_short_list_of_nested_rows_is_carried_as_a_long_one(job, caplog):
     def run(script):
         rows = [{"x": at / 100, "seen": 0, "turns": [[{}, {}, {}] for _ in range(50)]} for at in range(100)]
