@@ -92,6 +92,11 @@ class SavedStep:
         return self.row.get("data")
 
     @property
+    def loaders(self) -> bytes | None:
+        """The result of `Reloading.read` on this rank."""
+        return self.row.get("loaders")
+
+    @property
     def writer(self) -> str | None:
         """The uid of the job that has saved it."""
         return self.fields.get("writer")
