@@ -326,18 +326,6 @@ def test_an_undeclared_optimizer_keeps_its_gradients_and_a_late_scheduler_its_pl
     job.resume(run, ("backward", 8))
 
 
-def test_a_registry_that_a_step_fills_belongs_to_its_process(job, caplog):
-    def run(script):
-        plugins = type("Plugins", (), {"level": 0, "known": {}})
-        for _, batch in rdzv.batches(script.state, script.loader):
-            if not plugins.level:
-                plugins.level, plugins.known["double"] = 1, lambda it: 2 * it
-            script.learn(plugins.known["double"](batch))
-
-    job.resume(run, ("backward", 3))
-    assert ["resuming" in it for it in caplog.messages] == [True]
-
-
 @pytest.mark.parametrize("kind", [tuple, list])
 def test_a_setting_that_only_one_round_shares_with_the_defaults_is_restored(job, kind):
     def run(script, *, has_loaded=False):
@@ -375,7 +363,7 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
             log.file.close()
 
     job.resume(run, ("backward", 3))
-    assert len(caplog.messages) == 1
+    assert caplog.messages[1:] == ["rdzv: `log.is_open` was set together with a handle, so the script sets both again"]
 
 
 def test_two_places_of_a_new_handle_keep_their_own_values(job):

@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 import os
 import random
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -66,7 +67,18 @@ def shuffled(_, data):
     return Rows(rows=data.order[:8].tolist())
 
 
+class Counting(Rows):
+    def __getitem__(self, at):
+        self.level += 0.1
+        return super().__getitem__(at)
+
+    def __call__(self):
+        return self[0].sum().item()
+
+
+TURNS = []
 MAKERS = {
+    "turns": lambda model, _: TURNS[model.current_epoch % 2],
     "epoch": lambda model, _: Rows(model.current_epoch + next(model.parameters()).shape[0]),
     "step": lambda model, _: Rows(model.global_step),
     "length": lambda model, _: Rows(rows=range(4 + 2 * model.stage)),
@@ -99,13 +111,17 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
 
         def setup(self, stage):
             self.loss, self.calls, self.scores, self.order = 0.0, 0, np.zeros(50_000), np.arange(50_000)
-            self.history = {"losses": []}
+            self.history, self.helper, TURNS[:] = {"losses": []}, Counting(), (Counting(1), Counting(2))
             self.rows, self.chosen, self.cached = Rows(), Rows(), Cached()
 
         def train_dataloader(self):
             return loader(make(self.trainer.lightning_module, self))
 
         def val_dataloader(self):
+            if "kept" in variant:
+                self.for_validation = loader(with_code(SimpleNamespace(current_epoch=0), SimpleNamespace()))
+                self.transforms = self.for_validation.dataset.transforms
+                return self.for_validation
             return loader(Rows(self.loss + random.random(), range(4)))
 
         def state_dict(self):
@@ -123,7 +139,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
             data.rows.level += 0.1
             data.history["losses"].append(data.loss)
             data.phase += "."
-            data.total += sum(data.history["losses"]) + data.scores.sum() + len(data.phase)
+            data.total += sum(data.history["losses"]) + data.scores.sum() + len(data.phase) + data.helper()
 
     class Model(lightning.LightningModule):
         stage, validated = 0, 0.0
@@ -223,6 +239,11 @@ def test_an_input_that_no_rescue_has_is_named_before_any_failure(job, caplog, ma
 
 def test_an_only_loader_keeps_its_epoch_and_its_datamodule_keeps_its_state(resumes_exactly):
     resumes_exactly("epoch", (6, 9), every=0)
+
+
+@pytest.mark.parametrize("checks", [0, 1])
+def test_each_round_makes_the_data_that_a_datamodule_keeps_for_its_validation(resumes_exactly, checks):
+    resumes_exactly("lasting", (6, 14), every=0, variant="kept", limit_val_batches=2, num_sanity_val_steps=checks)
 
 
 def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):

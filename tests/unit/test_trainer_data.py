@@ -38,21 +38,38 @@ class Collator:
         return {"rows": stacked(samples) + self.level + (self.noise.random() if self.noise else 0)}
 
 
-LEVEL, IS_HARD = 0.0, False
+LEVEL, IS_HARD, STAGE = 0.0, False, None
 
 
 class Switched(Curriculum):
     """Hooks change the global variables that it reads."""
 
     def __init__(self):
-        globals().update(LEVEL=0.0, IS_HARD=False)
+        globals().update(LEVEL=0.0, IS_HARD=False, STAGE=SimpleNamespace(shift=0.0))
 
     def more(self, index):
-        return super().more(index) + LEVEL + IS_HARD
+        return super().more(index) + LEVEL + IS_HARD + STAGE.shift
 
     def end_epoch(self):
-        global LEVEL, IS_HARD
-        LEVEL, IS_HARD = LEVEL + 0.3, not IS_HARD
+        switch()
+
+
+def switch():
+    global LEVEL, IS_HARD, STAGE
+    LEVEL, IS_HARD, STAGE = LEVEL + 0.3, not IS_HARD, SimpleNamespace(shift=LEVEL + 0.1)
+
+
+class Taught(Curriculum):
+    """Only this data set has its teacher, which hooks change."""
+
+    def __init__(self):
+        self.teacher = torch.nn.Linear(1, 1)
+
+    def more(self, index):
+        return super().more(index) + self.teacher(torch.ones(1)).item()
+
+    def end_epoch(self):
+        self.teacher.bias.data += 0.5
 
 
 class Masking:
@@ -101,7 +118,9 @@ class Script:
         torch.manual_seed(0)
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Dropout(0.3))
         self.rows, self.collator = (
-            (KINDS | {"stream": Stream, "switched": Switched, "persistent": Switched}).get(kind, Curriculum)(),
+            (KINDS | {"stream": Stream, "switched": Switched, "persistent": Switched, "taught": Taught}).get(
+                kind, Curriculum
+            )(),
             Collator(kind == "collator"),
         )
         self.workers, self.breaks_at, self.accumulation = workers, breaks_at, accumulation
@@ -230,7 +249,7 @@ def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), *
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum", "switched"])
+@pytest.mark.parametrize("kind", [*CARRIED, "collator", "curriculum", "switched", "taught"])
 def test_what_the_data_changes_goes_on(job, monkeypatch, caplog, framework, kind, workers):
     resumes_exactly(job, monkeypatch, caplog, framework, kind, workers)
 
@@ -258,6 +277,13 @@ def test_other_loaders_of_lightning_go_on(job, monkeypatch, caplog, framework, l
 def test_a_step_that_changes_a_stream_is_named(job, caplog, framework):
     Script("stream", 0).train(framework)
     assert ["cannot save this training: a step changes `dataset.level`" in it for it in lines(caplog)] == [True]
+
+
+@pytest.mark.parametrize("framework", ["transformers"], indirect=True)
+def test_a_load_that_runs_the_trained_model_ahead_of_its_update_is_named(job, caplog, framework):
+    (script := Script("taught", 0)).net.append(torch.nn.Linear(4, 1)).append(script.rows.teacher)
+    script.train(framework)
+    assert ["cannot save this training: its loader reads weights" in it for it in lines(caplog)] == [True]
 
 
 @pytest.mark.parametrize("kind", ["mixup", "curriculum"])
@@ -296,6 +322,20 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
     job.restart()
     Script("opened", 0).train(framework)
     assert (lines(caplog), "resuming from the rescue of step 5" in caplog.text) == ([], True)
+
+
+def test_an_earlier_state_undoes_later_changes_of_tensors_or_is_refused():
+    (rows := Curriculum()).labels = [torch.zeros(2) for _ in range(100)]
+    rows.scores, rows.images = np.zeros(100_000), np.zeros(3_000_000)
+    state = DataState({"dataset": rows})
+    rows.labels[99][0] = rows.scores[5] = 1
+    state.read_whole()
+    state.put(b"")
+    assert (rows.labels[99][0], rows.scores[5]) == (0, 0)
+    rows.images[5] = 1
+    state.read_whole()
+    with pytest.raises(Refused, match="too large to undo"):
+        state.put(b"")
 
 
 def test_at_another_size_a_data_set_keeps_only_its_numbers():

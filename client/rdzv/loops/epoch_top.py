@@ -20,6 +20,7 @@ import torch
 
 from rdzv.loops.top_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
 from rdzv.state import shards, tensors, values
+from rdzv.state.errors import Refused
 from rdzv.state.objects import codec, decoding, reach, tables
 from rdzv.state.objects.codec import KEPT, Uncarried
 from rdzv.state.objects.columns import Columns
@@ -127,6 +128,11 @@ class EpochTop:
             self._compared.append((name, key))
             return KEPT
 
+        if reach.is_native_data(value):
+            raise Refused(
+                f"{spelled(name)} gets a new {type(value).__name__}, which a rescue cannot make again. Keep only its "
+                "results for the steps, or keep it in an object with state_dict() and load_state_dict()"
+            )
         if tables.is_dataset(value):
             self._compared.append((name, None))
             table[name] = "indexes", attempt(encoder.encode, tables.indexes_of(value)), value._fingerprint

@@ -34,7 +34,9 @@ from rdzv.rescue import launcher, reading, resuming, room
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.batch_marks import BatchMarks
+from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.data.weight_reads import WeightReads
 from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -162,9 +164,15 @@ class TrainerRun(Run):
             if name in large and large[name].shape == it.shape:
                 tensors.writable(it).copy_(large[name])
 
-    def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
+    def follow_data(
+        self,
+        loaders: list[Any],
+        parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS,
+        *,
+        reads_ahead: bool = False,
+    ) -> None:
         """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
-        `TrainerData.follow`."""
+        `TrainerData.follow`. `reads_ahead`: the trainer loads the batch of the next step before an update."""
         if not self.is_armed:
             return
         roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
@@ -175,11 +183,14 @@ class TrainerRun(Run):
         if self._data is None:
             is_resized = saved is not None and saved.size != exchange.size()
             self._data = TrainerData(
-                None if saved is None else saved.data, self.restoring_data, is_foreign, is_resized=is_resized
+                None if saved is None else saved.data,
+                self.restoring_data,
+                DataState({}, is_foreign=is_foreign, carried=names),
+                is_resized=is_resized,
             )
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
-        self._data.follow(loaders, parts_of)
+        self._data.follow(loaders, parts_of, WeightReads(self._model.parameters()) if reads_ahead else None)
 
     def forget_loaders(self, loaders: list[Any]) -> None:
         """Call this before the trainer replaces them."""
@@ -368,9 +379,9 @@ class TrainerRun(Run):
         if self._data is not None:
             self._data.put_update()
         with self.reading():
-            caches = self._data.caches if self._data is not None and self.reloads is not None else []
+            caches = [] if self._data is None else self._data.caches
             if caches := [it for it in caches if id(it) in self.state.graph.names]:
-                self.state.graph.hide(caches)  # the maker of the loaders reaches them too
+                self.state.graph.hide(caches)  # a datamodule or a callback may reach them too
             found["drawn"] = self._processes.position()
             found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
         self._processes.mark()

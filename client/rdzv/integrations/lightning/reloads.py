@@ -8,7 +8,7 @@ No rescue has the weights of that moment.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from operator import length_hint
@@ -17,11 +17,12 @@ from typing import Any
 
 from torch import Tensor
 from torch.nn import Parameter
-from torch.overrides import TorchFunctionMode
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from rdzv.integrations.lightning import loader as loaders
+from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
+from rdzv.rescue.data.weight_reads import WeightReads
 from rdzv.rescue.replay import TrainerRun
 from rdzv.rescue.shards.parts import OTHER
 from rdzv.rescue.training_state import SLOW_OBJECTS
@@ -32,7 +33,6 @@ from rdzv.state.objects.graph import GraphPart, ObjectGraph
 from rdzv.state.objects.rows import ContentDigests
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
-DEPTH = 4  # of data sets in data sets
 _CURE = "Compute its input in on_train_epoch_end(), and keep that in an attribute of the module"
 _Call = dict[str, Any]  # the inputs of a call, as data
 _Place = tuple[int, str]  # the number of an owner, and its attribute
@@ -95,7 +95,7 @@ class Reloads:
         """Call this when the run follows the first loaders. Raises RuntimeError if it cannot make the saved ones."""
         self._has_begun = True
         for it in self._sources:
-            it.lasting = _parts_of(it.loaders)
+            it.lasting = parts_of(it.loaders)
         if not self._saved:
             return
         calls = [(decoding.unpacked(last), it) for it in self._sources if (last := self._saved[it.name]["last"])]
@@ -171,7 +171,7 @@ class Reloads:
                 raise Refused(f"{it.name}_dataloader() returns other data than before. {_CURE}")
 
     def _make(self, it: _Source) -> None:
-        run, before, reads = self._run, self._attributes(), _WeightReads(self._trainer.lightning_module.parameters())
+        run, before, reads = self._run, self._attributes(), WeightReads(self._trainer.lightning_module.parameters())
         run.forget_loaders(it.loaders)
         with ExitStack() as stack:
             NAMES.wrap(stack, it.loop._data_source, "dataloader", reads.watch)
@@ -184,7 +184,7 @@ class Reloads:
 
     def _sort_results(self, source: _Source, before: dict[_Place, object]) -> None:
         """The next round makes the data of a call again, so no step needs to copy it."""
-        graph, parts = self._run.state.graph, set(map(id, _parts_of(source.loaders).values()))
+        graph, parts = self._run.state.graph, set(map(id, parts_of(source.loaders).values()))
         source.lasting = {name: it for name, it in source.lasting.items() if id(it) in parts}
         if kept := [key for (_, key), it in before.items() if id(it) in parts and id(it) in map(id, source.left_out)]:
             source.problem = (
@@ -199,7 +199,7 @@ class Reloads:
                 node.accept({key: it})
                 source.left_out.append(it)
         if source is self._train:
-            followed = set(map(id, _parts_of(filter(loaders.is_mapped, source.loaders)).values()))
+            followed = set(map(id, parts_of(filter(loaders.is_mapped, source.loaders)).values()))
             self._held = {place: it for place, it in new.items() if id(it) in followed}
 
     def _digest(self, source: _Source) -> bytes:
@@ -282,46 +282,6 @@ class Reloads:
             if zlib.crc32(data := self._path(source, rank).read_bytes()) == checksum:
                 return dict(decoding.unpacked(data))
         return {}
-
-
-class _WeightReads(TorchFunctionMode):  # type: ignore[misc]  # it has no types here
-    """Notices that a call uses the elements of a trained weight, and not only its shape or its device."""
-
-    def __init__(self, weights: Iterable[Tensor]) -> None:
-        super().__init__()
-        self._weights, self.has_any = {id(it) for it in weights if it.requires_grad}, False
-
-    def watch(self, call: Callable[[], object]) -> object:
-        with self:
-            return call()
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if isinstance(result, Tensor | float | list) or type(result) is tuple:
-            given = (*args, *(kwargs or {}).values())
-            given = (*given, *(part for it in given if type(it) in (list, tuple) for part in it[:1]))
-            self.has_any |= any(id(it) in self._weights and it is not result for it in given)
-        return result
-
-
-def _parts_of(found: Iterable[Any]) -> dict[str, object]:
-    """Return the data sets and the collators of these loaders with their attributes, by name."""
-    level = {
-        f"{name}{at}": getattr(it, name, None) for at, it in enumerate(found) for name in ("dataset", "collate_fn")
-    }
-    parts = dict(level)
-    for _ in range(DEPTH):
-        level = {f"{name}.{key}": part for name, it in level.items() for key, part in _members_of(it)}
-        parts |= level
-        level = {name: it for name, it in level.items() if isinstance(it, Dataset | list | tuple)}
-    return {name: it for name, it in parts.items() if type(it) not in tensors.CONSTANT}
-
-
-def _members_of(value: Any) -> Iterable[tuple[object, object]]:
-    if type(value) in (list, tuple):
-        is_of_parts = 0 < len(value) <= SLOW_OBJECTS and isinstance(value[0], Dataset | Tensor)
-        return enumerate(value if is_of_parts else ())
-    return dict(getattr(value, "__dict__", {})).items()
 
 
 def _is_costly(value: Any, graph: ObjectGraph) -> bool:

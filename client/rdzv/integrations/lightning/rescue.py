@@ -7,11 +7,9 @@ import importlib
 import os
 import warnings
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from rdzv.integrations.deepspeed import rescue as deepspeed
-from rdzv.integrations.lightning import RendezvousCallback
+from rdzv.integrations.lightning import RendezvousCallback, datamodule
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
@@ -31,8 +29,6 @@ from rdzv.rescue.run import outermost
 from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
-from rdzv.state.objects import reach
-from rdzv.state.objects.digests import is_of_script
 from rdzv.state.values import snapshot
 from rdzv.stopping import leave
 from rendezvousd.common.text import listed
@@ -176,6 +172,7 @@ class LightningAdapter:
             (trainer.fit_loop, "setup_data", self._load_data),
             (self._epoch, "advance", self._advance),
             (self._epoch, "on_advance_end", self._after_batch),
+            (self._epoch.val_loop, "setup_data", self._load_validation),
             (self._epoch.val_loop, "run", self._validate),
             (trainer.strategy, "optimizer_step", self._update),
             (trainer.fit_loop, "on_run_end", self._finish),
@@ -294,7 +291,9 @@ class LightningAdapter:
         if self._reloads is not None:  # a loader's data leaves out a root, which may have its collator
             data = [("trainer", SimpleNamespace(datamodule=trainer.datamodule))]
         elif trainer.datamodule is not None:
-            data = [("datamodule", reach.Members(vars(trainer.datamodule), _is_no_data))]
+            data = [
+                ("datamodule", datamodule.without_data(trainer.datamodule, trainer.fit_loop._combined_loader.flattened))
+            ]
         found = Objects(
             models={"model": module},
             optimizers=trainer.optimizers,
@@ -431,6 +430,16 @@ class LightningAdapter:
         if self._reloads is None and fit_loop._combined_loader is not before:
             self.run.problem = "it gets a new loader. Pass reload_dataloaders_every_n_epochs to its Trainer"
 
+    def _load_validation(self, stock: Callable[[], None]) -> None:
+        loop = self._epoch.val_loop
+        if self._reloads is not None or loop._combined_loader is not None or not self.run.is_armed:
+            return stock()
+        state = self.run.state
+        owners = [self._trainer.lightning_module, *(it for _, it in state.objects.others)]
+        return datamodule.leave_out_new_data(
+            state.graph, owners, stock, lambda: getattr(loop._combined_loader, "flattened", [])
+        )
+
     def _follow_data(self) -> None:
         self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
         if self._reloads is not None:
@@ -565,17 +574,6 @@ def _is_own(method: Any) -> bool:
 
 def _has_large_state(callback: Any) -> bool:
     return not all(map(tensors.is_small, tensors.leaves(callback.state_dict())))
-
-
-def _is_no_data(name: str, value: Any) -> bool:
-    """Return whether this attribute of a datamodule is state. Data sets are followed around their loads, and each round
-    makes those of the validation, with their transforms."""
-    if type(value) in (dict, list, tuple):
-        return all(_is_no_data(name, it) for it in islice(value.values() if type(value) is dict else value, 1))
-    if type(value) in tensors.CONSTANT or isinstance(value, Tensor | deque | set) or reach.is_generator(value):
-        return True
-    is_data = any(hasattr(type(value), it) for it in ("__getitem__", "__iter__", "__call__"))
-    return type(value).__module__ == "numpy" or (name != "trainer" and is_of_script(value) and not is_data)
 
 
 def _is_number(value: Any) -> bool:

@@ -176,7 +176,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
         own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
-        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
+        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)], reads_ahead=True)
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]

@@ -20,7 +20,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 
 from rdzv.state.changes import is_audit
-from rdzv.state.objects import codec, tables
+from rdzv.state.objects import codec, reach, tables
 from rdzv.state.objects.digests import Digest
 from rdzv.state.objects.graph import GraphPart, ObjectGraph
 from rdzv.state.objects.nodes import LONG, Node
@@ -137,7 +137,7 @@ def is_handle(value: object) -> bool:
     try:
         encoder.encode(value, "")
     except codec.Uncarried:
-        return hasattr(value, "read") and hasattr(value, "seek")
+        return (hasattr(value, "read") and hasattr(value, "seek")) or reach.is_native_data(value)
     [own, *_] = *encoder.result.table.values(), ("constant",)
     return own is codec.KEPT or own[0] == "memmap"
 

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import re
 import sys
-import zlib
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
 from types import MethodType
@@ -25,10 +24,10 @@ from rdzv.state import generators, tensors, values
 from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
-from rdzv.state.objects import codec, decoding, reach, uses
+from rdzv.state.objects import codec, decoding, reach, setups, uses
 from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
-from rdzv.state.objects.nodes import SAMPLED, Node
+from rdzv.state.objects.nodes import SAMPLED, Node, entries_and_table
 from rendezvousd.common.text import size_text
 
 BYTES_MAX = 16_000_000  # of the changes, such as the order of an epoch
@@ -69,14 +68,15 @@ class _DataGraph(ObjectGraph):
 
     _collects = False
 
-    def __init__(self, is_foreign: Callable[[Any], bool], *, is_process: bool) -> None:
+    def __init__(self, is_foreign: Callable[[Any], bool], carried: Container[int] | None, *, is_process: bool) -> None:
         super().__init__(lambda it, _: _Counted(it))
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
         self._rewinds_globals = not is_process
-        self._is_foreign, self._is_process = is_foreign, is_process
+        self._is_foreign, self._carried, self._is_process = is_foreign, carried, is_process
+        self.reaches_training = False
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
         """New objects get the names of those that they replace."""
@@ -87,7 +87,7 @@ class _DataGraph(ObjectGraph):
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
-        if kind is MethodType and issubclass(type(value.__self__), Module) and _is_of_training(value.__self__):
+        if kind is MethodType and issubclass(type(value.__self__), Module) and self._is_left_out(value.__self__):
             used = uses.attributes_of(value) - {"training"}
             members = reach.Members(vars(value.__self__), lambda name, _: name in used)
             own = it._replace(name=f"{it.name}.self", value=self._borrowed.setdefault(value, members))
@@ -96,10 +96,8 @@ class _DataGraph(ObjectGraph):
             pass
         elif issubclass(kind, reach.Positioned):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
-        elif (self._is_foreign(value) and not (kind is reach.Members and uses.is_variable(value))) or _is_of_training(
-            value
-        ):
-            pass
+        elif self._is_left_out(value):
+            self.reaches_training |= kind is not reach.Members
         elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
             return super()._visit(it, tag)
         elif is_shared(value):
@@ -109,6 +107,14 @@ class _DataGraph(ObjectGraph):
         else:
             return super()._visit(it, tag)
         return []
+
+    def _is_left_out(self, value: Any) -> bool:
+        if self._is_foreign(value):
+            return not (type(value) is reach.Members and uses.is_variable(value))
+        if (carried := self._carried) is None or issubclass(type(value), torch.optim.Optimizer):
+            return _is_of_training(value)
+        parts = value.modules() if issubclass(type(value), Module) else [value]
+        return _is_of_training(value) and any(id(it) in carried for it in parts)
 
     def _has_own_state(self, value: object) -> bool:
         return (_is_data_set(type(value)) and values.has_state_dict(type(value))) or super()._has_own_state(value)
@@ -123,17 +129,24 @@ class DataState:
         *,
         is_process: bool = False,
         is_foreign: Callable[[Any], bool] = lambda _: False,
+        carried: Container[int] | None = None,
     ) -> None:
-        """`is_process`: this is a loader's process. `is_foreign` returns whether to leave an object out."""
-        self._graph = _DataGraph(is_foreign, is_process=is_process)
+        """`is_process`: this is a loader's process. `is_foreign` returns whether to leave an object out.
+        `carried` has the ids of the models and tensors of GPUs that the training carries. None: it carries all."""
+        self._graph = _DataGraph(is_foreign, carried, is_process=is_process)
         self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
         self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
-        self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of some small tensors
+        self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of the smallest tensors
         self.follow(sources)
 
     @property
     def caches(self) -> list[object]:
         return self._caches.places
+
+    @property
+    def reaches_training(self) -> bool:
+        """Whether a load can get at a model or its trainer."""
+        return self._graph.reaches_training
 
     def follow(self, sources: Mapping[str, object]) -> None:
         """Follow other sources. What they share with the earlier ones keeps its changes."""
@@ -141,10 +154,7 @@ class DataState:
         with self._noting_problem():
             self._graph.replace((name, it, _PART) for name, it in sources.items())
             self._caches.look()
-            small = (
-                it for it in self._graph.tensors.all.items() if tensors.is_readable(it[1]) and tensors.is_small(it[1])
-            )
-            self._first_elements = {name: it.clone() for name, it in islice(small, SAMPLED)}
+            self._first_elements = _copy_smallest(self._graph.tensors.all, self._bytes_max)
             if sources and not self._first:
                 self._first = self._packed(is_audit=True)[0]
 
@@ -196,7 +206,8 @@ class DataState:
         """Return a function that names a small object or tensor that has changed since. Empty: none has."""
         nodes = (it for it in self._graph.section(_PART).nodes.values() if not it.is_sleepy)
         seen = [(it, dict(it.pairs())) for it in nodes if len(it.place) <= SAMPLED]
-        small = {name: self._graph.tensors.all[name] for name in self._first_elements.keys() & self._graph.tensors.all}
+        names, found = islice(self._first_elements, SAMPLED), self._graph.tensors.all
+        small = {name: found[name] for name in names if name in found and tensors.is_small(found[name])}
         sums = checksums(list(small.values()))
 
         def find() -> str:
@@ -214,20 +225,23 @@ class DataState:
             raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
         for name, it in left.large.items():
             tensors.writable(it).copy_(elements.pop(name))
-        watch.put({name: it for name, it in self._first_elements.items() if name in watch.small} | elements)
+        later = (watch.small.keys() | watch.large.keys()) - elements.keys()  # they had not changed by then
+        for name in sorted(later - self._first_elements.keys()):
+            raise Refused(f"{spelled(name)} of its data is not restored: it is too large to undo its changes")
+        watch.put({name: self._first_elements[name] for name in later} | elements)
         left.finish()
 
     def put_numbers(self, saved: bytes, spared: tuple[str, ...]) -> str:
         """Put back only the attributes that are numbers or texts, except those of the `spared` sources. All else may
         be the share of one rank. Return the name of such a change. Empty: there is none."""
         (capture, elements), nodes = decoding.unpacked(saved or self._first), self._graph.section(_PART).nodes
-        entries, left = decoding.unpacked(zlib.decompress(capture["calm"]))["entries"] | capture["entries"], [*elements]
+        (entries, _), left = entries_and_table([capture]), [*elements]
         left += (name for name, it in self._graph.with_own_state(_PART).items() if values.has_state_dict(it))
         for name, found in (it for it in entries.items() if not it[0].startswith(spared)):
             for key, it in found if type(found) is list and name in nodes else [(None, found)]:
                 if type(key) is str and type(it) in tensors.CONSTANT:
                     nodes[name].place[key] = it
-                elif it != codec.KEPT:
+                elif it != codec.KEPT and key not in list(setups.guards_in(found)):
                     left.append(name if key is None else f"{name}.{key}")
         return next((spelled(it) for it in left if not it.startswith(spared)), "")
 
@@ -304,6 +318,13 @@ class DataState:
 def is_shared(value: Any) -> bool:
     """Return whether this is memory that forked processes change for all."""
     return reach.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
+
+
+def _copy_smallest(found: Mapping[str, Tensor], bytes_left: int) -> dict[str, Tensor]:
+    readable = sorted((it for it in found.items() if tensors.is_readable(it[1])), key=lambda it: it[1].nbytes)
+    return {
+        name: it.detach().to("cpu", copy=True) for name, it in readable if (bytes_left := bytes_left - it.nbytes) >= 0
+    }
 
 
 def _accept_handles(node: Node) -> bool:

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv.rescue.data.data_state import DataState
+from rdzv.rescue.data.weight_reads import WeightReads
 from rdzv.state import loader_private, values
 from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
@@ -33,7 +34,7 @@ class TrainerData:
         self,
         saved: bytes | None,
         restoring: Callable[[], AbstractContextManager[object]],
-        is_foreign: Callable[[Any], bool],
+        state: DataState,
         *,
         is_resized: bool,
     ) -> None:
@@ -41,7 +42,8 @@ class TrainerData:
         self._restoring, self._is_resized = restoring, is_resized
         states, moments = ([], {}) if saved is None else decoding.unpacked(saved)
         self._saved: dict[object, bytes] = {moment: states[at] for moment, at in moments.items()}
-        self._state, self._data_sets = DataState({}, is_foreign=is_foreign), list[object]()
+        self._state, self._data_sets = state, list[object]()
+        self._reads: WeightReads | None = None
         self._epoch, self._made = b"", dict[object, bytes]()
         self._loads: list[tuple[object, bytes]] = []  # the last one of the step before, and all since
         self._problem, self._is_read_again = "", False
@@ -52,15 +54,17 @@ class TrainerData:
     def caches(self) -> list[object]:
         return self._state.caches
 
-    def follow(self, loaders: Iterable[Any], parts_of: Callable[[Any], Iterable[str]]) -> None:
+    def follow(
+        self, loaders: Iterable[Any], parts_of: Callable[[Any], Iterable[str]], reads: WeightReads | None
+    ) -> None:
         """Take the new objects of these loaders for unchanged. `parts_of` returns the attributes of a loader that its
-        trainer does not restore."""
+        trainer does not restore. `reads` has the weights on which no load may depend."""
         loaders = [it for it in loaders if isinstance(it, DataLoader)]
         sources: Mapping[str, object] = {
             f"{name}{at or ''}": getattr(it, name) for at, it in enumerate(loaders) for name in parts_of(it)
         }
         self._state.follow(sources)
-        self._made = {}
+        self._made, self._reads = {}, reads if self._state.reaches_training else None
         if self._data_sets and any(it.persistent_workers for it in loaders):
             self._made[MADE] = self._saved.get(MADE) or self._read(is_audit=True, may_be_late=True)
         self._data_sets = [it.dataset for it in loaders]
@@ -95,6 +99,13 @@ class TrainerData:
         number = next((at for at, it in enumerate(self._data_sets) if it is load.data), None)
         if number is None or self._problem:
             return load(indexes)
+        with self._reads or nullcontext():
+            batch = self._load_followed(load, number, indexes)
+        if self._reads is not None and self._reads.has_any:
+            self._problem = "its loader reads weights that later steps change. Do that in the trainer's compute_loss()"
+        return batch
+
+    def _load_followed(self, load: loader_private.Load, number: int, indexes: object) -> object:
         if self._is_read_again:
             self._check_stream()
             try:

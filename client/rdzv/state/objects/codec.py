@@ -21,6 +21,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import torch
@@ -59,6 +60,7 @@ class Encoded:
     places: list[Any] = field(default_factory=list)  # it stays valid while these containers have the same members
     is_volatile: bool = False  # unless this is set
     has_code: bool = False  # a class, a function, or something of the process
+    modules: set[str] = field(default_factory=set)  # that the other process must have imported
 
 
 @dataclass
@@ -85,6 +87,11 @@ class Encoder:
         self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
         self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
         self.result = Encoded()
+
+    def another(self) -> Encoder:
+        """Return one whose results are independent of these."""
+        (encoder := Encoder(self._named, self._names, self._is_large)).records = self.records
+        return encoder
 
     def take(self) -> Encoded:
         found, self.result = self.result, Encoded()
@@ -138,8 +145,7 @@ class Encoder:
         if log is None or not is_valid or not log.holds():
             log = self.logs[key] = Log(len(found))
         while log.length < len(found) >= len(log.items) + 2 * CHUNK:
-            items, encoder = found[len(log.items) :][:CHUNK], Encoder(self._named, self._names, self._is_large)
-            encoder.records = self.records
+            items, encoder = found[len(log.items) :][:CHUNK], self.another()
             data = encoder.items(items, key)
             if any(it is KEPT for it in data) or encoder.result.large:
                 break
@@ -175,6 +181,7 @@ class Encoder:
             return "torch", value.type if kind is torch.device else str(value)
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
             self.result.has_code = True
+            self.result.modules.add(value.__module__ or "builtins")
             return self._function(value)
         if kind.__module__ == "numpy" and kind.__name__ != "ndarray" and getattr(value, "ndim", 1) == 0:
             return "scalar", value.dtype.str, value.tobytes()
@@ -200,11 +207,26 @@ class Encoder:
         if (found := self._with_position(value, key)) is not None:
             result.is_volatile = True
             return found
+        return self._bound(value, key) if kind in (partial, types.MethodType) else self._object(value, key)
+
+    def _bound(self, value: Any, key: str) -> Any:
+        """Frameworks bind their own functions, and put a method back under its own name."""
+        function = value.func if type(value) is partial else value.__func__
+        if (type(value) is partial and hasattr(value, "__wrapped__")) or not may_be_bound(function):
+            return KEPT
+        if type(value) is partial:
+            return "partial", self.items([function, value.args, value.keywords], key)
+        is_put_back = key.rstrip(f"{NEW}'").endswith(f".{function.__name__}")
+        return KEPT if is_put_back else ("method", self.encode(value.__self__, f"{key} self"), _name_in_class(value))
+
+    def _object(self, value: Any, key: str) -> Any:
+        kind, result = type(value), self.result
         is_container, members = isinstance(value, BASES), reach.members_of(value)
         is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*BASES, Mapping))
         is_data = kind.__module__.startswith(("datasets.", "pyarrow.")) and hasattr(kind, "filter")
         if (
             is_data
+            or reach.is_native_data(value)
             or isinstance(value, DataLoader)
             or (is_foreign and isinstance(value, Module | torch.optim.Optimizer))
         ):
@@ -213,6 +235,7 @@ class Encoder:
             return KEPT
         attributes = getattr(value, "__dict__", {}) if is_container else members.place
         result.places += [value, attributes] if is_container else [attributes]
+        result.modules.add(kind.__module__)
         content: Any = None
         if is_container:
             content = self._pairs(value.items(), key) if isinstance(value, dict) else self.items(value, key)
@@ -303,7 +326,21 @@ def _wraps_native(value: object) -> bool:
     if package in ("builtins", "torch"):
         return False
     parts = (it for it in getattr(value, "__dict__", {}).values() if type(it).__module__.partition(".")[0] == package)
-    return any(not (hasattr(it, "__dict__") or hasattr(it, "__slots__")) for it in parts)
+    return any(not (hasattr(it, "__dict__") or hasattr(it, "__slots__") or reach.is_native_data(it)) for it in parts)
+
+
+def may_be_bound(function: Any) -> bool:
+    """Return whether a rescue may give this function arguments: it is one of the script, or one of torch's losses."""
+    function = function.__func__ if type(function) is types.MethodType else function
+    return type(function) is types.FunctionType and (
+        function.__module__ == "torch.nn.functional" or not reach.is_installed(function.__module__)
+    )
+
+
+def _name_in_class(method: types.MethodType) -> str:
+    if getattr(method.__self__, method.__name__, None) != method:
+        raise Uncarried("a new function")
+    return method.__name__
 
 
 def always(_: Tensor) -> bool:

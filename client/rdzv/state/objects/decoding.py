@@ -11,6 +11,7 @@ import types
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
 import torch
@@ -19,7 +20,7 @@ from torch.nn import Parameter
 
 from rdzv.state import torch_private, values
 from rdzv.state.objects import reach, tables
-from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, name_of
+from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, may_be_bound, name_of
 from rdzv.state.tensors import CONSTANT
 
 
@@ -83,7 +84,9 @@ class Decoder:
             case "torch", name:
                 return _dtype(name) if name.startswith("torch.") else torch.empty(0, device=name).device
             case ("global" | "class") as tag, name:
-                return _class(name) if tag == "class" else find(name)
+                return _class(name) if tag == "class" else _function(name)
+            case "guard", flag:
+                return flag
             case "scalar", kind, content:
                 return _numpy().frombuffer(content, kind)[0]
             case _:
@@ -97,6 +100,11 @@ class Decoder:
                 return self._object(key, _class(kind), attributes, content, self.decode(more))
             case "generator", detail, state:
                 return values.fill_content(_generator(self.decode(detail)), self.decode(state))
+            case "partial", parts:
+                function, more, named = self.items(parts)
+                return partial(_bindable(function), *more, **named)
+            case "method", owner, name:
+                return _bindable(getattr(self.decode(owner), name, None))
             case "over", sequence, at:
                 (made := iter(self.decode(sequence))).__setstate__(at)
                 return made
@@ -199,6 +207,18 @@ def _class(name: tuple[str, str]) -> Any:
         derived: list[type] = type.__subclasses__(kind)
         kinds += [it for it in reversed(derived) if it.__base__ is kind]
     raise Uncarried(f"the script has not imported {'.'.join(name)}")
+
+
+def _function(name: tuple[str, str]) -> Any:
+    if (found := find(name)) is None:
+        raise Uncarried(f"the script has not imported {'.'.join(name)}")
+    return found
+
+
+def _bindable(function: Any) -> Any:
+    if not may_be_bound(function):
+        raise Uncarried("the script does not have its function")
+    return function
 
 
 def _dtype(name: str) -> Any:

@@ -8,7 +8,7 @@ It names large tensors, but does not have their elements.
 from __future__ import annotations
 
 import re
-import zlib
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
@@ -22,12 +22,12 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
-from rdzv.state.objects import codec, contents, decoding, reach, statics, uses
+from rdzv.state.objects import codec, contents, reach, statics, uses
 from rdzv.state.objects.codec import Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns, columns_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.digests import is_of_script
-from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section
+from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section, entries_and_table
 from rdzv.state.objects.watch import Idle, TensorWatch
 from rdzv.state.tensors import CONSTANT
 
@@ -66,6 +66,7 @@ class Restoring:
     large: dict[str, Tensor] = field(default_factory=dict)  # new ones
     lost: dict[str, str] = field(default_factory=dict)  # by name: why
     loads: list[tuple[Any, Any]] = field(default_factory=list)
+    guards: list[str] = field(default_factory=list)  # that stay unset; see setups.py
 
     def finish(self) -> None:
         for value, content in self.loads:
@@ -79,7 +80,7 @@ class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
-    _rewinds_globals = False  # it follows each global number that code reads, and `put` undoes later changes of globals
+    _rewinds_globals = False  # it follows each global variable that code reads, and `put` undoes later changes
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
         """`hidden`: objects that are not followed."""
@@ -91,6 +92,7 @@ class ObjectGraph:
         self._sweeps = [*(it.sweep for it in self._sections.values()), self.tensors.sweep]
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
+        self._imported = frozenset(sys.modules)
         self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
         self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {
             it: {} for it in GraphPart
@@ -110,7 +112,7 @@ class ObjectGraph:
     ) -> list[str]:
         """Name all objects that these roots and the earlier ones reach now. Return the new names, which end with `tag`.
         `declared`: objects whose `state_dict()` has their state. `with_globals`: also the global objects that their
-        code reads. Ask for those only before the training, because no capture has an assignment to them."""
+        code reads. Ask for those only before the training, when each process has the same ones."""
         before = set(self.named)
         self._roots += roots
         self._declared |= set(map(id, declared))
@@ -170,9 +172,6 @@ class ObjectGraph:
         encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
         encoder.records = self._sections[GraphPart.OBJECTS].records
         found = section.capture(encoder, self.names, is_audit=is_audit)
-        if not section.registries.keys() <= self._hidden.keys():  # each process fills these by itself
-            self.hide(section.registries.values())
-            return self.capture(part, is_audit=is_audit)
         if self._collects and section.has_garbage():
             self.collect()
         found["states"] = {
@@ -221,12 +220,8 @@ class ObjectGraph:
     def put(self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None) -> Restoring:
         """Make these captures the present state, by part. With `spared`, which returns the keys that stay as they are,
         only members are set."""
-        entries, table, states, left = {}, {}, dict[str, Any](), Restoring()
-        for it in captures.values():
-            calm = decoding.unpacked(zlib.decompress(it["calm"]))
-            entries.update(calm["entries"] | it["entries"])
-            table.update(calm["table"] | it["table"])
-            states.update(it["states"] if spared is None else {})
+        (entries, table), left = entries_and_table(captures.values()), Restoring()
+        states = {name: state for it in captures.values() if spared is None for name, state in it["states"].items()}
         follow = self._follow if spared is None else _refuse
         decoder = Decoder(self.named, table, self._moments() if GraphPart.MOMENTS.value in captures else {}, follow)
         nodes = {name: it for part in captures for name, it in self._sections[GraphPart(part)].nodes.items()}
@@ -243,6 +238,9 @@ class ObjectGraph:
                     decoded[name] = nodes[name].decode(entries[name], decoder)
             except Uncarried as why:
                 left.lost[name] = str(why)
+        unready = {it.group for name, it in nodes.items() if it.lacks_handle(entries.get(name))}
+        guarded = (it for it in decoded if nodes[it].group in unready)
+        left.guards = [name for it in guarded for name in nodes[it].unset_guards(entries[it], decoded[it])]
         for name, node in nodes.items():
             if name not in left.lost and (node.static is None or name in decoded or self._rewinds_globals):
                 node.put(decoded.get(name), () if spared is None else spared(node))
@@ -313,7 +311,7 @@ class ObjectGraph:
             if root is roots[-1]:
                 declared = {id(it) for part in self._stateful.values() for it in part.values()}
                 users = [it for it in users if id(it) not in declared]
-                found = uses.globals_of(users, codes, with_numbers=self._rewinds_globals)
+                found = uses.globals_of(users, codes, with_variables=self._rewinds_globals)
                 for name, value in (it for it in found if id(it[1]) not in seen):
                     seen[id(value)] = value
                     depth = STATIC_DEPTH if issubclass(type(value), reach.CONTAINERS) else STATIC_DEPTH // 2
@@ -359,10 +357,10 @@ class ObjectGraph:
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
-            members = members if it.static is None else uses.without_guards(members, type(value))
+            members = members if it.static is None else uses.without_guards(members, value)
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
-            node.static = it.static
+            node.static, node.imported = it.static, self._imported
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(Visit(f"{it.name}.flat", flat, part))
@@ -407,7 +405,7 @@ class ObjectGraph:
         handles, family = node.handles(), of.family or stem * (is_uniform and count > FAMILY)
         depth, found = 1 if issubclass(kind, Module) else of.depth + 1, columns
         for at, (key, value) in enumerate(node.pairs()):
-            if type(value) in CONSTANT or (key in handles and id(value) not in self.names):
+            if not _enters(of, value) or (key in handles and id(value) not in self.names):
                 continue
             name, part = path_of(stem, key, self.names), GraphPart.OBJECTS if of.part is GraphPart.OUTER else of.part
             if tag is not None and _has_iterator(value) and not isinstance(node.place, tuple):
@@ -444,6 +442,14 @@ def _lacks_file(owner: object, node: Node, entries: Any) -> bool:
 def _is_own(value: object, node: Node) -> bool:
     """Return whether this is an object of the script, or has one. Deep in a library, changes are those of caches."""
     return any(map(is_of_script, (value, *(it for _, it in node.pairs()))))
+
+
+def _enters(of: Visit, member: object) -> bool:
+    """Return whether a walk goes on to a member. It gets to most global objects only through code that reads them."""
+    if type(member) in CONSTANT:
+        return False
+    is_global = type(of.value) is reach.Members and of.static is of.value
+    return not is_global or (statics.is_entered(member) and not uses.is_variable(of.value))
 
 
 def _has_iterator(value: Any) -> bool:

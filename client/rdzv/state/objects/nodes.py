@@ -9,16 +9,18 @@ from __future__ import annotations
 import os
 import zlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import chain, compress
 from operator import is_, is_not
 from typing import Any
 
+from torch import Tensor
+
 from rdzv.state import values
-from rdzv.state.objects import contents, reach
+from rdzv.state.objects import contents, reach, setups
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns
-from rdzv.state.objects.decoding import Decoder
+from rdzv.state.objects.decoding import Decoder, unpacked
 from rdzv.state.objects.rows import Rows
 from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
@@ -29,6 +31,7 @@ ASLEEP = "*"  # the name of the comparison of all sleepy nodes
 SAMPLED = 64
 GLANCE = 100  # the work of a quick look at a table
 ABSENT = ("absent",)
+_ALL_KEPT: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
 
 
 class Node:
@@ -49,6 +52,9 @@ class Node:
         self.uncarried: dict[str, tuple[str, object]] = {}  # by name: what it is, and the value
         self.accepted: dict[Any, object] = {}  # members that belong to the process, by key
         self.static: object = None  # the class or module through which it was found; see statics.py
+        self.imported: Container[str] = ()  # the modules of the training's beginning
+        self._added: dict[Any, tuple[object, bool]] = {}  # to a static node, by key: the value, and if it is a handle
+        self._restored: dict[str, Any] = {}  # the flags of the last `decode`, until the next `read`
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
@@ -65,6 +71,11 @@ class Node:
     def is_long(self) -> bool:
         return len(self.first) > LONG and not self.dirty
 
+    @property
+    def group(self) -> int:
+        """The same for the nodes whose flags may guard each other's handles."""
+        return id(self if self.static is None else self.static)
+
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
         return found if self._counts is None else [it for it in found if self._counts(*it)]
@@ -73,6 +84,32 @@ class Node:
         """Return the keys at which steps have put something that the next process does not get, such as a log file."""
         entries = self.entries if self.is_mapping and self.entries and not self.uncarried else ()
         return {key for key, it in entries if it is KEPT and type(key) in CONSTANT}
+
+    def count_handles(self) -> int:
+        """Return how many places that were empty had a handle at the last `read`."""
+        if not self.is_mapping:
+            return int(self.entries == _ALL_KEPT)
+        return sum(it is KEPT and _is_empty(self.first, key) for key, it in self.entries or ())
+
+    def lacks_handle(self, entries: Any) -> bool:
+        """Return whether this process has yet to set up a handle of these entries."""
+        if not self.is_mapping or type(entries) is not list:
+            return entries == _ALL_KEPT and not self.changed()
+        return any(it == KEPT and _is_empty(self.place, key) for key, it in entries)
+
+    def tag_guards(self, before: Any, *, has_new_handle: bool) -> None:
+        """Call this after `read`, with the entries that it has replaced."""
+        restored, self._restored = self._restored, {}
+        if self.is_mapping and self.entries and any(type(it) is bool for _, it in self.entries):
+            flags = {key: self.first.get(key) for key in self.dirty} | setups.by_name(before) | restored
+            self.entries = setups.with_guards(self.entries, flags, has_new_handle=has_new_handle)
+
+    def unset_guards(self, entries: Any, decoded: Any) -> list[str]:
+        """Take the guards out of a result of `decode`. Return the names of those that have another value here."""
+        guards = [key for key, it in setups.guards_in(entries).items() if self.place.get(key) is not it]
+        for key in guards:
+            decoded[key] = KEPT
+        return [path_of(self.name, key, {}) for key in guards]
 
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
@@ -157,6 +194,7 @@ class Node:
             self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
             self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
+            self._added = {key: it for key, it in self._added.items() if self.place.get(key) is it[0]}
             self.entries = [self._entry(encoder, key, path_of(self.name, key, names)) for key in self.dirty] or None
         else:
             self.entries = self._items(encoder) if self.dirty else None
@@ -190,10 +228,20 @@ class Node:
         if is_pid or self.accepted.get(key, KEPT) is value:
             return encoder.encode_key(key, path), KEPT
         try:
+            if self.first.get(key) is None and self._is_added_handle(encoder, key, value):
+                return key if type(key) in CONSTANT else None, KEPT
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
             self.uncarried[path] = str(what), value
             return key if type(key) in CONSTANT else None, KEPT
+
+    def _is_added_handle(self, encoder: Encoder, key: Any, value: object) -> bool:
+        """Raises Uncarried."""
+        if self.static is None or type(value) in CONSTANT or value is ABSENT or isinstance(value, Tensor):
+            return False
+        if self._added.get(key, ABSENT)[0] is not value:
+            self._added[key] = value, setups.is_handle(value, encoder, self.imported, is_item=self._counts is None)
+        return self._added[key][1]
 
     def _first_rows(self) -> Rows:
         self._rows = self.columns.rows if self.columns is not None else self._rows or Rows(self.first)
@@ -208,11 +256,13 @@ class Node:
         if self.columns is not None:  # the items are carried whole: the next process may begin with other ones
             self.columns.reset()
         try:
+            if type(self.place) is list and self.place and self._is_added_handle(encoder, None, self.place[-1]):
+                return _ALL_KEPT
             items = encoder.items(self.place, self.name)
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
             items = [KEPT]
-        return ("kept", []) if any(it is KEPT for it in items[:LONG]) else ("items", items)
+        return _ALL_KEPT if any(it is KEPT for it in items[:LONG]) else ("items", items)
 
     def decode(self, entries: Any, decoder: Decoder) -> Any:
         """Return the argument of `put`. Raises Uncarried."""
@@ -231,9 +281,7 @@ class Node:
         kept = [key for key, it in found.items() if it is KEPT]
         if len(kept) == 1 and "pid" in str(kept[0]) and any(map(reach.is_generator, found.values())):
             found[kept[0]] = os.getpid()
-        if any(it is KEPT and self.place.get(key) is None for key, it in found.items()):
-            # A flag may say that a log file is open, which this process has yet to open.
-            found |= {key: KEPT for key, it in found.items() if type(it) is bool and key != "training"}
+        self._restored = {key: it for key, it in setups.by_name(entries).items() if type(it) is bool}
         return found
 
     def _is_shared_here(self, key: Any, data: Any, decoder: Decoder) -> bool:
@@ -264,6 +312,12 @@ class Node:
             )
 
 
+def _is_empty(place: Mapping[Any, object], key: Any) -> bool:
+    """`key` is an encoded one."""
+    found = place.get(key) if type(key) in CONSTANT else None
+    return found is None
+
+
 def _mark(data: Any) -> Any:
     return KEPT if data == KEPT else ABSENT if data == ABSENT else None
 
@@ -285,7 +339,6 @@ class Section:
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
-        self.registries: dict[int, object] = {}  # each `Node.static` that has gained code, by id
 
     def wake(self) -> None:
         """Call this when `nodes` has changed, or their members were set."""
@@ -298,14 +351,17 @@ class Section:
         changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
         sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
-        stale = dict.fromkeys(it for it in nodes if not it.holds())
+        stale, opened = {it: it.entries for it in nodes if not it.holds()}, set[int]()
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
         for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
+            handles = node.count_handles()
             node.read(encoder, names)
-            if node.static is not None and (node.encoded.has_code or node.uncarried):
-                self.registries[id(node.static)] = node.static
+            if node.count_handles() > handles:
+                opened.add(node.group)
+        for node, before in stale.items():
+            node.tag_guards(before, has_new_handle=node.group in opened)
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)
@@ -358,6 +414,16 @@ class Section:
         self._keys = {at: key for it in calm for at, key in it.encoded.keys.items()}
         self._restless = set() if is_audit else self._restless
         self._plan()
+
+
+def entries_and_table(captures: Iterable[Mapping[str, Any]]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the entries of all nodes in these results of `Section.capture`, and the new objects behind them."""
+    entries, table = {}, {}
+    for it in captures:
+        calm = unpacked(zlib.decompress(it["calm"]))
+        entries.update(calm["entries"] | it["entries"])
+        table.update(calm["table"] | it["table"])
+    return entries, table
 
 
 def _joined(nodes: Iterable[Node]) -> tuple[dict[str, Any], dict[str, Any]]:

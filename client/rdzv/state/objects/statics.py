@@ -1,12 +1,13 @@
 """State beside an object: in its class, in the variables of its module, or in the attributes of a function or a weight.
 
-Only the script's own code is looked at, and only numbers, tensors and containers; see uses.py for other objects. A
-module or class belongs to the process once the training adds code to it, as to a registry of plugins.
+Only the script's own code is looked at. Each assignment there is noticed. A walk goes on into tensors and containers;
+see uses.py for other objects.
 """
 
 from __future__ import annotations
 
 import functools
+import re
 import sys
 import types
 from collections.abc import Iterator, MutableMapping
@@ -20,19 +21,21 @@ from torch.nn import Parameter
 from rdzv.state import values
 from rdzv.state.objects import reach
 
+_OF_PYTHON = re.compile(r"__|\w*_\d+_c\d+$")  # or of torch.compile, which keeps objects in the modules that it compiles
+
 
 class _ClassAttributes(MutableMapping[str, Any]):
     def __init__(self, kind: type) -> None:
-        self._kind, self._found = kind, vars(kind)
+        self.kind, self._found = kind, vars(kind)
 
     def __getitem__(self, name: str) -> Any:
         return self._found[name]
 
     def __setitem__(self, name: str, value: Any) -> None:
-        type.__setattr__(self._kind, name, value)
+        type.__setattr__(self.kind, name, value)
 
     def __delitem__(self, name: str) -> None:
-        type.__delattr__(self._kind, name)
+        type.__delattr__(self.kind, name)
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._found)
@@ -71,6 +74,13 @@ def of_main() -> list[object]:
     return [it for _, it in _of_module("__main__")]
 
 
+def is_entered(value: object) -> bool:
+    """Return whether a walk goes into this value of a variable, even if no code that it has found reads it."""
+    kind = type(value)
+    is_data = kind.__name__ == "ndarray" or issubclass(kind, (Tensor, *reach.CONTAINERS))
+    return is_data or values.generator_functions(value) is not None
+
+
 def is_own(module: str | None) -> bool:
     """Return whether this module is a part of the script."""
     return bool(_of_module(module))
@@ -80,7 +90,7 @@ def is_own(module: str | None) -> bool:
 def _of_module(name: str | None) -> list[tuple[str, Any]]:
     module = sys.modules.get(name or "")
     is_found = hasattr(module, "__file__") and not reach.is_installed(name) and not _is_from_pip(str(name))
-    return [(str(name), reach.Members(vars(module), _is_data))] if is_found else []
+    return [(str(name), reach.Members(vars(module), _is_variable))] if is_found else []
 
 
 @functools.cache
@@ -89,9 +99,9 @@ def _of_class(kind: type) -> list[tuple[str, Any]]:
         return []
     if kind.__module__ == "__mp_main__":  # a spawned process has only a copy of the script's variables in that module
         places = (it.__globals__ for it in vars(kind).values() if type(it) is types.FunctionType)
-        module = [("__main__", reach.Members(it, _is_data)) for it in islice(places, 1)]
+        module = [("__main__", reach.Members(it, _is_variable)) for it in islice(places, 1)]
     bases = [it for base in kind.__bases__ for it in _of_class(base)]
-    return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_data)), *bases]
+    return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_variable)), *bases]
 
 
 def _is_from_pip(name: str) -> bool:
@@ -100,8 +110,5 @@ def _is_from_pip(name: str) -> bool:
     return any(any(Path(it).parent.glob("*.dist-info")) for it in folders)
 
 
-def _is_data(name: str, value: object) -> bool:
-    kind = type(value)
-    is_plain = value is None or kind in (int, float) or kind.__name__ == "ndarray"
-    is_data = is_plain or issubclass(kind, (Tensor, *reach.CONTAINERS)) or values.generator_functions(value) is not None
-    return is_data and not name.startswith("__")
+def _is_variable(name: str, _: object) -> bool:
+    return not _OF_PYTHON.match(name)

@@ -12,13 +12,13 @@ from typing import Any
 from rdzv.state.objects import reach, statics
 from rdzv.state.tensors import CONSTANT
 
-_SETUPS = ({"makedirs"}, {"mkdir"}, {"wandb", "init"}, {"start_run"})  # the names in a method that begins a log
+_SETUPS = ({"makedirs"}, {"mkdir"}, {"wandb", "init"}, {"start_run"}, {"import_module"})  # the names in their code
 
 
-def globals_of(found: Iterable[Any], seen: set[int], *, with_numbers: bool) -> Iterator[tuple[str, Any]]:
+def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) -> Iterator[tuple[str, Any]]:
     """Yield the global objects that the code of these values reads, also through the functions that it calls, with
     their names. `seen` has the ids of the functions and classes to leave out, and gets those that are read.
-    A switch, and a number if those are asked for, comes as the only member of its module."""
+    `with_variables`: also each variable itself, as the only member of its module."""
     queue = list(found)
     for value in queue:
         is_code = type(value) is FunctionType or issubclass(type(value), type)
@@ -30,11 +30,10 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_numbers: bool) -> I
         elif type(owner) is FunctionType:
             queue.append(vars(owner).get("__wrapped__"))
             for module, name, it in _read_by(owner):
-                is_switch = type(it) in (bool, str) and name in _switches(module)
+                if with_variables and type(it) is not ModuleType:
+                    yield f"{module}<{name}>", _variable(module, name)
                 if type(it) is FunctionType:
                     queue.append(it)
-                elif is_switch or (with_numbers and type(it) in (int, float)):
-                    yield f"{module}<{name}>", _variable(module, name)
                 elif type(it) not in CONSTANT and not issubclass(type(it), type | ModuleType):
                     yield f"{module}.{name}", it
 
@@ -47,26 +46,43 @@ def attributes_of(method: MethodType) -> set[str]:
     return found
 
 
-def without_guards(members: reach.Members, kind: type) -> reach.Members:
-    """Leave out each flag with which a global logger sets itself up once. The next process must do that again."""
-    if (counts := members.counts) is None or not (guards := _guards_of(kind)):
+def without_guards(members: reach.Members, owner: object) -> reach.Members:
+    """Leave out each flag with which a module or a global object begins a log or imports its plugins once. That leaves
+    no handle for setups.py to see, and the next process must do it again."""
+    place, counts = members
+    if counts is None:
         return members
-    return reach.Members(
-        members.place, lambda name, it: (name not in guards or type(it) is not bool) and counts(name, it)
-    )
+    is_module = type(owner) is reach.Members and type(place) is dict
+    home: Any = place.get("__name__", "") if is_module else getattr(place, "kind", type(owner))
+    guards = _guards_of(home)
+    return reach.Members(place, lambda name, it: (name not in guards or type(it) is not bool) and counts(name, it))
 
 
 @functools.cache
-def _guards_of(kind: type) -> set[str]:
-    codes = (it.__code__ for name, it in _methods_of(kind) if name != "__init__")
-    setups = filter(_is_setup, codes)
-    return {it.argval for code in setups for it in dis.get_instructions(code) if it.opname == "STORE_ATTR"}
+def _guards_of(owner: type | str) -> set[str]:
+    """`owner` is a class, or the name of a module. Only the set-up and its callers read a guard."""
+    kind = "GLOBAL" if isinstance(owner, str) else "ATTR"
+    members = list(getattr(sys.modules.get(owner), "__dict__", {}).values()) if isinstance(owner, str) else [owner]
+    members += [
+        it for of in members if issubclass(type(of), type) for name, it in _methods_of(of) if name != "__init__"
+    ]
+    codes, found = [it.__code__ for it in members if type(it) is FunctionType], set[str]()
+    for setup in (it for it in codes if dis.opmap[f"STORE_{kind}"] in it.co_code[::2] and _is_setup(it)):
+        for name in _arguments(setup, f"STORE_{kind}"):
+            readers = [it for it in codes if name in it.co_names and name in _arguments(it, f"LOAD_{kind}")]
+            if readers and all(it is setup or setup.co_name in it.co_names for it in readers):
+                found.add(name)
+    return found
+
+
+def _arguments(code: CodeType, operation: str) -> frozenset[str]:
+    return frozenset(it.argval for it in dis.get_instructions(code) if it.opname == operation)
 
 
 @functools.lru_cache(maxsize=4096)
 def globals_in(code: CodeType) -> frozenset[str]:
     """Return the variables of a module that some code and its inner functions read."""
-    own = frozenset(it.argval for it in dis.get_instructions(code) if it.opname == "LOAD_GLOBAL")
+    own = _arguments(code, "LOAD_GLOBAL")
     return own.union(*(globals_in(it) for it in code.co_consts if isinstance(it, CodeType)))
 
 
@@ -75,8 +91,8 @@ class _Only(str):
 
     __slots__ = ()
 
-    def __call__(self, name: str, value: object) -> bool:
-        return name == self and (type(value) in CONSTANT or isinstance(value, float))
+    def __call__(self, name: str, _: object) -> bool:
+        return name == self
 
 
 def is_variable(members: reach.Members) -> bool:
@@ -87,21 +103,6 @@ def is_variable(members: reach.Members) -> bool:
 @functools.cache
 def _variable(module: str, name: str) -> reach.Members:
     return reach.Members(vars(sys.modules[module]), _Only(name))
-
-
-@functools.cache
-def _switches(module: str) -> set[str]:
-    """Return the global variables that methods assign, as the hook of a callback does. A flag that is assigned together
-    with an object, or by a plain function, usually says that the process has loaded something."""
-    place, found = vars(sys.modules[module]), set[str]()
-    methods = (it for kind in place.values() if issubclass(type(kind), type) for _, it in _methods_of(kind))
-    codes = [it.__code__ for it in (*place.values(), *methods) if type(it) is FunctionType and it.__globals__ is place]
-    for code in codes:
-        codes += (it for it in code.co_consts if isinstance(it, CodeType))
-        if code.co_varnames[:1] == ("self",) and dis.opmap["STORE_GLOBAL"] in code.co_code[::2] and not _is_setup(code):
-            names = {it.argval for it in dis.get_instructions(code) if it.opname == "STORE_GLOBAL"}
-            found |= names if all(type(place.get(it)) in (bool, str, int, float) for it in names) else set()
-    return found
 
 
 def _is_setup(code: CodeType) -> bool:

@@ -1,0 +1,150 @@
+"""What steps assign in a module or a class of the script is carried or named. What a process sets up is left to it."""
+
+# ruff: noqa: F811
+import importlib
+import sys
+from functools import partial
+from pathlib import Path
+from textwrap import indent
+
+import pytest
+import torch
+
+import rdzv
+from rdzv.state.objects import statics, uses
+from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
+from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+
+HELPERS = """
+import functools, importlib, io, torch
+
+class Shift:
+    is_hard = False
+    def __init__(self, by, log=None):
+        self.by, self.log = by, log
+    def __call__(self, rows):
+        return rows + self.by
+    def twice(self, rows):
+        return rows + 2 * self.by
+
+def halve(rows, by=2):
+    return rows / by
+
+CHANGE, OTHER, LATER, KNOWN, STAGES, COUNT, IS_READY, MODE = Shift(0), Shift(1), None, {{}}, [], 0, False, ""
+
+def hook():
+    global CHANGE, LATER, IS_READY, MODE
+    {hook}
+
+def set_up():
+    global LATER, IS_SET
+    if not IS_SET:
+        IS_SET = True
+{set_up}
+
+def change(rows):
+    global COUNT
+    COUNT += 1
+    set_up()
+    for it in (CHANGE, LATER, *KNOWN.values(), *STAGES):
+        rows = it(rows).detach() if callable(it) else rows + (it is None)
+    return rows + COUNT / 9 + IS_READY + len(MODE) + Shift.is_hard
+
+IS_SET = False
+"""
+PLUGIN = "import helpers\nhelpers.KNOWN['sine'] = lambda it: it.sin()\ndef double(rows):\n    return 2 * rows"
+
+
+@pytest.fixture
+def run(job, monkeypatch, tmp_path):
+    def run(script, hook="pass", set_up="pass"):
+        Path(tmp_path, "helpers.py").write_text(HELPERS.format(hook=hook, set_up=indent(set_up, " " * 8)))
+        Path(tmp_path, "plugin.py").write_text(PLUGIN)
+        monkeypatch.syspath_prepend(tmp_path)
+        forget()
+        helpers = importlib.import_module("helpers")
+        change, on_step = helpers.change, helpers.hook
+        for i, batch in rdzv.batches(script.state, script.loader):
+            script.learn(change(batch))
+            if i == 1:
+                on_step()
+
+    yield run
+    forget()
+
+
+def forget():
+    """Stand for a new process."""
+    for name in ("helpers", "plugin"):
+        sys.modules.pop(name, None)
+    for it in (statics._of_module, uses._guards_of, uses._variable):
+        it.cache_clear()
+
+
+def lines(caplog):
+    return [it for it in caplog.messages if "resuming" not in it]
+
+
+@pytest.mark.parametrize(
+    "hook",
+    [
+        "IS_READY, MODE = True, 'hard'",
+        "Shift.is_hard = True",
+        "CHANGE = Shift(torch.rand(4))",
+        "CHANGE = OTHER",
+        "CHANGE = halve",
+        "CHANGE = OTHER.twice",
+        "CHANGE = functools.partial(halve, by=COUNT + 1)",
+        "LATER, IS_READY = torch.nn.Linear(4, 4).requires_grad_(False), True",
+        "KNOWN['half'] = halve",
+        "STAGES.append(halve)",
+        "CHANGE.log, CHANGE.by = halve, 3",
+        "IS_READY = bool(importlib.import_module('math'))",
+    ],
+)
+def test_an_assignment_is_carried(job, run, caplog, hook):
+    job.resume(partial(run, hook=hook), ("backward", 4))
+    assert lines(caplog) == []
+
+
+@pytest.mark.parametrize(
+    ("hook", "line"),
+    [
+        ("CHANGE = lambda it: it", "`helpers.CHANGE` gets a new function"),
+        ("KNOWN['same'] = lambda it: it", "`helpers.KNOWN.same` gets a new function"),
+        ("LATER = Shift(torch.rand(4), io.StringIO())", "`helpers.LATER` gets a new object with a handle"),
+        ("from plugin import double as LATER", "`helpers.LATER` gets a value from a late import of plugin"),
+    ],
+)
+def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, caplog, hook, line):
+    run(Script(), hook)
+    assert [f"cannot save this training: {line}" in it for it in lines(caplog)] == [True]
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    ["LATER = io.StringIO()", "LATER = Shift(2, io.StringIO())", "KNOWN[0] = Shift(2, io.StringIO())", "import plugin"],
+)
+def test_each_process_sets_up_its_handles_and_gets_all_other_flags(job, run, caplog, set_up):
+    job.fail(script := partial(run, hook="IS_READY = True", set_up=set_up), Script(("backward", 3)))
+    job.resume(script, ("backward", 5))
+    assert set(lines(caplog)) == {
+        "rdzv: `helpers.IS_SET` was set together with a handle, so the script sets both again"
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["top", "step"])
+@pytest.mark.parametrize("kind", ["cKDTree", "KDTree", "NearestNeighbors"])
+def test_a_new_result_of_a_compiled_extension_is_named_before_any_failure(job, caplog, place, kind):
+    from scipy import spatial
+    from sklearn.neighbors import NearestNeighbors
+
+    script, tree = Script(), None
+    make = getattr(spatial, kind, lambda it: NearestNeighbors(algorithm="kd_tree").fit(it))
+    for _ in rdzv.epochs(script.state, range(1)):
+        tree = make(torch.rand(9, 4).numpy()) if place == "top" else tree
+        for _, batch in rdzv.batches(script.state, script.loader):
+            script.learn(batch + (tree is None))
+            tree = make(torch.rand(9, 4).numpy()) if place == "step" else tree
+    assert ["KDTree, which a rescue cannot make again" in it for it in lines(caplog)] == [True]
