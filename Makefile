@@ -55,7 +55,7 @@ test: $(VENV)/.installed  ## test every feature; needs no root and no other prog
 
 # Chaos has limits for pauses of the training, so it does not share the machine with other tests.
 test-system: $(VENV)/.installed  ## run the tests that need root or the programs that .ci/run installs
-	$(PYTEST) -n $(JOBS) -m 'system and not slow' --no-skips $(FOLDERS)
+	$(PYTEST) -n 4 -m 'system and not slow' --no-skips $(FOLDERS)
 	$(PYTEST) -n 2 -m 'system and not slow' --no-skips tests/chaos
 
 # Takes hours. New seeds, at least ten times as many simulated histories as `make test`, and all cases of failover.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -14,3 +15,8 @@ SEED = int(os.environ.get("SEED") or 1)  # `make test-all` sets a new one
 def slow(*values: object) -> Any:
     """Return a case that the faster cases of the same test mostly cover."""
     return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def mostly_slow(cases: Iterable[object], every: int = 3) -> list[Any]:
+    """Return many similar cases, of which `make test` runs the first one and each `every`th one after it."""
+    return [slow(it) if at % every else it for at, it in enumerate(cases)]

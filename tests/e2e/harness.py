@@ -34,7 +34,7 @@ from tests.paths import ROOT, python_path
 
 T = TypeVar("T")
 
-LIMIT_S = 120.0  # for the most loaded machine; a wait takes this long only if there is an error
+LIMIT_S = 240.0  # for the most loaded machine; a wait takes this long only if there is an error
 POLL_S = 0.03
 RDZVRUN = Path(sys.executable).with_name("rdzvrun")
 WORKERS = Path(__file__).with_name("workers")

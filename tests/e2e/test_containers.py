@@ -99,6 +99,7 @@ class Cluster:
 
 
 @pytest.mark.system(sandbox.missing())
+@pytest.mark.xdist_group("trainings")
 def test_the_services_train_and_rescue_a_step(jobs: JobHarness, tmp_path: Path) -> None:
     services = yaml.safe_load((HERE / "compose.yaml").read_text())["services"]
     with named_hosts(tmp_path, list(services)) as hosts:

@@ -209,7 +209,7 @@ def test_an_exception_of_the_script_ends_its_worker_and_then_the_job(jobs: JobHa
     node.prints("job failed: rank 1 .*")
 
 
-@pytest.mark.parametrize("threads", ["named", slow("unnamed"), slow("hidden")])
+@pytest.mark.parametrize("threads", [slow("named"), slow("unnamed"), slow("hidden")])
 def test_a_blocked_collective_ends_and_no_other_socket_does(threads: str) -> None:
     script = [sys.executable, "-m", "tests.e2e.workers.blocked", threads]
     out = subprocess.run(script, check=True, capture_output=True, text=True).stdout

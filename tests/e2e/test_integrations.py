@@ -42,7 +42,8 @@ for directory in directories:
 """
 
 
-@pytest.mark.parametrize("package", [pytest.param("pytorch_lightning", marks=pytest.mark.slow), "transformers"])
+@pytest.mark.slow
+@pytest.mark.parametrize("package", ["pytorch_lightning", "transformers"])
 def test_a_trainer_reports_its_progress_and_stops_at_the_agreed_step(package, tmp_path_factory):
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed")

@@ -5,7 +5,8 @@ import re
 import pytest
 
 from tests.e2e.harness import until
-from tests.e2e.test_shards import SLOW, WARM, run_loop, slow
+from tests.e2e.test_shards import SLOW, WARM, run_loop
+from tests.slow import slow
 
 SCRIPT = "kinds_of_state"
 
@@ -13,7 +14,7 @@ SCRIPT = "kinds_of_state"
 @pytest.mark.parametrize(
     ("call", "size", "features"),
     [
-        ("batches", 3, "split queue"),
+        slow("batches", 3, "split queue"),
         slow("batches", 2, "zero"),
         slow("batches", 3, "static"),
         slow("rescue_point", 2, ""),

@@ -94,6 +94,7 @@ def colours_differ(page):
 
 
 @pytest.mark.torch(False)
+@pytest.mark.xdist_group("trainings")
 def test_a_failure_and_a_hang_are_explained_and_markup_stays_text(jobs, browser, tmp_path):
     port, tokens = free_port(), tmp_path / "tokens"
     secrets = {role: role * 4 for role in ("node", "reader", "operator")}

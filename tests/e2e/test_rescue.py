@@ -21,7 +21,7 @@ BOTH = pytest.mark.parametrize("kind", ["trainer", "lightning"])
 SLOW = pytest.mark.slow
 
 
-@pytest.mark.parametrize("seeds", [(2, 3, 4), pytest.param((7, 6), marks=SLOW)])
+@pytest.mark.parametrize("seeds", [(2, 3), slow((7, 6, 4))])
 def test_seeded_faults_change_no_training(jobs, seeds):
     """One node, so that the imports happen once."""
     jobs.daemon()
@@ -83,7 +83,8 @@ def test_seeded_faults_on_several_nodes_change_no_training(jobs, kind, shape):
 
 
 @pytest.mark.system(needs.root())
-@pytest.mark.parametrize("seeds", [(11, 12, 13, 14, 19), slow(range(SEED, SEED + 15))])
+@pytest.mark.xdist_group("trainings")  # beside the many workers of the others, its imports would starve
+@pytest.mark.parametrize("seeds", [(11,), slow((12, 13, 14, 19)), slow(range(SEED, SEED + 15))])
 def test_seeded_trainings_on_small_disks_end_as_without_the_flag(jobs, seeds):
     jobs.daemon()
     assert harm(jobs, [plan_of(it, shape=(1, 2), loaders=0, persistent=False, compile=False) for it in seeds]) == []

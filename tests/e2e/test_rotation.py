@@ -54,7 +54,9 @@ class Site:
         os.replace(hidden, self._directory / name)
 
 
-@pytest.mark.parametrize(("for_s", "of_torchrun"), [(0.0, STAND_IN), slow(120.0, WITH_STORE)], ids=["short", "long"])
+@pytest.mark.parametrize(
+    ("for_s", "of_torchrun"), [slow(0.0, STAND_IN), slow(120.0, WITH_STORE)], ids=["short", "long"]
+)
 def test_a_job_trains_on_while_everything_is_replaced(
     jobs: JobHarness, monkeypatch: pytest.MonkeyPatch, for_s: float, of_torchrun: tuple[str, ...]
 ) -> None:

@@ -22,14 +22,15 @@ WARM = ("--start-method=zygote", "--preload=torch._dynamo,torch.distributed.fsdp
 DEEPSPEED = pytest.mark.skipif(not find_spec("deepspeed"), reason="needs deepspeed: make test-packages")
 
 
-def test_seeded_faults_change_no_sharded_training(jobs):
+@pytest.mark.parametrize("faults", [1, slow(3)])
+def test_seeded_faults_change_no_sharded_training(jobs, faults):
     jobs.daemon()
     plan = plan_of(5, "fsdp2", (1, 2), lora=False)
     plan["faults"] = [
         {"kind": "kill", "call": 0, "step": 5, "place": "copy", "rank": 1},
         {"kind": "kill", "call": 0, "step": 5, "place": "resume", "rank": 0},
         {"kind": "kill", "call": 0, "step": 9, "place": "write", "rank": 0},
-    ]
+    ][:faults]
     assert differences(jobs, [plan]) == []
 
 

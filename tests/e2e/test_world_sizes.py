@@ -81,7 +81,8 @@ def test_a_trainer_keeps_its_global_batch_or_refuses_the_size(jobs, trainer):
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    ("trainer", "first", "seeds"), [("transformers", 1, 1), slow("lightning", SEED, 30), slow("transformers", SEED, 30)]
+    ("trainer", "first", "seeds"),
+    [slow("transformers", 1, 1), slow("lightning", SEED, 30), slow("transformers", SEED, 30)],
 )
 def test_each_sample_is_trained_as_often_at_any_size(jobs, trainer, first, seeds):
     command = [sys.executable, "-m", "tests.e2e.workers.counted_samples", trainer, str(jobs.directory)]

@@ -259,6 +259,7 @@ print("continues")
 """
 
 
+@pytest.mark.slow
 def test_code_after_a_launch_in_the_process_runs_as_under_torch(jobs: JobHarness) -> None:
     (jobs.directory / "launches.py").write_text(IN_PROCESS)
     node = wrap(jobs, f"{PYTHON} launches.py; echo exits with $?", "--max-restarts=0", env={})

@@ -21,6 +21,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from rendezvousd.core import counts, machine, ranks
 from rendezvousd.core.rules import admit, ending, growth, hangs, node_loss, report, root_cause, sealing, suspects
 from tests.sim.test_invariants import JobHistory
+from tests.slow import mostly_slow
 from tests.unit import (
     test_rules_admit,
     test_rules_ending,
@@ -209,7 +210,7 @@ fails_unchanged = functools.cache(fails)
 
 
 @pytest.mark.xdist_group("histories")  # they share the runs without a mutation
-@pytest.mark.parametrize("name", BY_HISTORIES)
+@pytest.mark.parametrize("name", mostly_slow(BY_HISTORIES, 6))
 def test_a_removed_guard_fails_some_history(name: str) -> None:
     with mutated(*BY_HISTORIES[name]):
         found_by = next(filter(fails, sorted(SEEDS, key=lambda it: it != FIRST_SEED.get(name))), None)
@@ -241,7 +242,7 @@ def send_to_all() -> None:
         story()
 
 
-@pytest.mark.parametrize("name", BY_STORIES)
+@pytest.mark.parametrize("name", mostly_slow(BY_STORIES))
 def test_a_removed_guard_fails_some_unit_test(name: str) -> None:
     with mutated(*BY_STORIES[name]), pytest.raises(Exception):  # noqa: B017, PT011
         send_to_all()

@@ -32,7 +32,7 @@ from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
 from tests.sim.world.wide import RESCUED, RESCUED_FROM, SHAPED, SHAPED_FROM, plan
-from tests.slow import HUNT, SEED
+from tests.slow import HUNT, SEED, mostly_slow
 
 pytestmark = KILLS_PROCESSES
 
@@ -61,7 +61,11 @@ def test_no_invariant_is_broken_in_jobs_on_gpus() -> None:
 
 def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
     first = RESCUED_FROM + RESCUED * SEED
-    failed = [report for seed in range(first, first + RESCUED * SEEDS, RESCUED) if (report := run(seed)).failure]
+    failed = [
+        report
+        for seed in range(first, first + RESCUED * (SEEDS if HUNT else SEEDS // 3), RESCUED)
+        if (report := run(seed)).failure
+    ]
     assert not failed, story(failed[0])
 
 
@@ -96,7 +100,7 @@ def test_without_faults_a_job_trains_in_one_round_and_succeeds() -> None:
         assert any("exits with 0: job succeeded" in line for line in report.history)
 
 
-@pytest.mark.parametrize("name", BUGS)
+@pytest.mark.parametrize("name", mostly_slow(BUGS, 6))
 def test_a_deliberate_bug_is_found(name: str) -> None:
     bug = BUGS[name]
     with bug.planted():

@@ -31,6 +31,7 @@ from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
 from rdzv.state.objects import codec, decoding, reach, statics, tables
+from tests.slow import mostly_slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -171,7 +172,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("is_declared", [False, pytest.param(True, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", mostly_slow(KINDS))
 def test_a_value_is_carried_through_two_failures(job, caplog, kind, is_declared):
     def run(script):
         random.seed(0), np.random.seed(0)

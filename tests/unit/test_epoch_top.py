@@ -23,7 +23,7 @@ import rdzv
 from rdzv.loops import top_codec
 from rdzv.rescue import launcher
 from rdzv.worker import JOB_UID, RESCUE_JOB
-from tests.slow import slow
+from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -261,7 +261,7 @@ CHOICES = {
 }
 
 
-@pytest.mark.parametrize("choice", CHOICES)
+@pytest.mark.parametrize("choice", mostly_slow(CHOICES))
 def test_the_samples_that_it_has_chosen_are_trained_and_the_others_stay_as_they_are(job, caplog, choice):
     def run(script):
         data = SimpleNamespace(table=torch.rand(60, 4), sampler=WeightedRandomSampler(torch.ones(60), 12))

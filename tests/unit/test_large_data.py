@@ -21,7 +21,7 @@ from rdzv.rescue import training_state
 from rdzv.state import changes
 from rdzv.state.objects.contents import TableContent
 from rdzv.state.objects.watch import Idle, TensorWatch
-from tests.slow import slow
+from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -62,7 +62,7 @@ def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
     job.resume(with_change(make, 10), ("backward", 11))
 
 
-@pytest.mark.parametrize("kind", LARGE)
+@pytest.mark.parametrize("kind", mostly_slow(LARGE, 6))
 def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     job.fail(run := with_change(LARGE[kind], 9), Script(("backward", 10)))
     run(second := Script())

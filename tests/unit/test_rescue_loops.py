@@ -17,6 +17,7 @@ import rdzv
 from rdzv import reporting
 from rdzv.integrations.phases import CurrentPhase
 from rdzv.loops.place import LoopPlace
+from tests.slow import slow
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -101,7 +102,7 @@ def test_a_loader_with_a_state_loads_it(job):
 
 
 @pytest.mark.parametrize("place", ["average", "after average", "evaluation", "begin"])
-@pytest.mark.parametrize("kind", ["module", "part", "tensor"])
+@pytest.mark.parametrize("kind", ["module", slow("part"), slow("tensor")])
 def test_an_average_is_updated_once_wherever_the_round_breaks(job, place, kind):
     seen = Notes()
 
@@ -427,7 +428,7 @@ def test_evaluations_may_use_the_same_call_as_the_training(job, caplog, steps):
 
 @pytest.mark.parametrize("wrap", [iter, read_ahead])
 @pytest.mark.parametrize("own_order", [False, True])
-@pytest.mark.parametrize("steps", [BATCHES, BATCHES + 1, 3 * BATCHES + 4])
+@pytest.mark.parametrize("steps", [slow(BATCHES), BATCHES + 1, slow(3 * BATCHES + 4)])
 def test_an_endless_generator_loads_one_skipped_batch_of_each_epoch(job, caplog, wrap, own_order, steps):
     def make(breaks_at=None):
         script = Script(breaks_at)
@@ -515,7 +516,7 @@ def endless(loader):
 
 
 @pytest.mark.parametrize("begin", [iter, endless, cycle, lambda it: iter(list(it))])
-@pytest.mark.parametrize("steps", [3, BATCHES, 2 * BATCHES + 2])
+@pytest.mark.parametrize("steps", [slow(3), slow(BATCHES), 2 * BATCHES + 2])
 @pytest.mark.parametrize("has_epochs", [False, True])
 def test_an_iterator_in_the_body_goes_on_where_it_was(job, caplog, begin, steps, has_epochs):
     def run(script):
