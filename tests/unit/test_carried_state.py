@@ -257,6 +257,14 @@ def with_late_hook(script, change):
             change(script.model, first)
 
 
+def test_a_hook_of_the_first_step_is_named_before_any_failure(job, caplog):
+    for i, batch in rdzv.batches((script := Script()).state, script.loader):
+        if not i:
+            script.model.register_forward_hook(lambda *_: None)
+        script.learn(batch)
+    assert "has added a hook to `state.model`" in caplog.text
+
+
 def test_a_hook_that_a_step_has_removed_stays_removed(job, caplog):
     job.resume(partial(with_late_hook, change=lambda _, first: first.remove()), ("backward", 4))
     assert len(caplog.messages) == 1
@@ -364,7 +372,9 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
             log.file.close()
 
     job.resume(run, ("backward", 3))
-    assert caplog.messages[1:] == ["rdzv: `log.is_open` was set together with a handle, so the script sets both again"]
+    assert caplog.messages[1:] == [
+        "rdzv: `log.is_open` keeps its first value, so that the script sets up its log or client again"
+    ]
 
 
 def test_two_places_of_a_new_handle_keep_their_own_values(job):

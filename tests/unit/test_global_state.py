@@ -11,12 +11,13 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.state.objects import statics, uses
+from rdzv.state.objects import codec, flags, statics, uses
+from rdzv.state.objects.graph import GraphPart, ObjectGraph
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
 HELPERS = """
-import functools, importlib, io, torch
+import functools, importlib, io, logging, os, torch
 
 class Shift:
     is_hard = False
@@ -77,7 +78,7 @@ def forget():
     """Stand for a new process."""
     for name in ("helpers", "plugin"):
         sys.modules.pop(name, None)
-    for it in (statics._of_module, uses._guards_of, uses._variable):
+    for it in (statics._of_module, flags.use_of, uses._variable):
         it.cache_clear()
 
 
@@ -96,6 +97,11 @@ def lines(caplog):
         "CHANGE = OTHER.twice",
         "CHANGE = functools.partial(halve, by=COUNT + 1)",
         "LATER, IS_READY = torch.nn.Linear(4, 4).requires_grad_(False), True",
+        "CHANGE = functools.partial(torch.clamp, max=0.5)",
+        "CHANGE = torch.tanh",
+        "CHANGE, LATER = lambda it: it / 2, lambda it: it / 3",
+        "LATER = Shift(3, logging.getLogger('shift'))",
+        "CHANGE.log, IS_READY = io.StringIO(), True",
         "KNOWN['half'] = halve",
         "STAGES.append(halve)",
         "CHANGE.log, CHANGE.by = halve, 3",
@@ -110,9 +116,9 @@ def test_an_assignment_is_carried(job, run, caplog, hook):
 @pytest.mark.parametrize(
     ("hook", "line"),
     [
-        ("CHANGE = lambda it: it", "`helpers.CHANGE` gets a new function"),
-        ("KNOWN['same'] = lambda it: it", "`helpers.KNOWN.same` gets a new function"),
-        ("LATER = Shift(torch.rand(4), io.StringIO())", "`helpers.LATER` gets a new object with a handle"),
+        ("by = 2; CHANGE = lambda it: it * by", "`helpers.CHANGE` gets a new function"),
+        ("KNOWN['same'] = lambda it, by=2: it", "`helpers.KNOWN.same` gets a new function"),
+        ("LATER = Shift(torch.rand(4), io.StringIO())", "`helpers.LATER` gets a new Shift"),
         ("from plugin import double as LATER", "`helpers.LATER` gets a value from a late import of plugin"),
     ],
 )
@@ -123,14 +129,55 @@ def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, c
 
 @pytest.mark.parametrize(
     "set_up",
-    ["LATER = io.StringIO()", "LATER = Shift(2, io.StringIO())", "KNOWN[0] = Shift(2, io.StringIO())", "import plugin"],
+    [
+        "LATER = io.StringIO()",
+        "LATER = Shift(2, io.StringIO())",
+        "KNOWN[0] = Shift(2, io.StringIO())",
+        "import plugin",
+        "STAGES.append(io.StringIO())",
+        "os.makedirs('logs', exist_ok=True)",
+        "LATER = dict(file=io.StringIO(), lines=0)",
+        "OTHER.log = io.StringIO()",
+    ],
 )
 def test_each_process_sets_up_its_handles_and_gets_all_other_flags(job, run, caplog, set_up):
     job.fail(script := partial(run, hook="IS_READY = True", set_up=set_up), Script(("backward", 3)))
     job.resume(script, ("backward", 5))
     assert set(lines(caplog)) == {
-        "rdzv: `helpers.IS_SET` was set together with a handle, so the script sets both again"
+        "rdzv: `helpers.IS_SET` keeps its first value, so that the script sets up its log or client again"
     }
+
+
+@pytest.mark.parametrize("assign", ["global LEVEL; LEVEL = 1", "Settings.level = 1"])
+def test_a_module_or_class_that_only_code_reaches_is_followed(monkeypatch, tmp_path, assign):
+    def begin():
+        forget()
+        helpers = importlib.import_module("helpers")
+        monkeypatch.setitem(globals(), "HELPERS", helpers)
+        graph = ObjectGraph(None)
+        graph.add([("step", lambda: HELPERS.level(), GraphPart.OBJECTS)], with_globals=True)
+        return helpers, graph
+
+    code = "LEVEL = 0\nclass Settings: level = 0\ndef level(): return LEVEL + Settings.level\ndef hook(): "
+    Path(tmp_path, "helpers.py").write_text(code + assign)
+    monkeypatch.syspath_prepend(tmp_path)
+    helpers, graph = begin()
+    helpers.hook()
+    saved = graph.capture(GraphPart.OBJECTS, is_audit=False)
+    helpers, graph = begin()
+    graph.put({"objects": saved})
+    forget()
+    assert helpers.level() == 1
+
+
+def test_a_logger_that_replaces_another_is_not_made_without_its_file(job, run):
+    job.resume(partial(run, hook="global OTHER; OTHER = Shift(5, io.StringIO())"), ("backward", 4))
+    assert sys.modules["helpers"].OTHER.by == 1
+
+
+def test_a_file_of_h5py_is_no_result(tmp_path):
+    with pytest.importorskip("h5py").File(tmp_path / "rows.h5", "w") as file:
+        assert codec.detached(file)[0] == codec.detached(file.create_dataset("rows", data=[1]))[0] == codec.KEPT
 
 
 @pytest.mark.slow

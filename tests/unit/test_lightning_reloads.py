@@ -1,6 +1,7 @@
 """With `reload_dataloaders_every_n_epochs`, a rescued Trainer of Lightning gets the loaders that it had."""
 
 # ruff: noqa: F811
+import io
 import os
 import random
 from types import SimpleNamespace
@@ -67,6 +68,15 @@ def shuffled(_, data):
     return Rows(rows=data.order[:8].tolist())
 
 
+class Opening(Rows):
+    file = None
+
+    def __getitem__(self, at):
+        self.file = self.file or io.BufferedReader(io.BytesIO(bytes(range(8))))
+        self.file.seek(at)
+        return super().__getitem__(self.file.read(1)[0])
+
+
 class Counting(Rows):
     def __getitem__(self, at):
         self.level += 0.1
@@ -112,12 +122,14 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
         def setup(self, stage):
             self.loss, self.calls, self.scores, self.order = 0.0, 0, np.zeros(50_000), np.arange(50_000)
             self.history, self.helper, TURNS[:] = {"losses": []}, Counting(), (Counting(1), Counting(2))
-            self.rows, self.chosen, self.cached = Rows(), Rows(), Cached()
+            self.rows, self.chosen, self.cached, self.opening = Rows(), Rows(), Cached(), Opening()
 
         def train_dataloader(self):
             return loader(make(self.trainer.lightning_module, self))
 
         def val_dataloader(self):
+            if "opened" in variant:
+                return loader(self.opening)
             if "kept" in variant:
                 self.for_validation = loader(with_code(SimpleNamespace(current_epoch=0), SimpleNamespace()))
                 self.transforms = self.for_validation.dataset.transforms
@@ -152,7 +164,8 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
             return loss
 
         def validation_step(self, batch):
-            self.validated += 0 if self.trainer.sanity_checking else batch.sum().item()
+            self.validated += batch.sum().item() + len(self.sizes)
+            self.sizes.append(len(batch))
 
         def on_train_epoch_end(self):
             self.stage += 1
@@ -169,7 +182,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
     trainer = lightning.Trainer(
         default_root_dir="trained", reload_dataloaders_every_n_epochs=every, callbacks=[Counter()], **options
     )
-    (model := Model()).net = torch.nn.Linear(4, 4)
+    (model := Model()).net, model.sizes = torch.nn.Linear(4, 4), []
     try:
         rescue.fit(lightning.Trainer.fit, trainer, model, datamodule=Data())
     finally:
@@ -243,7 +256,12 @@ def test_an_only_loader_keeps_its_epoch_and_its_datamodule_keeps_its_state(resum
 
 @pytest.mark.parametrize("checks", [0, 1])
 def test_each_round_makes_the_data_that_a_datamodule_keeps_for_its_validation(resumes_exactly, checks):
-    resumes_exactly("lasting", (6, 14), every=0, variant="kept", limit_val_batches=2, num_sanity_val_steps=checks)
+    resumes_exactly("lasting", (2, 6, 14), every=0, variant="kept", limit_val_batches=2, num_sanity_val_steps=checks)
+
+
+@pytest.mark.parametrize("checks", [0, 1])
+def test_the_data_set_of_a_validation_may_open_its_file(resumes_exactly, checks):
+    resumes_exactly("epoch", (6,), every=0, variant="opened", limit_val_batches=2, num_sanity_val_steps=checks)
 
 
 def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):

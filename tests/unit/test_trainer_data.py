@@ -42,13 +42,14 @@ LEVEL, IS_HARD, STAGE = 0.0, False, None
 
 
 class Switched(Curriculum):
-    """Hooks change the global variables that it reads."""
+    """Hooks change the global variables and the class that it reads."""
 
     def __init__(self):
         globals().update(LEVEL=0.0, IS_HARD=False, STAGE=SimpleNamespace(shift=0.0))
+        Settings.shift = 0.0
 
     def more(self, index):
-        return super().more(index) + LEVEL + IS_HARD + STAGE.shift
+        return super().more(index) + LEVEL + IS_HARD + STAGE.shift + Settings.shift
 
     def end_epoch(self):
         switch()
@@ -57,6 +58,11 @@ class Switched(Curriculum):
 def switch():
     global LEVEL, IS_HARD, STAGE
     LEVEL, IS_HARD, STAGE = LEVEL + 0.3, not IS_HARD, SimpleNamespace(shift=LEVEL + 0.1)
+    Settings.shift += 0.2
+
+
+class Settings:
+    shift = 0.0
 
 
 class Taught(Curriculum):

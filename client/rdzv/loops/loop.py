@@ -335,6 +335,7 @@ class ResumableLoop:
         record = None if way is None or top is None else way.put_top(top, path, again)
         with run.reading():
             inner.write()
+            run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
                 self._earlier = self._earlier | {"top": top.record(path) if record is None else record}

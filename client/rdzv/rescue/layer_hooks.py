@@ -35,7 +35,7 @@ class LayerHooks:
         self._owners, self._searched = weakref.WeakValueDictionary(owners), -1
 
     def read(self) -> list[Hook]:
-        """Return those of a step. Print a line if the first step did not have them all."""
+        """Return the present ones. Print a line if the first call has not found them all."""
         found = [hook for hook, *_ in self._present()]
         self._first = Counter(found) if self._first is None else self._first
         if found and not self._has_warned and (added := Counter(found) - self._first):

@@ -127,7 +127,6 @@ class Restore:
 
     def __init__(self, saved: SavedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
-        self._guards: set[str] = set()  # that a line has named
         self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large())
 
     def put_weights(self) -> None:
@@ -189,9 +188,7 @@ class Restore:
         left = self._state.graph.put(captures)
         if name := next((it for it in left.lost if it.startswith("optimizer")), None):
             raise Refused(f"it has another {name}: {left.lost[name]}")
-        for name in set(map(spelled, left.guards)) - self._guards:
-            self._guards.add(name)
-            launcher.log_on_rank_0(f"{name} was set together with a handle, so the script sets both again")
+        self._state.name_guards(left.guards)
         if not left.large:
             left.finish()
             left.loads = []

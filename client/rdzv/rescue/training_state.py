@@ -30,6 +30,7 @@ from rdzv.state.objects import codec, statics
 from rdzv.state.objects.columns import CHANGED_ITEM
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
 from rdzv.state.objects.reach import Positioned
+from rdzv.state.objects.setups import LATE_IMPORT
 from rendezvousd.common.text import size_text
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
@@ -76,6 +77,7 @@ class TrainingState:
         self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
         self._addresses: list[int] = []
         self._moved: set[str] = set()
+        self._named_guards: set[str] = set()
         self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
@@ -227,11 +229,20 @@ class TrainingState:
     def require_carried(self, uncarried: Mapping[str, tuple[str, object]]) -> None:
         """Raise Refused for a result of `ObjectGraph.uncarried`."""
         for name, (what, _) in uncarried.items():
-            cure = "Keep such values in a tensor" if what == CHANGED_ITEM else "Make it before the training"
-            raise Refused(
-                f"{spelled(name)} gets {what}, which a rescue cannot make again. {cure}, or in an object with "
-                "state_dict() and load_state_dict()"
-            )
+            cure = "Make it before the training. If it never changes, return it from a function with functools.cache"
+            if what == CHANGED_ITEM:
+                cure = "Keep such values in a tensor"
+            elif what.startswith(LATE_IMPORT):
+                cure = "Import that module before the training"
+            elif self.objects.declared is not None:
+                cure += ". Or keep it in a value of the rdzv.State that has state_dict() and load_state_dict()"
+            raise Refused(f"{spelled(name)} gets {what}, which a rescue cannot make again. {cure}")
+
+    def name_guards(self, names: Iterable[str]) -> None:
+        """Print a line for each new one of `Restoring.guards`."""
+        for name in sorted(set(map(spelled, names)) - self._named_guards):
+            self._named_guards.add(name)
+            launcher.log_on_rank_0(f"{name} keeps its first value, so that the script sets up its log or client again")
 
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any
 
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
 from rdzv.rescue.training_state import SLOW_OBJECTS
 from rdzv.state import tensors
@@ -15,32 +15,38 @@ from rdzv.state.objects import reach
 from rdzv.state.objects.graph import ObjectGraph
 
 DEPTH = 4  # of data sets in data sets
+NAME = "datamodule"
 
 
-def without_data(datamodule: Any, loaders: list[Any]) -> reach.Members:
-    """Return its attributes, except the data of these loaders. That is followed around its loads."""
-    own = [it for it in parts_of(loaders).values() if hasattr(type(it), "__getitem__") and type(it) is not dict]
-    data = {id(it): it for it in (*own, *_with_samplers(loaders))}
-    return reach.Members(vars(datamodule), lambda name, it: name != "trainer" and not _is_among(it, data))
+def attributes_of(datamodule: Any) -> reach.Members:
+    return reach.Members(vars(datamodule), lambda name, _: name != "trainer")
 
 
-def leave_out_new_data(
+def leave_out_data(graph: ObjectGraph, loaders: list[Any]) -> None:
+    """Stop following the data sets and samplers of these loaders, if only the datamodule has led to them.
+    `TrainerData` carries those of the training, and each round makes those of the validation."""
+    if data := [it for it in data_of(loaders) if graph.names.get(id(it), "").startswith(f"{NAME}.")]:
+        graph.hide(data)
+
+
+def make_validation(
     graph: ObjectGraph, owners: Iterable[object], make: Callable[[], None], loaders: Callable[[], list[Any]]
 ) -> None:
-    """Make the loaders of the validation. Each round does so, and then has their parts in the same attributes."""
+    """Call `make`, and leave out the attributes of the `owners` to which it assigns parts of the new `loaders`."""
     before = [(node, dict(node.place)) for it in owners if (node := graph.node_of(it)) is not None]
     make()
-    data = {id(it): it for it in (*parts_of(loaders()).values(), *_with_samplers(loaders()))}
+    data = {id(it): it for it in (*parts_of(loaders()).values(), *data_of(loaders()))}
     for node, old in before:
         node.accept({key: it for key, it in node.pairs() if old.get(key) is not it and _is_among(it, data)})
+    leave_out_data(graph, loaders())
 
 
-def _with_samplers(loaders: list[Any]) -> list[object]:
-    found = (it for it in loaders if isinstance(it, DataLoader))
-    return [
-        *loaders,
-        *(part for it in found for part in (it.dataset, it.sampler, it.batch_sampler) if part is not None),
-    ]
+def data_of(loaders: list[Any]) -> list[object]:
+    """Return these loaders with their data sets and samplers."""
+    parts = (getattr(it, name, None) for it in loaders for name in ("dataset", "sampler", "batch_sampler"))
+    inner = (getattr(getattr(it, "dataset", None), "dataset", None) for it in loaders)  # that of a Subset has any class
+    deeper = (it for it in parts_of(loaders).values() if isinstance(it, Dataset))
+    return [it for it in (*loaders, *parts, *inner, *deeper) if it is not None]
 
 
 def _is_among(value: Any, data: dict[int, object]) -> bool:

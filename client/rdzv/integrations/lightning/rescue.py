@@ -22,6 +22,7 @@ from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
+from rdzv.integrations.lightning.sanity import SanityChanges
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun, start_workers
@@ -157,6 +158,7 @@ class LightningAdapter:
         self._leaves = callback.checkpoint is None  # an agreed stop writes no checkpoint of the script
         self._has_begun = self._must_resume = self._has_validated = False
         self._reloads: Reloads | None = None
+        self._check = SanityChanges()
         self._makes_loaders = False  # again, as an earlier round has
         callback.puts_off_stop = self.run.puts_off_stop
         stack.callback(setattr, callback, "puts_off_stop", bool)
@@ -165,6 +167,12 @@ class LightningAdapter:
 
     def on_fit_start(self, *_: Any) -> None:
         self._put_position()
+
+    def on_sanity_check_start(self, *_: Any) -> None:
+        self._replace(self._epoch.val_loop, "setup_data", self._load_for_check)
+
+    def on_sanity_check_end(self, *_: Any) -> None:
+        self._check.end()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         stand_ins: tuple[tuple[Any, str, Callable[..., Any]], ...] = (
@@ -291,9 +299,7 @@ class LightningAdapter:
         if self._reloads is not None:  # a loader's data leaves out a root, which may have its collator
             data = [("trainer", SimpleNamespace(datamodule=trainer.datamodule))]
         elif trainer.datamodule is not None:
-            data = [
-                ("datamodule", datamodule.without_data(trainer.datamodule, trainer.fit_loop._combined_loader.flattened))
-            ]
+            data = [(datamodule.NAME, datamodule.attributes_of(trainer.datamodule))]
         found = Objects(
             models={"model": module},
             optimizers=trainer.optimizers,
@@ -430,20 +436,27 @@ class LightningAdapter:
         if self._reloads is None and fit_loop._combined_loader is not before:
             self.run.problem = "it gets a new loader. Pass reload_dataloaders_every_n_epochs to its Trainer"
 
+    def _load_for_check(self, stock: Callable[[], None]) -> None:
+        stock()
+        if (trainer := self._trainer).sanity_checking:
+            data = datamodule.data_of(_loaders_of(self._epoch.val_loop))
+            self._check = SanityChanges([trainer.lightning_module, trainer.datamodule, *trainer.callbacks, *data])
+
     def _load_validation(self, stock: Callable[[], None]) -> None:
         loop = self._epoch.val_loop
         if self._reloads is not None or loop._combined_loader is not None or not self.run.is_armed:
             return stock()
         state = self.run.state
         owners = [self._trainer.lightning_module, *(it for _, it in state.objects.others)]
-        return datamodule.leave_out_new_data(
-            state.graph, owners, stock, lambda: getattr(loop._combined_loader, "flattened", [])
-        )
+        return datamodule.make_validation(state.graph, owners, stock, partial(_loaders_of, loop))
 
     def _follow_data(self) -> None:
         self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
         if self._reloads is not None:
             self._reloads.begin()
+        elif self.run.is_armed:
+            found = [*_loaders_of(self._trainer.fit_loop), *_loaders_of(self._epoch.val_loop)]
+            datamodule.leave_out_data(self.run.state.graph, found)
 
     def _begin(self) -> None:
         module = self._trainer.lightning_module
@@ -451,7 +464,8 @@ class LightningAdapter:
         self._metrics = [(name, it) for name, it in module.named_modules() if hasattr(it, "_defaults")]
         if self._reloads is not None:
             self._reloads.prepare()
-        self.run.begin(self._follow_data)
+        with self._check.undone():
+            self.run.begin(self._follow_data)
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
             self._load_datamodule(own := self.run.resumed.position)
@@ -465,10 +479,9 @@ class LightningAdapter:
         self._void = self.run.record.begun_since(saved.step)
         for saver in self._savers():
             saver._last_global_step_saved = trainer.global_step  # the weights are a step further
-        validation = self._epoch.val_loop._combined_loader
         is_kept = not self._epoch.val_loop._should_reload_val_dl
         if is_kept and (saved.position["has_validated"] or trainer.num_sanity_val_steps):
-            start_workers(validation.flattened if validation is not None else ())
+            start_workers(_loaders_of(self._epoch.val_loop))
         if trainer.fit_loop.restarted_mid_epoch:  # Lightning leaves these out, and they may set what the epoch needs
             self._call._call_callback_hooks(trainer, "on_train_epoch_start")
             self._call._call_lightning_module_hook(trainer, "on_train_epoch_start")
@@ -565,6 +578,10 @@ class LightningAdapter:
     def _finish(self, stock: Callable[[], None]) -> None:
         self.run.finish()
         stock()
+
+
+def _loaders_of(loop: Any) -> list[Any]:
+    return [] if loop._combined_loader is None else list(loop._combined_loader.flattened)
 
 
 def _is_own(method: Any) -> bool:

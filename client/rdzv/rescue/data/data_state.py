@@ -24,7 +24,7 @@ from rdzv.state import generators, tensors, values
 from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
-from rdzv.state.objects import codec, decoding, reach, setups, uses
+from rdzv.state.objects import codec, decoding, reach, setups, statics, uses
 from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
 from rdzv.state.objects.nodes import SAMPLED, Node, entries_and_table
@@ -110,7 +110,8 @@ class _DataGraph(ObjectGraph):
 
     def _is_left_out(self, value: Any) -> bool:
         if self._is_foreign(value):
-            return not (type(value) is reach.Members and uses.is_variable(value))
+            # A module has the variables of the training too. Those of a class, and single ones, may steer the loads.
+            return type(value) is not reach.Members or not (uses.is_variable(value) or statics.is_of_class(value))
         if (carried := self._carried) is None or issubclass(type(value), torch.optim.Optimizer):
             return _is_of_training(value)
         parts = value.modules() if issubclass(type(value), Module) else [value]

@@ -102,7 +102,7 @@ class TrainerData:
         with self._reads or nullcontext():
             batch = self._load_followed(load, number, indexes)
         if self._reads is not None and self._reads.has_any:
-            self._problem = "its loader reads weights that later steps change. Do that in the trainer's compute_loss()"
+            self._problem = "its loader reads weights that later steps change. Run the model in compute_loss()"
         return batch
 
     def _load_followed(self, load: loader_private.Load, number: int, indexes: object) -> object:

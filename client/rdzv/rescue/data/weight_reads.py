@@ -22,6 +22,10 @@ class WeightReads(TorchFunctionMode):  # type: ignore[misc]  # it has no types h
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
+        if (name := getattr(func, "__name__", "")).startswith("new_") or name.endswith("_like"):
+            args = args[1:]
+        elif name == "to" or name.endswith("_as"):
+            args = args[:1]
         if isinstance(result, Tensor | float | list) or type(result) is tuple:
             given = (*args, *(kwargs or {}).values())
             given = (*given, *(part for it in given if type(it) in (list, tuple) for part in it[:1]))

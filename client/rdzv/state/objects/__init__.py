@@ -2,7 +2,7 @@
 
 reach.py    which members of an object belong to the training, and which to its process
 statics.py  state in the script's classes and modules; uses.py finds the global objects that its code reads
-setups.py   what a process sets up when it first needs it, and the flags that guard this
+setups.py   what a process sets up when it first needs it; flags.py shows which flags may guard that
 contents.py the content of buffers, queues and tables
 columns.py  the insides of the items of long containers; digests.py notices their changes, and those of tables
 rows.py     recognises those items in another process

@@ -11,6 +11,8 @@ import copyreg
 import datetime
 import decimal
 import fractions
+import inspect
+import logging
 import operator
 import pathlib
 import pickle
@@ -34,6 +36,7 @@ from rdzv.state.objects import reach, tables
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
+GUARD = "guard"  # the tag of a flag that may belong to the process; see setups.py
 NEW = "*"  # in the key of a new object, which may stand where a named one was
 INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
 CHUNK = 32  # items of a `Log`
@@ -177,6 +180,8 @@ class Encoder:
             return "member", name_of(kind), value.name
         if isinstance(value, tuple | frozenset):
             return "tuple", name_of(kind), self.items(value, key)
+        if kind is logging.Logger and NEW in key and not value.handlers:  # so a new object with one has no handle
+            return "logger", value.name
         if kind in (torch.dtype, torch.device):
             return "torch", value.type if kind is torch.device else str(value)
         if isinstance(value, type | types.FunctionType | types.BuiltinFunctionType):
@@ -193,7 +198,10 @@ class Encoder:
             return "class" if isinstance(value, type) else "global", name_of(value)
         if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or reach.is_foreign(name[0]):
             return KEPT
-        raise Uncarried("a new function")
+        codes = [] if value.__closure__ or value.__defaults__ or value.__kwdefaults__ else inner_codes(name)
+        if value.__code__ not in codes:
+            raise Uncarried("a new function")
+        return "inner", name, codes.index(value.__code__), len(codes)
 
     def _mutable(self, value: Any, key: str) -> Any:
         kind, result = type(value), self.result
@@ -212,7 +220,11 @@ class Encoder:
     def _bound(self, value: Any, key: str) -> Any:
         """Frameworks bind their own functions, and put a method back under its own name."""
         function = value.func if type(value) is partial else value.__func__
-        if (type(value) is partial and hasattr(value, "__wrapped__")) or not may_be_bound(function):
+        if type(value) is partial and hasattr(value, "__wrapped__"):
+            return KEPT
+        if not may_be_bound(function):
+            if type(value) is partial and not reach.is_foreign(getattr(function, "__module__", None) or "sys"):
+                raise Uncarried("a new function")
             return KEPT
         if type(value) is partial:
             return "partial", self.items([function, value.args, value.keywords], key)
@@ -267,7 +279,7 @@ class Encoder:
         if isinstance(value, reach.Positioned) and value.source is not None:
             return "iterator", self.encode(value.source, key), self.encode(value.state_dict(), f"{key} state")
         if isinstance(value, reach.Positioned) or reach.is_iterator(value) or reach.is_input_file(value):
-            raise Uncarried("a new iterator")
+            raise Uncarried("a newly opened file" if reach.is_input_file(value) else "a new iterator")
         return None
 
     def _array(self, value: Any, key: str) -> Any:
@@ -330,8 +342,10 @@ def _wraps_native(value: object) -> bool:
 
 
 def may_be_bound(function: Any) -> bool:
-    """Return whether a rescue may give this function arguments: it is one of the script, or one of torch's losses."""
+    """Return whether a rescue may give this function arguments: it is the script's, or an operation of torch."""
     function = function.__func__ if type(function) is types.MethodType else function
+    if type(function) is types.BuiltinFunctionType:
+        return function.__module__ in ("torch", "torch._C._nn") and function is not torch.from_file
     return type(function) is types.FunctionType and (
         function.__module__ == "torch.nn.functional" or not reach.is_installed(function.__module__)
     )
@@ -369,7 +383,16 @@ def detached(value: Any) -> Any:
 
 
 def name_of(value: Any) -> tuple[str, str]:
-    return value.__module__, value.__qualname__
+    return value.__module__, value.__name__ if type(value) is types.BuiltinFunctionType else value.__qualname__
+
+
+def inner_codes(name: tuple[str, str]) -> list[types.CodeType]:
+    """Return the code of the functions with this name inside their outermost function, such as all its lambdas."""
+    outer = inspect.unwrap(find((name[0], name[1].partition(".<locals>.")[0])))
+    found = [outer.__code__] if hasattr(outer, "__code__") else []
+    for code in found:
+        found += (it for it in code.co_consts if isinstance(it, types.CodeType))
+    return [it for it in found if it.co_name == name[1].rpartition(".")[2] and not it.co_freevars]
 
 
 def find(name: tuple[str, str]) -> Any:

@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import array
 import io
+import logging
 import pickle
 import random
+import sys
 import types
 import zlib
 from collections import defaultdict, deque
@@ -19,7 +21,7 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from rdzv.state import torch_private, values
-from rdzv.state.objects import reach, tables
+from rdzv.state.objects import codec, reach, tables
 from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, may_be_bound, name_of
 from rdzv.state.tensors import CONSTANT
 
@@ -48,6 +50,8 @@ class Decoder:
                 if key not in self._made:
                     self._made[key] = self._define(key, self._table[key])
                 return self._made[key]
+            case codec.GUARD, flag:
+                return flag
             case "item", owner, mark, number:
                 return self.decode(("named", owner)).rows.find(mark)[number]
             case ("named" | "id") as tag, name:
@@ -85,8 +89,10 @@ class Decoder:
                 return _dtype(name) if name.startswith("torch.") else torch.empty(0, device=name).device
             case ("global" | "class") as tag, name:
                 return _class(name) if tag == "class" else _function(name)
-            case "guard", flag:
-                return flag
+            case "inner", name, at, count:
+                return _inner_function(name, at, count)
+            case "logger", name:
+                return logging.getLogger(name)
             case "scalar", kind, content:
                 return _numpy().frombuffer(content, kind)[0]
             case _:
@@ -213,6 +219,13 @@ def _function(name: tuple[str, str]) -> Any:
     if (found := find(name)) is None:
         raise Uncarried(f"the script has not imported {'.'.join(name)}")
     return found
+
+
+def _inner_function(name: tuple[str, str], at: int, count: int) -> types.FunctionType:
+    if len(codes := codec.inner_codes(name)) != count:
+        raise Uncarried(f"the script does not have {'.'.join(name)}")
+    (made := types.FunctionType(codes[at], vars(sys.modules[name[0]]))).__qualname__ = name[1]
+    return made
 
 
 def _bindable(function: Any) -> Any:

@@ -28,6 +28,7 @@ from rdzv.state.objects.columns import Columns, columns_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.digests import is_of_script
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section, entries_and_table
+from rdzv.state.objects.setups import Guards
 from rdzv.state.objects.watch import Idle, TensorWatch
 from rdzv.state.tensors import CONSTANT
 
@@ -238,9 +239,7 @@ class ObjectGraph:
                     decoded[name] = nodes[name].decode(entries[name], decoder)
             except Uncarried as why:
                 left.lost[name] = str(why)
-        unready = {it.group for name, it in nodes.items() if it.lacks_handle(entries.get(name))}
-        guarded = (it for it in decoded if nodes[it].group in unready)
-        left.guards = [name for it in guarded for name in nodes[it].unset_guards(entries[it], decoded[it])]
+        left.guards = _take_guards(nodes, entries, decoded)
         for name, node in nodes.items():
             if name not in left.lost and (node.static is None or name in decoded or self._rewinds_globals):
                 node.put(decoded.get(name), () if spared is None else spared(node))
@@ -357,10 +356,10 @@ class ObjectGraph:
         if (node := self.node_of(value)) is None:
             if name.endswith(f"._parameters{tag}") and shards.is_sharded(_without_none(value)):
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
-            members = members if it.static is None else uses.without_guards(members, value)
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.static, node.imported = it.static, self._imported
+            node.guards = Guards(statics.owner_of(value), is_global=it.static is not None)
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(Visit(f"{it.name}.flat", flat, part))
@@ -428,6 +427,16 @@ class ObjectGraph:
         if id(value) not in self._followers:
             self._followers[id(value)] = self.leftovers.get(id(value)) or self._follow(value, name)
         return self._followers[id(value)]
+
+
+def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> list[str]:
+    """Take the guards that this process must not get out of the results of `Node.decode`. Return their names."""
+    unready, names = {nodes[it].group for it in decoded if nodes[it].lacks_handle(entries[it])}, []
+    for node in map(nodes.__getitem__, decoded):
+        for key in node.guards.unset(entries[node.name], node.place, lacks_handle=node.group in unready):
+            decoded[node.name][key] = codec.KEPT
+            names.append(path_of(node.name, key, {}))
+    return names
 
 
 def _lacks_file(owner: object, node: Node, entries: Any) -> bool:

@@ -12,9 +12,8 @@ from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from itertools import chain, compress
 from operator import is_, is_not
+from types import FunctionType
 from typing import Any
-
-from torch import Tensor
 
 from rdzv.state import values
 from rdzv.state.objects import contents, reach, setups
@@ -53,8 +52,7 @@ class Node:
         self.accepted: dict[Any, object] = {}  # members that belong to the process, by key
         self.static: object = None  # the class or module through which it was found; see statics.py
         self.imported: Container[str] = ()  # the modules of the training's beginning
-        self._added: dict[Any, tuple[object, bool]] = {}  # to a static node, by key: the value, and if it is a handle
-        self._restored: dict[str, Any] = {}  # the flags of the last `decode`, until the next `read`
+        self.guards = setups.Guards(None, is_global=False)
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
@@ -74,7 +72,7 @@ class Node:
     @property
     def group(self) -> int:
         """The same for the nodes whose flags may guard each other's handles."""
-        return id(self if self.static is None else self.static)
+        return id(self) if self.static is None else 0
 
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
@@ -96,20 +94,6 @@ class Node:
         if not self.is_mapping or type(entries) is not list:
             return entries == _ALL_KEPT and not self.changed()
         return any(it == KEPT and _is_empty(self.place, key) for key, it in entries)
-
-    def tag_guards(self, before: Any, *, has_new_handle: bool) -> None:
-        """Call this after `read`, with the entries that it has replaced."""
-        restored, self._restored = self._restored, {}
-        if self.is_mapping and self.entries and any(type(it) is bool for _, it in self.entries):
-            flags = {key: self.first.get(key) for key in self.dirty} | setups.by_name(before) | restored
-            self.entries = setups.with_guards(self.entries, flags, has_new_handle=has_new_handle)
-
-    def unset_guards(self, entries: Any, decoded: Any) -> list[str]:
-        """Take the guards out of a result of `decode`. Return the names of those that have another value here."""
-        guards = [key for key, it in setups.guards_in(entries).items() if self.place.get(key) is not it]
-        for key in guards:
-            decoded[key] = KEPT
-        return [path_of(self.name, key, {}) for key in guards]
 
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
@@ -189,15 +173,16 @@ class Node:
             self.dirty |= dict.fromkeys(new)
             old = map(self.first.get, new) if self.is_mapping else self.first
             self.has_garbage |= not CONSTANT.issuperset(map(type, old))
-        self.uncarried = {}
         if type(self.place) is OrderedDict and not all(map(is_, self.place, self.first)):
             self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
             self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
-            self._added = {key: it for key, it in self._added.items() if self.place.get(key) is it[0]}
-            self.entries = [self._entry(encoder, key, path_of(self.name, key, names)) for key in self.dirty] or None
-        else:
-            self.entries = self._items(encoder) if self.dirty else None
+        self._encode(encoder, names)
+        is_odd = (
+            encoder.result.has_code or self.uncarried or any(it not in self.imported for it in encoder.result.modules)
+        )
+        if is_odd and self.static is not None:
+            self._leave_setups(encoder, names)
         self.encoded = encoder.take()
         self.encoded.is_volatile |= type(self.place) is Columns and bool(self.place)
         if self.may_drop_names and self.encoded.table:
@@ -228,20 +213,36 @@ class Node:
         if is_pid or self.accepted.get(key, KEPT) is value:
             return encoder.encode_key(key, path), KEPT
         try:
-            if self.first.get(key) is None and self._is_added_handle(encoder, key, value):
-                return key if type(key) in CONSTANT else None, KEPT
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
             self.uncarried[path] = str(what), value
             return key if type(key) in CONSTANT else None, KEPT
 
-    def _is_added_handle(self, encoder: Encoder, key: Any, value: object) -> bool:
-        """Raises Uncarried."""
-        if self.static is None or type(value) in CONSTANT or value is ABSENT or isinstance(value, Tensor):
-            return False
-        if self._added.get(key, ABSENT)[0] is not value:
-            self._added[key] = value, setups.is_handle(value, encoder, self.imported, is_item=self._counts is None)
-        return self._added[key][1]
+    def _encode(self, encoder: Encoder, names: Mapping[int, str]) -> None:
+        self.uncarried, encoder.result = {}, Encoded()
+        if self.is_mapping:
+            self.entries = [self._entry(encoder, key, path_of(self.name, key, names)) for key in self.dirty] or None
+        else:
+            self.entries = self._items(encoder) if self.dirty else None
+
+    def _leave_setups(self, encoder: Encoder, names: Mapping[int, str]) -> None:
+        """Take the values that belong to the process out of the last `_encode`. A list goes by its last item."""
+        new = [(key, self.place.get(key)) for key in self.dirty] if self.is_mapping else self.pairs()[-1:]
+        own, refused = {}, dict[str, tuple[str, object]]()
+        for key, it in (it for it in new if type(it[1]) not in CONSTANT and self.accepted.get(it[0]) is not it[1]):
+            is_added = self._counts is None and not (self.is_mapping and key in self.first)
+            is_import = isinstance(it, type | FunctionType) and it.__name__ == key
+            try:
+                if setups.is_of_process(it, encoder, self.imported, may_be_code=is_added or is_import):
+                    own[key] = it
+            except Uncarried as what:
+                refused[path_of(self.name, key, names)] = str(what), it
+        if own and self.is_mapping:
+            self.accepted |= own
+            self._encode(encoder, names)
+        elif own:
+            self.entries, self.uncarried, encoder.result = _ALL_KEPT, {}, Encoded()
+        self.uncarried |= refused
 
     def _first_rows(self) -> Rows:
         self._rows = self.columns.rows if self.columns is not None else self._rows or Rows(self.first)
@@ -256,8 +257,6 @@ class Node:
         if self.columns is not None:  # the items are carried whole: the next process may begin with other ones
             self.columns.reset()
         try:
-            if type(self.place) is list and self.place and self._is_added_handle(encoder, None, self.place[-1]):
-                return _ALL_KEPT
             items = encoder.items(self.place, self.name)
         except Uncarried as what:
             self.uncarried[self.name] = str(what), self.place
@@ -281,7 +280,6 @@ class Node:
         kept = [key for key, it in found.items() if it is KEPT]
         if len(kept) == 1 and "pid" in str(kept[0]) and any(map(reach.is_generator, found.values())):
             found[kept[0]] = os.getpid()
-        self._restored = {key: it for key, it in setups.by_name(entries).items() if type(it) is bool}
         return found
 
     def _is_shared_here(self, key: Any, data: Any, decoder: Decoder) -> bool:
@@ -351,7 +349,7 @@ class Section:
         changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
         sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
-        stale, opened = {it: it.entries for it in nodes if not it.holds()}, set[int]()
+        stale, opened = {it: it.entries for it in nodes if not it.holds()}, list[Node]()
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
@@ -359,9 +357,11 @@ class Section:
             handles = node.count_handles()
             node.read(encoder, names)
             if node.count_handles() > handles:
-                opened.add(node.group)
+                opened.append(node)
         for node, before in stale.items():
-            node.tag_guards(before, has_new_handle=node.group in opened)
+            if node.is_mapping and node.entries:
+                near = any(it.group == node.group for it in opened)
+                node.entries = node.guards.tag(node.entries, before, node.first, here=node in opened, nearby=near)
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)

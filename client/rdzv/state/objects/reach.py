@@ -213,10 +213,11 @@ def is_generator(value: object) -> bool:
 
 def is_native_data(value: Any) -> bool:
     """Return whether this is a result in the memory of a compiled extension, such as a tree of neighbours. Unlike a
-    connection or a file, it can be pickled."""
+    connection or a file, it can be pickled, and needs no closing."""
     kind = type(value)
     is_compiled = type(getattr(kind, "__setstate__", None)) not in (types.NoneType, types.FunctionType)
-    if is_compiled and kind.__module__.partition(".")[0] not in ("builtins", "numpy", *_FOREIGN):
+    can_close = hasattr(kind, "close") or hasattr(kind, "_close")
+    if is_compiled and not can_close and kind.__module__.partition(".")[0] not in ("builtins", "numpy", *_FOREIGN):
         with suppress(Exception):
             return not isinstance(value, BaseException | functools.partial) and bool(value.__reduce_ex__(4))
     return False

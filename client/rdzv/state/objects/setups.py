@@ -1,61 +1,93 @@
 """What a process sets up when it first needs it, such as a log file, a client or a plugin.
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
-a flag that was set beside the handle and in the same step. All other flags are carried.
+the flag or the path that the set-up has assigned. So guards are not restored, and a line names each one.
 """
 
 from __future__ import annotations
 
+import io
+import math
 from collections.abc import Container, Mapping
 from typing import Any
 
 from torch.nn import Module
 
-from rdzv.state.objects.codec import KEPT, Encoder, Uncarried
+from rdzv.state.objects import flags, reach
+from rdzv.state.objects.codec import GUARD, KEPT, Encoder, Uncarried
+from rdzv.state.objects.flags import FlagUse
 
-GUARD = "guard"  # the tag of its entry
-_STATE = ("tensor", "shard", "generator")  # tags of the codec
+LATE_IMPORT = "a value from a late import of"
 
 
-def is_handle(value: object, encoder: Encoder, imported: Container[str], *, is_item: bool) -> bool:
-    """Return whether a value that fills an empty global place belongs to the process. `imported` has the modules of the
-    training's beginning. `is_item`: the place is in a container, where a later import may register its code.
+def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, may_be_code: bool) -> bool:
+    """Return whether a new global value is left to its process. `imported` has the modules of the training's beginning.
+    `may_be_code`: a later import may put its classes and functions here.
     Raises Uncarried if the value has state, and the next process cannot make it."""
-    trial, problem = encoder.another(), ""
+    trial, members, is_complete = encoder.another(), _members_of(value), True
     try:
         trial.encode(value, "")
-    except Uncarried as what:
-        problem = str(what)
+    except Uncarried:
+        is_complete = False
     parts, late = trial.result.table.values(), sorted(it for it in trial.result.modules if it not in imported)
-    has_handle = not problem and not _is_record_or_model(value) and any(it is KEPT for it in parts)
-    if (has_handle or (late and is_item and trial.result.has_code)) and not any(it[0] in _STATE for it in parts):
+    # A model is of use without its wrappers, and a score without the figure beside it.
+    is_record = type(value) in reach.CONTAINERS and any(type(it) in (int, float) for it in members)
+    has_handle = is_complete and not (is_record or isinstance(value, Module)) and any(it is KEPT for it in parts)
+    has_handle |= bool(parts) and any(isinstance(it, io.IOBase) and not reach.is_input_file(it) for it in members)
+    if (has_handle or (late and may_be_code and trial.result.has_code)) and not any(map(_is_state, parts)):
         return True
     if has_handle or late:
-        raise Uncarried("a new object with a handle" if has_handle else f"a value from a late import of {late[0]}")
+        raise Uncarried(f"a new {type(value).__name__}" if has_handle else f"{LATE_IMPORT} {late[0]}")
     return False
 
 
-def _is_record_or_model(value: Any) -> bool:
-    """These are of use without their handles, such as a figure beside a score."""
-    members = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
-    return isinstance(value, Module) or any(type(it) in (int, float) for it in members)
+class Guards:
+    """Tells the guards of one node from its other members, in the entries of its captures."""
+
+    def __init__(self, owner: type | str | None, *, is_global: bool) -> None:
+        """`owner`: the class, or the name of the module, whose code uses the members."""
+        self._owner, self._is_global = owner, is_global
+        self._restored: dict[str, Any] = {}  # these count as older than the handles of this process
+
+    def tag(self, entries: list[Any], before: Any, first: Mapping[Any, Any], *, here: bool, nearby: bool) -> list[Any]:
+        """Return the entries with their guards tagged. `before` has those of the last step. `here`: this node has got a
+        handle since. `nearby`: it, or another global one, has."""
+        old, self._restored = _by_name(before) | self._restored, {}
+
+        def is_guard(key: Any, it: object) -> bool:
+            if type(it) not in (bool, str) or type(key) is not str or key == "training":
+                return False
+            if type(was := old.get(key, first.get(key))) in (bool, str, tuple) and was in (it, (GUARD, it)):
+                return was != it
+            if (use := flags.use_of(self._owner, key)) is FlagUse.UNKNOWN:
+                return here and type(it) is bool
+            return use is not FlagUse.SHARED and (nearby or self._guards_unseen(key, it))
+
+        return [(key, (GUARD, it) if is_guard(key, it) else it) for key, it in entries]
+
+    def unset(self, entries: Any, place: Any, *, lacks_handle: bool) -> list[str]:
+        """Return the keys of saved entries that this process must not get."""
+        self._restored = {key: it for key, it in _by_name(entries).items() if type(it) in (bool, str)}
+        found = ((key, it) for key, it in guards_in(entries).items() if place.get(key) != it)
+        return [key for key, it in found if lacks_handle or self._guards_unseen(key, it)]
+
+    def _guards_unseen(self, key: str, value: object) -> bool:
+        return self._is_global and type(value) is bool and flags.use_of(self._owner, key) is FlagUse.OF_SETUP
 
 
-def by_name(entries: Any) -> dict[str, Any]:
-    """Return those entries of a node whose keys are texts."""
+def guards_in(entries: Any) -> dict[str, object]:
+    return {key: it[1] for key, it in _by_name(entries).items() if type(it) is tuple and it[0] == GUARD}
+
+
+def _by_name(entries: Any) -> dict[str, Any]:
     return {key: it for key, it in entries if type(key) is str} if type(entries) is list else {}
 
 
-def with_guards(entries: list[Any], before: Mapping[str, Any], *, has_new_handle: bool) -> list[Any]:
-    """Tag the guards among these entries. `before` has those of the last step. One that changes again is no guard."""
-
-    def is_guard(key: Any, it: object) -> bool:
-        if type(it) is not bool or type(key) is not str or key == "training":
-            return False
-        return before.get(key) == (GUARD, it) or (has_new_handle and before.get(key) is not it)
-
-    return [(key, (GUARD, it) if is_guard(key, it) else it) for key, it in entries]
+def _members_of(value: object) -> list[object]:
+    place = () if (members := reach.members_of(value)) is None else members.place
+    return list(place.values() if isinstance(place, Mapping) else place)
 
 
-def guards_in(entries: Any) -> dict[str, bool]:
-    return {key: it[1] for key, it in by_name(entries).items() if type(it) is tuple and it[0] == GUARD}
+def _is_state(definition: tuple[Any, ...]) -> bool:
+    """A logger may keep the last loss."""
+    return definition[0] in ("shard", "generator") or (definition[0] == "tensor" and math.prod(definition[2]) > 1)

@@ -74,6 +74,17 @@ def of_main() -> list[object]:
     return [it for _, it in _of_module("__main__")]
 
 
+def owner_of(value: object) -> type | str:
+    """Return the class, or the name of the module, whose code uses the members of a value or a result of `beside`."""
+    if type(value) is not reach.Members:
+        return type(value)
+    return value.place.kind if is_of_class(value) else str(value.place.get("__name__"))
+
+
+def is_of_class(members: reach.Members) -> bool:
+    return type(members.place) is _ClassAttributes
+
+
 def is_entered(value: object) -> bool:
     """Return whether a walk goes into this value of a variable, even if no code that it has found reads it."""
     kind = type(value)

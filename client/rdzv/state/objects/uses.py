@@ -12,8 +12,6 @@ from typing import Any
 from rdzv.state.objects import reach, statics
 from rdzv.state.tensors import CONSTANT
 
-_SETUPS = ({"makedirs"}, {"mkdir"}, {"wandb", "init"}, {"start_run"}, {"import_module"})  # the names in their code
-
 
 def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) -> Iterator[tuple[str, Any]]:
     """Yield the global objects that the code of these values reads, also through the functions that it calls, with
@@ -26,63 +24,38 @@ def globals_of(found: Iterable[Any], seen: set[int], *, with_variables: bool) ->
             continue
         seen.add(id(owner))
         if issubclass(type(owner), type):
-            queue += (it for name, it in _methods_of(owner) if name != "__init__")
+            queue += (it for name, it in methods_of(owner) if name != "__init__")
         elif type(owner) is FunctionType:
             queue.append(vars(owner).get("__wrapped__"))
             for module, name, it in _read_by(owner):
+                yield from statics.beside(sys.modules[module], module)
                 if with_variables and type(it) is not ModuleType:
                     yield f"{module}<{name}>", _variable(module, name)
                 if type(it) is FunctionType:
                     queue.append(it)
-                elif type(it) not in CONSTANT and not issubclass(type(it), type | ModuleType):
+                elif issubclass(type(it), type):
+                    queue.append(it)
+                    yield from statics.beside(it, name)
+                elif type(it) not in CONSTANT and not issubclass(type(it), ModuleType):
                     yield f"{module}.{name}", it
 
 
 def attributes_of(method: MethodType) -> set[str]:
     """Return the attributes that a method may use, also through other methods of its object."""
-    methods, found = list(_methods_of(type(method.__self__))), {getattr(method, "__name__", "")}
+    methods, found = list(methods_of(type(method.__self__))), {getattr(method, "__name__", "")}
     while new := {at for name, it in methods if name in found for at in _names_in(it.__code__)} - found:
         found |= new
     return found
 
 
-def without_guards(members: reach.Members, owner: object) -> reach.Members:
-    """Leave out each flag with which a module or a global object begins a log or imports its plugins once. That leaves
-    no handle for setups.py to see, and the next process must do it again."""
-    place, counts = members
-    if counts is None:
-        return members
-    is_module = type(owner) is reach.Members and type(place) is dict
-    home: Any = place.get("__name__", "") if is_module else getattr(place, "kind", type(owner))
-    guards = _guards_of(home)
-    return reach.Members(place, lambda name, it: (name not in guards or type(it) is not bool) and counts(name, it))
-
-
-@functools.cache
-def _guards_of(owner: type | str) -> set[str]:
-    """`owner` is a class, or the name of a module. Only the set-up and its callers read a guard."""
-    kind = "GLOBAL" if isinstance(owner, str) else "ATTR"
-    members = list(getattr(sys.modules.get(owner), "__dict__", {}).values()) if isinstance(owner, str) else [owner]
-    members += [
-        it for of in members if issubclass(type(of), type) for name, it in _methods_of(of) if name != "__init__"
-    ]
-    codes, found = [it.__code__ for it in members if type(it) is FunctionType], set[str]()
-    for setup in (it for it in codes if dis.opmap[f"STORE_{kind}"] in it.co_code[::2] and _is_setup(it)):
-        for name in _arguments(setup, f"STORE_{kind}"):
-            readers = [it for it in codes if name in it.co_names and name in _arguments(it, f"LOAD_{kind}")]
-            if readers and all(it is setup or setup.co_name in it.co_names for it in readers):
-                found.add(name)
-    return found
-
-
-def _arguments(code: CodeType, operation: str) -> frozenset[str]:
+def arguments_of(code: CodeType, operation: str) -> frozenset[str]:
     return frozenset(it.argval for it in dis.get_instructions(code) if it.opname == operation)
 
 
 @functools.lru_cache(maxsize=4096)
 def globals_in(code: CodeType) -> frozenset[str]:
     """Return the variables of a module that some code and its inner functions read."""
-    own = _arguments(code, "LOAD_GLOBAL")
+    own = arguments_of(code, "LOAD_GLOBAL")
     return own.union(*(globals_in(it) for it in code.co_consts if isinstance(it, CodeType)))
 
 
@@ -105,10 +78,6 @@ def _variable(module: str, name: str) -> reach.Members:
     return reach.Members(vars(sys.modules[module]), _Only(name))
 
 
-def _is_setup(code: CodeType) -> bool:
-    return any(names.issubset(code.co_names) for names in _SETUPS)
-
-
 def _names_in(code: CodeType) -> set[str]:
     return set(code.co_names).union(*(_names_in(it) for it in code.co_consts if isinstance(it, CodeType)))
 
@@ -123,7 +92,7 @@ def _read_by(function: FunctionType) -> Iterator[tuple[str, str, Any]]:
             yield from ((value.__name__, it, vars(value)[it]) for it in sorted(_names_in(code) & {*vars(value)}))
 
 
-def _methods_of(kind: Any) -> Iterator[tuple[str, FunctionType]]:
+def methods_of(kind: Any) -> Iterator[tuple[str, FunctionType]]:
     for base in (it for it in kind.__mro__ if statics.is_own(getattr(it, "__module__", None))):
         for name, it in vars(base).items():
             function = it.fget if type(it) is property else it
