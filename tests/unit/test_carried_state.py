@@ -372,9 +372,7 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
             log.file.close()
 
     job.resume(run, ("backward", 3))
-    assert caplog.messages[1:] == [
-        "rdzv: `log.is_open` keeps its first value, so that the script sets up its log or client again"
-    ]
+    assert ["`log.is_open` is not carried" in it for it in caplog.messages] == [True, False, True]
 
 
 def test_two_places_of_a_new_handle_keep_their_own_values(job):

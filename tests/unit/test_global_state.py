@@ -78,7 +78,7 @@ def forget():
     """Stand for a new process."""
     for name in ("helpers", "plugin"):
         sys.modules.pop(name, None)
-    for it in (statics._of_module, flags.use_of, uses._variable):
+    for it in (statics._of_module, flags.guarded_by, uses._variable):
         it.cache_clear()
 
 
@@ -142,10 +142,9 @@ def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, c
 )
 def test_each_process_sets_up_its_handles_and_gets_all_other_flags(job, run, caplog, set_up):
     job.fail(script := partial(run, hook="IS_READY = True", set_up=set_up), Script(("backward", 3)))
+    assert "`helpers.IS_SET` is not carried" in caplog.text
     job.resume(script, ("backward", 5))
-    assert set(lines(caplog)) == {
-        "rdzv: `helpers.IS_SET` keeps its first value, so that the script sets up its log or client again"
-    }
+    assert {it.split("`")[1] for it in lines(caplog)} - {"helpers.LATER", "helpers.KNOWN[0]"} == {"helpers.IS_SET"}
 
 
 @pytest.mark.parametrize("assign", ["global LEVEL; LEVEL = 1", "Settings.level = 1"])
@@ -168,6 +167,12 @@ def test_a_module_or_class_that_only_code_reaches_is_followed(monkeypatch, tmp_p
     graph.put({"objects": saved})
     forget()
     assert helpers.level() == 1
+
+
+def test_a_flag_is_carried_if_other_lines_open_a_log_in_the_same_step(job, run, caplog):
+    hook = "OTHER.log = io.StringIO()\n    if not IS_READY: IS_READY, CHANGE.by = True, 3"
+    job.resume(partial(run, hook=hook), ("backward", 4))
+    assert lines(caplog) == []
 
 
 def test_a_logger_that_replaces_another_is_not_made_without_its_file(job, run):

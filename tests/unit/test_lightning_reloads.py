@@ -165,6 +165,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
 
         def validation_step(self, batch):
             self.validated += batch.sum().item() + len(self.sizes)
+            self.judge = self.judge or torch.nn.Tanh()
             self.sizes.append(len(batch))
 
         def on_train_epoch_end(self):
@@ -182,7 +183,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
     trainer = lightning.Trainer(
         default_root_dir="trained", reload_dataloaders_every_n_epochs=every, callbacks=[Counter()], **options
     )
-    (model := Model()).net, model.sizes = torch.nn.Linear(4, 4), []
+    (model := Model()).net, model.sizes, model.judge = torch.nn.Linear(4, 4), [], None
     try:
         rescue.fit(lightning.Trainer.fit, trainer, model, datamodule=Data())
     finally:

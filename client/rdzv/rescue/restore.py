@@ -188,7 +188,6 @@ class Restore:
         left = self._state.graph.put(captures)
         if name := next((it for it in left.lost if it.startswith("optimizer")), None):
             raise Refused(f"it has another {name}: {left.lost[name]}")
-        self._state.name_guards(left.guards)
         if not left.large:
             left.finish()
             left.loads = []

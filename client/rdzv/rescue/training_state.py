@@ -77,7 +77,7 @@ class TrainingState:
         self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
         self._addresses: list[int] = []
         self._moved: set[str] = set()
-        self._named_guards: set[str] = set()
+        self._named_guesses: set[str] = set()
         self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
@@ -180,7 +180,15 @@ class TrainingState:
         """The same for a step that may be saved. Raises Refused."""
         if is_audit:
             self._check_cost()
-        return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
+        small = self.small(parts, is_audit=is_audit, fetch=fetch)
+        found = {spelled(name) for it in GraphPart for name in self.graph.section(it).guesses}
+        for name in sorted(found - self._named_guesses):
+            self._named_guesses.add(name)
+            launcher.log_on_rank_0(
+                f"{name} is not carried, because it seems to belong to a log, a file or a client. If it affects the "
+                "weights, set that up before the training"
+            )
+        return small | {"hooks": self.hooks.read()}
 
     def _check_cost(self) -> None:
         """Name what has made the last step slow. Raises Refused if that has grown too much."""
@@ -237,12 +245,6 @@ class TrainingState:
             elif self.objects.declared is not None:
                 cure += ". Or keep it in a value of the rdzv.State that has state_dict() and load_state_dict()"
             raise Refused(f"{spelled(name)} gets {what}, which a rescue cannot make again. {cure}")
-
-    def name_guards(self, names: Iterable[str]) -> None:
-        """Print a line for each new one of `Restoring.guards`."""
-        for name in sorted(set(map(spelled, names)) - self._named_guards):
-            self._named_guards.add(name)
-            launcher.log_on_rank_0(f"{name} keeps its first value, so that the script sets up its log or client again")
 
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""

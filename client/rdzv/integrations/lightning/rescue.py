@@ -466,6 +466,8 @@ class LightningAdapter:
             self._reloads.prepare()
         with self._check.undone():
             self.run.begin(self._follow_data)
+        if self.run.is_armed:
+            self.run.state.graph.imported -= self._check.imported
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
             self._load_datamodule(own := self.run.resumed.position)

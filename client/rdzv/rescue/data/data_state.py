@@ -66,7 +66,7 @@ class _Counted(reach.Positioned):
 class _DataGraph(ObjectGraph):
     """Leaves out the models of the training, and what a forked process cannot read."""
 
-    _collects = False
+    _collects = _leaves_setups = False
 
     def __init__(self, is_foreign: Callable[[Any], bool], carried: Container[int] | None, *, is_process: bool) -> None:
         super().__init__(lambda it, _: _Counted(it))

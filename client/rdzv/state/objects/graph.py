@@ -67,7 +67,6 @@ class Restoring:
     large: dict[str, Tensor] = field(default_factory=dict)  # new ones
     lost: dict[str, str] = field(default_factory=dict)  # by name: why
     loads: list[tuple[Any, Any]] = field(default_factory=list)
-    guards: list[str] = field(default_factory=list)  # that stay unset; see setups.py
 
     def finish(self) -> None:
         for value, content in self.loads:
@@ -81,6 +80,7 @@ class ObjectGraph:
     """`follow` returns what stands for an iterator with this name from now on."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
+    _leaves_setups = True  # see `Node.leaves_setups`
     _rewinds_globals = False  # it follows each global variable that code reads, and `put` undoes later changes
 
     def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
@@ -93,7 +93,7 @@ class ObjectGraph:
         self._sweeps = [*(it.sweep for it in self._sections.values()), self.tensors.sweep]
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
-        self._imported = frozenset(sys.modules)
+        self.imported = set(sys.modules)  # by each process, before its training
         self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
         self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {
             it: {} for it in GraphPart
@@ -239,7 +239,7 @@ class ObjectGraph:
                     decoded[name] = nodes[name].decode(entries[name], decoder)
             except Uncarried as why:
                 left.lost[name] = str(why)
-        left.guards = _take_guards(nodes, entries, decoded)
+        _take_guards(nodes, entries, decoded)
         for name, node in nodes.items():
             if name not in left.lost and (node.static is None or name in decoded or self._rewinds_globals):
                 node.put(decoded.get(name), () if spared is None else spared(node))
@@ -358,7 +358,7 @@ class ObjectGraph:
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
-            node.static, node.imported = it.static, self._imported
+            node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
             node.guards = Guards(statics.owner_of(value), is_global=it.static is not None)
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
@@ -429,14 +429,13 @@ class ObjectGraph:
         return self._followers[id(value)]
 
 
-def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> list[str]:
-    """Take the guards that this process must not get out of the results of `Node.decode`. Return their names."""
-    unready, names = {nodes[it].group for it in decoded if nodes[it].lacks_handle(entries[it])}, []
-    for node in map(nodes.__getitem__, decoded):
-        for key in node.guards.unset(entries[node.name], node.place, lacks_handle=node.group in unready):
+def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:
+    """Take the guards that this process must not get out of the results of `Node.decode`."""
+    found = [(nodes[it], entries[it]) for it in decoded]
+    lacking = {it.guards: it.names_in_code(keys) for it, own in found if (keys := it.missing_handles(own, it.place))}
+    for node, own in found:
+        for key in node.guards.unset(own, lacking):
             decoded[node.name][key] = codec.KEPT
-            names.append(path_of(node.name, key, {}))
-    return names
 
 
 def _lacks_file(owner: object, node: Node, entries: Any) -> bool:

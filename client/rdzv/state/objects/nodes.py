@@ -7,6 +7,7 @@ nodes are as in the last step, and only the others are read.
 from __future__ import annotations
 
 import os
+import re
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -20,6 +21,7 @@ from rdzv.state.objects import contents, reach, setups
 from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
 from rdzv.state.objects.columns import Columns
 from rdzv.state.objects.decoding import Decoder, unpacked
+from rdzv.state.objects.digests import is_of_script
 from rdzv.state.objects.rows import Rows
 from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
@@ -52,6 +54,8 @@ class Node:
         self.accepted: dict[Any, object] = {}  # members that belong to the process, by key
         self.static: object = None  # the class or module through which it was found; see statics.py
         self.imported: Container[str] = ()  # the modules of the training's beginning
+        self.leaves_setups = False  # in attributes that were empty. A static node does so everywhere
+        self._left: dict[Any, object] = {}  # to the process, by the last `read`
         self.guards = setups.Guards(None, is_global=False)
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
@@ -69,11 +73,6 @@ class Node:
     def is_long(self) -> bool:
         return len(self.first) > LONG and not self.dirty
 
-    @property
-    def group(self) -> int:
-        """The same for the nodes whose flags may guard each other's handles."""
-        return id(self) if self.static is None else 0
-
     def pairs(self) -> list[tuple[Any, Any]]:
         found = list(self.place.items() if self.is_mapping else enumerate(self.place))
         return found if self._counts is None else [it for it in found if self._counts(*it)]
@@ -83,17 +82,22 @@ class Node:
         entries = self.entries if self.is_mapping and self.entries and not self.uncarried else ()
         return {key for key, it in entries if it is KEPT and type(key) in CONSTANT}
 
-    def count_handles(self) -> int:
-        """Return how many places that were empty had a handle at the last `read`."""
-        if not self.is_mapping:
-            return int(self.entries == _ALL_KEPT)
-        return sum(it is KEPT and _is_empty(self.first, key) for key, it in self.entries or ())
-
-    def lacks_handle(self, entries: Any) -> bool:
-        """Return whether this process has yet to set up a handle of these entries."""
+    def missing_handles(self, entries: Any, members: Any) -> list[Any]:
+        """Return the keys at which these entries have a handle, and these members of this node have nothing."""
         if not self.is_mapping or type(entries) is not list:
-            return entries == _ALL_KEPT and not self.changed()
-        return any(it == KEPT and _is_empty(self.place, key) for key, it in entries)
+            return [None] * (entries == _ALL_KEPT and len(members) == len(self.first))
+        keys = (key if type(key) in CONSTANT else None for key, it in entries if type(it) is tuple and it == KEPT)
+        return [key for key in keys if members.get(key) is None]
+
+    def names_in_code(self, keys: Iterable[Any]) -> set[str]:
+        """Return the names by which code may get to these members."""
+        own = re.findall(r"[^\W\d]\w*", self.name)[-1:] if self._counts is None or self.static is not None else []
+        return {*own, *(it for it in keys if type(it) is str)}
+
+    def guesses(self) -> list[str]:
+        """Return the names of the guards, and of the objects with numbers, that the last `read` has left out."""
+        own = (key for key, it in self._left.items() if is_of_script(it) and setups.has_numbers(it))
+        return [path_of(self.name, key, {}) for key in (*own, *setups.guards_in(self.entries))]
 
     def force(self) -> None:
         """Carry all members, whatever they are in the next process."""
@@ -178,11 +182,12 @@ class Node:
         if self.is_mapping:
             self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
         self._encode(encoder, names)
-        is_odd = (
-            encoder.result.has_code or self.uncarried or any(it not in self.imported for it in encoder.result.modules)
-        )
-        if is_odd and self.static is not None:
+        late, self._left = [it for it in encoder.result.modules if it not in self.imported], {}
+        if (encoder.result.has_code or self.uncarried or late) and (self.static is not None or self.leaves_setups):
             self._leave_setups(encoder, names)
+        late = [it for it in late if it in encoder.result.modules and it.partition(".")[0] not in self.imported]
+        if late and self.leaves_setups and not self.uncarried:
+            self.uncarried[self.name] = f"{setups.LATE_IMPORT} {min(late)}", self.place
         self.encoded = encoder.take()
         self.encoded.is_volatile |= type(self.place) is Columns and bool(self.place)
         if self.may_drop_names and self.encoded.table:
@@ -228,7 +233,9 @@ class Node:
     def _leave_setups(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         """Take the values that belong to the process out of the last `_encode`. A list goes by its last item."""
         new = [(key, self.place.get(key)) for key in self.dirty] if self.is_mapping else self.pairs()[-1:]
-        own, refused = {}, dict[str, tuple[str, object]]()
+        if self.static is None:
+            new = [] if self._counts is None else [it for it in new if self.first.get(it[0]) is None]
+        own, refused = self._left, dict[str, tuple[str, object]]()
         for key, it in (it for it in new if type(it[1]) not in CONSTANT and self.accepted.get(it[0]) is not it[1]):
             is_added = self._counts is None and not (self.is_mapping and key in self.first)
             is_import = isinstance(it, type | FunctionType) and it.__name__ == key
@@ -242,7 +249,7 @@ class Node:
             self._encode(encoder, names)
         elif own:
             self.entries, self.uncarried, encoder.result = _ALL_KEPT, {}, Encoded()
-        self.uncarried |= refused
+        self.uncarried |= refused if self.static is not None else {}
 
     def _first_rows(self) -> Rows:
         self._rows = self.columns.rows if self.columns is not None else self._rows or Rows(self.first)
@@ -310,12 +317,6 @@ class Node:
             )
 
 
-def _is_empty(place: Mapping[Any, object], key: Any) -> bool:
-    """`key` is an encoded one."""
-    found = place.get(key) if type(key) in CONSTANT else None
-    return found is None
-
-
 def _mark(data: Any) -> Any:
     return KEPT if data == KEPT else ABSENT if data == ABSENT else None
 
@@ -336,6 +337,7 @@ class Section:
         self.records: dict[str, Callable[[object], Rows | None]] = {}  # for an `Encoder`
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
+        self.guesses: set[str] = set()  # all results of `Node.guesses`
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
 
     def wake(self) -> None:
@@ -349,19 +351,19 @@ class Section:
         changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
         sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
-        stale, opened = {it: it.entries for it in nodes if not it.holds()}, list[Node]()
+        stale, opened = {it: it.entries for it in nodes if not it.holds()}, dict[setups.Guards, set[str]]()
         encoder.others = {} if sorts else dict(self._keys)
         for node in (it for it in nodes if it not in stale):
             encoder.others |= node.encoded.keys
         for node in sorted(stale, key=lambda it: it.columns is None):  # these decide how their rows are numbered
-            handles = node.count_handles()
             node.read(encoder, names)
-            if node.count_handles() > handles:
-                opened.append(node)
+            keys = node.missing_handles(node.entries, node.first)
+            if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
+                opened[node.guards] = node.names_in_code(new)
         for node, before in stale.items():
             if node.is_mapping and node.entries:
-                near = any(it.group == node.group for it in opened)
-                node.entries = node.guards.tag(node.entries, before, node.first, here=node in opened, nearby=near)
+                node.entries = node.guards.tag(node.entries, before, node.first, opened)
+                self.guesses.update(node.guesses())
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)

@@ -1,7 +1,7 @@
 """What a process sets up when it first needs it, such as a log file, a client or a plugin.
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
-the flag or the path that the set-up has assigned. So guards are not restored, and a line names each one.
+the flag or the path that the set-up has assigned. Both are guesses, so round 1 names what is left out for them.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from torch.nn import Module
 
 from rdzv.state.objects import flags, reach
 from rdzv.state.objects.codec import GUARD, KEPT, Encoder, Uncarried
-from rdzv.state.objects.flags import FlagUse
 
 LATE_IMPORT = "a value from a late import of"
+Handles = Mapping["Guards", set[str]]  # for the nodes that have some: the names by which code gets to them
 
 
 def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, may_be_code: bool) -> bool:
-    """Return whether a new global value is left to its process. `imported` has the modules of the training's beginning.
+    """Return whether a new value is left to its process. `imported` has the modules of the training's beginning.
     `may_be_code`: a later import may put its classes and functions here.
     Raises Uncarried if the value has state, and the next process cannot make it."""
     trial, members, is_complete = encoder.another(), _members_of(value), True
@@ -31,7 +31,7 @@ def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, 
         is_complete = False
     parts, late = trial.result.table.values(), sorted(it for it in trial.result.modules if it not in imported)
     # A model is of use without its wrappers, and a score without the figure beside it.
-    is_record = type(value) in reach.CONTAINERS and any(type(it) in (int, float) for it in members)
+    is_record = type(value) in reach.CONTAINERS and has_numbers(value)
     has_handle = is_complete and not (is_record or isinstance(value, Module)) and any(it is KEPT for it in parts)
     has_handle |= bool(parts) and any(isinstance(it, io.IOBase) and not reach.is_input_file(it) for it in members)
     if (has_handle or (late and may_be_code and trial.result.has_code)) and not any(map(_is_state, parts)):
@@ -49,9 +49,9 @@ class Guards:
         self._owner, self._is_global = owner, is_global
         self._restored: dict[str, Any] = {}  # these count as older than the handles of this process
 
-    def tag(self, entries: list[Any], before: Any, first: Mapping[Any, Any], *, here: bool, nearby: bool) -> list[Any]:
-        """Return the entries with their guards tagged. `before` has those of the last step. `here`: this node has got a
-        handle since. `nearby`: it, or another global one, has."""
+    def tag(self, entries: list[Any], before: Any, first: Mapping[Any, Any], opened: Handles) -> list[Any]:
+        """Return the entries with their guards tagged. `before` has those of the last step, and `opened` the handles
+        that have appeared since."""
         old, self._restored = _by_name(before) | self._restored, {}
 
         def is_guard(key: Any, it: object) -> bool:
@@ -59,20 +59,26 @@ class Guards:
                 return False
             if type(was := old.get(key, first.get(key))) in (bool, str, tuple) and was in (it, (GUARD, it)):
                 return was != it
-            if (use := flags.use_of(self._owner, key)) is FlagUse.UNKNOWN:
-                return here and type(it) is bool
-            return use is not FlagUse.SHARED and (nearby or self._guards_unseen(key, it))
+            return self._guards(key, it, opened)
 
         return [(key, (GUARD, it) if is_guard(key, it) else it) for key, it in entries]
 
-    def unset(self, entries: Any, place: Any, *, lacks_handle: bool) -> list[str]:
-        """Return the keys of saved entries that this process must not get."""
+    def unset(self, entries: Any, lacking: Handles) -> list[str]:
+        """Return the keys of saved entries that a process must not get while it lacks these handles."""
         self._restored = {key: it for key, it in _by_name(entries).items() if type(it) in (bool, str)}
-        found = ((key, it) for key, it in guards_in(entries).items() if place.get(key) != it)
-        return [key for key, it in found if lacks_handle or self._guards_unseen(key, it)]
+        return [key for key, it in guards_in(entries).items() if self._guards(key, it, lacking)]
 
-    def _guards_unseen(self, key: str, value: object) -> bool:
-        return self._is_global and type(value) is bool and flags.use_of(self._owner, key) is FlagUse.OF_SETUP
+    def _guards(self, key: str, value: object, handles: Handles) -> bool:
+        if not handles and not self._is_global:
+            return False
+        if (code := flags.guarded_by(self._owner, key)) is None:
+            return type(value) is bool and self in handles
+        is_unseen = code.is_setup and self._is_global and type(value) is bool
+        return is_unseen or any(code.has_import or not code.names.isdisjoint(it) for it in handles.values())
+
+
+def has_numbers(value: object) -> bool:
+    return any(type(it) in (int, float) for it in _members_of(value))
 
 
 def guards_in(entries: Any) -> dict[str, object]:
