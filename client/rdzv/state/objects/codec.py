@@ -223,7 +223,8 @@ class Encoder:
         if type(value) is partial and hasattr(value, "__wrapped__"):
             return KEPT
         if not may_be_bound(function):
-            if type(value) is partial and not reach.is_foreign(getattr(function, "__module__", None) or "sys"):
+            module = getattr(function, "__module__", None) or "builtins"  # such as `print`
+            if type(value) is partial and module != "builtins" and not reach.is_foreign(module):
                 raise Uncarried("a new function")
             return KEPT
         if type(value) is partial:
