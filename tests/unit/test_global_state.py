@@ -78,7 +78,7 @@ def forget():
     """Stand for a new process."""
     for name in ("helpers", "plugin"):
         sys.modules.pop(name, None)
-    for it in (statics._of_module, flags.guarded_by, uses._variable):
+    for it in (statics._of_module, flags.guarded_by, flags._branches_of, uses._variable):
         it.cache_clear()
 
 

@@ -77,7 +77,7 @@ class TrainingState:
         self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
         self._addresses: list[int] = []
         self._moved: set[str] = set()
-        self._named_guesses: set[str] = set()
+        self._named_setups: set[str] = set()
         self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
@@ -181,14 +181,25 @@ class TrainingState:
         if is_audit:
             self._check_cost()
         small = self.small(parts, is_audit=is_audit, fetch=fetch)
-        found = {spelled(name) for it in GraphPart for name in self.graph.section(it).guesses}
-        for name in sorted(found - self._named_guesses):
-            self._named_guesses.add(name)
-            launcher.log_on_rank_0(
-                f"{name} is not carried, because it seems to belong to a log, a file or a client. If it affects the "
-                "weights, set that up before the training"
-            )
+        self._name_setups()
         return small | {"hooks": self.hooks.read()}
+
+    def _name_setups(self) -> None:
+        sections = list(map(self.graph.section, GraphPart))
+        lines = {
+            spelled(name): f"{spelled(name)} is not carried, because it seems to belong to a log, a file or a client. "
+            "If it affects the weights, set that up before the training"
+            for it in sections
+            for name in it.guesses
+        } | {
+            place: f"after a failure, the `if` at {place} runs again to open {spelled(name)}. If it also changes the "
+            "training or draws random numbers, move it before the training. --rehearse shows whether it does"
+            for it in sections
+            for place, name in it.repeated.items()
+        }
+        for key in sorted(lines.keys() - self._named_setups):
+            self._named_setups.add(key)
+            launcher.log_on_rank_0(lines[key])
 
     def _check_cost(self) -> None:
         """Name what has made the last step slow. Raises Refused if that has grown too much."""

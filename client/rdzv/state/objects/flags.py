@@ -1,19 +1,25 @@
-"""Which code a flag of the script guards, according to its bytecode."""
+"""Which code a flag or a handle of the script guards, according to its bytecode."""
 
 from __future__ import annotations
 
 import dis
 import functools
 import inspect
+import os
 import sys
+import traceback
+from collections.abc import Container
+from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
+from rdzv.state.objects import statics
 from rdzv.state.objects.uses import arguments_of, methods_of
 
 # Calls that set a process up, and leave no handle in the script's objects.
 _SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
 _TRACKERS = ({"wandb", "init"}, {"start_run"})
+_STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
 
 
 class GuardedCode(NamedTuple):
@@ -22,6 +28,7 @@ class GuardedCode(NamedTuple):
     names: frozenset[str] = frozenset()
     has_import: bool = False
     is_setup: bool = False  # they make a folder or begin a log, and the flag has no other use
+    writers: frozenset[str] = frozenset()  # all functions that assign the flag
 
 
 @functools.lru_cache(maxsize=4096)
@@ -43,7 +50,107 @@ def guarded_by(owner: type | str | None, name: str) -> GuardedCode | None:
     names, callers = _names(lines), {it.co_name for it in writers}
     is_private = all(it.co_name in tests or not callers.isdisjoint(it.co_names) for it in readers)
     is_setup = (is_private and not _SETUPS.isdisjoint(names)) or any(it <= names for it in _TRACKERS)
-    return GuardedCode(names, any(it.opname == "IMPORT_NAME" for it in lines), is_setup)
+    return GuardedCode(names, any(it.opname == "IMPORT_NAME" for it in lines), is_setup, frozenset(callers))
+
+
+class Branch(NamedTuple):
+    """The lines that depend on one test of a member, with the functions that they call."""
+
+    place: str  # the file and the line of the test
+    names: frozenset[str]
+    assigned: frozenset[str]  # attributes, keys and global variables
+    variables: frozenset[str]  # the local ones that they assign
+    calls: int  # whose result is not used, apart from those functions and the making of folders
+
+    @property
+    def starts_tracker(self) -> bool:
+        return any(it <= self.names for it in _TRACKERS)
+
+    def assigns(self, name: str) -> bool:
+        return name in self.assigned or name in self.variables
+
+
+def branches_of(owner: type | str | None, name: str) -> list[Branch | None]:
+    """Return one for each read of a member by its owner's code, or else by the running parts of the script.
+    None: that read is no test, so any line may depend on it."""
+    frames = [it for it, _ in traceback.walk_stack(None) if statics.is_own(it.f_globals.get("__name__"))]
+    modules = dict.fromkeys(it.f_globals["__name__"] for it in frames)
+    return _branches_of(owner, name, tuple(it.f_code for it in frames), tuple(modules))
+
+
+@functools.lru_cache(maxsize=4096)
+def _branches_of(
+    owner: type | str | None, name: str, running: tuple[CodeType, ...], modules: tuple[str, ...]
+) -> list[Branch | None]:
+    if found := _branches_in(_codes_of(owner), name, ()):
+        return found
+    inner = [it for code in running for it in code.co_consts if type(it) is CodeType]
+    beside = [it for module in modules for it in _codes_of(module)]
+    return _branches_in(list(dict.fromkeys((*running, *inner, *beside))), name, running if owner is dict else ())
+
+
+def _branches_in(codes: list[CodeType], name: str, with_locals: Container[CodeType]) -> list[Branch | None]:
+    found: list[Branch | None] = []
+    for code in codes:
+        if name not in (*code.co_names, *code.co_consts, *code.co_varnames, *code.co_cellvars, *code.co_freevars):
+            continue
+        lines = list(dis.get_instructions(code))
+        for at, it in enumerate(lines):
+            is_read = "LOAD_" in it.opname and it.opname != "LOAD_CLOSURE" and name in _words(it)
+            if is_read and lines[at + 1].opname != "STORE_SUBSCR" and (code in with_locals or "FAST" not in it.opname):
+                found.append(_branch(code, tested, codes) if (tested := _tested(lines[at:])) else None)
+    return found
+
+
+def _tested(lines: list[dis.Instruction]) -> list[dis.Instruction]:
+    """Return the `if` whose test begins with the first instruction, and all that it can skip. Empty: there is none."""
+    test = next((it for it in lines[1:] if it.opname.startswith(("POP_JUMP", *_STATEMENT_ENDS))), lines[0])
+    if not test.opname.startswith("POP_JUMP"):
+        return []
+    jumps = {it.offset: it.argval for it in lines if it.opcode in (*dis.hasjrel, *dis.hasjabs)}
+    end, last = test.offset + 1, lines[-1].offset
+    for it in lines:
+        if it.offset < end and (target := jumps.get(it.offset)) is not None:
+            loop_end = max((at for at, to in jumps.items() if to == target), default=end)
+            end = max(end, target, loop_end if target < it.offset else 0)
+        elif it.offset < end and it.opname.startswith("RETURN_"):
+            end = last
+    return [it for it in lines if it.offset < end]
+
+
+def _branch(code: CodeType, lines: list[dis.Instruction], codes: list[CodeType]) -> Branch:
+    number = next(line for _, end, line in code.co_lines() if lines[0].offset < end)
+    own, called = lines, set[str]()
+    while new := (_names(lines) - called) & {it.co_name for it in codes if it is not code}:
+        called |= new
+        lines = [*lines, *(line for it in codes if it.co_name in new for line in dis.get_instructions(it))]
+    procedures = {it.co_name for it in codes if it.co_name in called and _returns_nothing(it)}
+    names = frozenset(word for it in lines for word in _words(it))
+    keys = (str(key.argval) for key, it in pairwise(lines) if it.opname in ("STORE_SUBSCR", "STORE_SLICE"))
+    local = (_words(it)[0] for it in own if it.opname.startswith(("STORE_FAST", "STORE_NAME")))
+    others = (it.argval for it in lines if it.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"))
+    calls = sum(it.opname.startswith("CALL") and after.opname == "POP_TOP" for it, after in pairwise(lines))
+    return Branch(
+        place=f"{os.path.basename(code.co_filename)}:{number}",
+        names=names,
+        assigned=frozenset((*keys, *others)),
+        variables=frozenset(local),
+        calls=calls - len(procedures) - len(names & _SETUPS),
+    )
+
+
+def _returns_nothing(code: CodeType) -> bool:
+    pairs = pairwise(dis.get_instructions(code))
+    return all(it.opname == "LOAD_CONST" for it, after in pairs if after.opname == "RETURN_VALUE")
+
+
+def _words(line: dis.Instruction) -> tuple[str, ...]:
+    """Return the names and texts of an instruction. Since Python 3.13, one can have two variables."""
+    return (
+        line.argval
+        if type(line.argval) is tuple and "FAST" in line.opname
+        else (line.argval,) * (type(line.argval) is str)
+    )
 
 
 def _codes_of(owner: type | str | None) -> list[CodeType]:

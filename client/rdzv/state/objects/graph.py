@@ -28,7 +28,7 @@ from rdzv.state.objects.columns import Columns, columns_of
 from rdzv.state.objects.decoding import Decoder
 from rdzv.state.objects.digests import is_of_script
 from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section, entries_and_table
-from rdzv.state.objects.setups import Guards
+from rdzv.state.objects.setups import Guards, loads_first
 from rdzv.state.objects.watch import Idle, TensorWatch
 from rdzv.state.tensors import CONSTANT
 
@@ -359,7 +359,7 @@ class ObjectGraph:
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
             node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
-            node.guards = Guards(statics.owner_of(value), is_global=it.static is not None)
+            node.guards = Guards(statics.owner_of(value), name, is_global=it.static is not None)
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
         if (flat := fsdp.flat_of(value)) is not None:
             found.append(Visit(f"{it.name}.flat", flat, part))
@@ -440,8 +440,7 @@ def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded:
 
 def _lacks_file(owner: object, node: Node, entries: Any) -> bool:
     """Return whether a data set had a handle and new objects, and does not have that handle in this process."""
-    is_data_set = node.place is not owner and hasattr(type(owner), "__getitem__") and hasattr(type(owner), "__len__")
-    if not is_data_set or type(entries) is not list or isinstance(owner, Module | Mapping):
+    if node.place is owner or not loads_first(type(owner)) or type(entries) is not list:
         return False
     is_closed = any(it == codec.KEPT and node.place.get(key) is None for key, it in entries if type(key) is str)
     return is_closed and any(type(it) is tuple and it[0] == "new" for _, it in entries)

@@ -7,7 +7,6 @@ nodes are as in the last step, and only the others are read.
 from __future__ import annotations
 
 import os
-import re
 import zlib
 from collections import OrderedDict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -56,7 +55,7 @@ class Node:
         self.imported: Container[str] = ()  # the modules of the training's beginning
         self.leaves_setups = False  # in attributes that were empty. A static node does so everywhere
         self._left: dict[Any, object] = {}  # to the process, by the last `read`
-        self.guards = setups.Guards(None, is_global=False)
+        self.guards = setups.Guards(None, name, is_global=False)
         self.has_garbage = False
         self.may_drop_names = False  # its dirty members have got names, which are garbage once they are replaced
         self._sight: reach.Sight | None = None
@@ -91,8 +90,8 @@ class Node:
 
     def names_in_code(self, keys: Iterable[Any]) -> set[str]:
         """Return the names by which code may get to these members."""
-        own = re.findall(r"[^\W\d]\w*", self.name)[-1:] if self._counts is None or self.static is not None else []
-        return {*own, *(it for it in keys if type(it) is str)}
+        own = self.guards.own_names if self._counts is None or self.static is not None else ()
+        return {*own, *(setups.in_code(it) for it in keys if type(it) is str)}
 
     def guesses(self) -> list[str]:
         """Return the names of the guards, and of the objects with numbers, that the last `read` has left out."""
@@ -338,6 +337,7 @@ class Section:
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.guesses: set[str] = set()  # all results of `Node.guesses`
+        self.repeated: dict[str, str] = {}  # the names of the handles of `Guards.repeated`, by place
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
 
     def wake(self) -> None:
@@ -360,6 +360,8 @@ class Section:
             keys = node.missing_handles(node.entries, node.first)
             if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
                 opened[node.guards] = node.names_in_code(new)
+                found = node.guards.repeated(new, node.place)
+                self.repeated |= {place: path_of(node.name, key, {}) for key, place in found.items()}
         for node, before in stale.items():
             if node.is_mapping and node.entries:
                 node.entries = node.guards.tag(node.entries, before, node.first, opened)

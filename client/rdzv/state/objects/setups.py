@@ -2,13 +2,15 @@
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
 the flag or the path that the set-up has assigned. Both are guesses, so round 1 names what is left out for them.
+It also names each set-up that does more than assign its handle. Only a rehearsal shows whether that may run twice.
 """
 
 from __future__ import annotations
 
 import io
 import math
-from collections.abc import Container, Mapping
+import re
+from collections.abc import Container, Iterable, Mapping
 from typing import Any
 
 from torch.nn import Module
@@ -16,6 +18,7 @@ from torch.nn import Module
 from rdzv.state.objects import flags, reach
 from rdzv.state.objects.codec import GUARD, KEPT, Encoder, Uncarried
 
+KEYS_MAX = 64
 LATE_IMPORT = "a value from a late import of"
 Handles = Mapping["Guards", set[str]]  # for the nodes that have some: the names by which code gets to them
 
@@ -44,10 +47,16 @@ def is_of_process(value: object, encoder: Encoder, imported: Container[str], *, 
 class Guards:
     """Tells the guards of one node from its other members, in the entries of its captures."""
 
-    def __init__(self, owner: type | str | None, *, is_global: bool) -> None:
-        """`owner`: the class, or the name of the module, whose code uses the members."""
-        self._owner, self._is_global = owner, is_global
+    def __init__(self, owner: type | str | None, name: str, *, is_global: bool) -> None:
+        """`owner`: the class, or the name of the module, whose code uses the members. `name`: that of the node."""
+        self._owner, self._name, self._is_global = owner, name, is_global
         self._restored: dict[str, Any] = {}  # these count as older than the handles of this process
+        self._branches: dict[str, list[flags.Branch | None]] = {}
+
+    @property
+    def own_names(self) -> set[str]:
+        """The name by which code gets to the node, if it has one."""
+        return set(re.findall(r"[^\W\d]\w*", self._name)[-1:])
 
     def tag(self, entries: list[Any], before: Any, first: Mapping[Any, Any], opened: Handles) -> list[Any]:
         """Return the entries with their guards tagged. `before` has those of the last step, and `opened` the handles
@@ -68,13 +77,59 @@ class Guards:
         self._restored = {key: it for key, it in _by_name(entries).items() if type(it) in (bool, str)}
         return [key for key, it in guards_in(entries).items() if self._guards(key, it, lacking)]
 
+    def repeated(self, keys: Iterable[Any], members: Iterable[Any]) -> dict[str, str]:
+        """Return the places of the set-ups of these new handles that do more than assign them, by key."""
+        if isinstance(self._owner, type) and loads_first(self._owner):
+            return {}
+        handles = {in_code(it): it for it in keys if type(it) is str}
+        live = {in_code(it) for it in members if type(it) is str} if handles and self._owner is dict else set()
+        found = ((key, it) for name, key in handles.items() for it in self._branches_of(key) if it and it.assigns(name))
+        return {
+            key: it.place for key, it in found if it.calls > 0 or (it.assigned | (it.variables & live)) - {*handles}
+        }
+
+    def is_opened_by(self, names: frozenset[str], handles: set[str]) -> bool:
+        """Return whether code with these names uses one of these handles, or calls a method that assigns it."""
+        codes = (flags.guarded_by(self._owner, it) for it in handles if names & self.own_names)
+        return bool(names & handles) or any(it and names & it.writers for it in codes)
+
     def _guards(self, key: str, value: object, handles: Handles) -> bool:
+        branches = self._branches_of(key) if type(value) is bool else []
+        if any(it and it.starts_tracker and it.assigns(in_code(key)) for it in branches):
+            return True
         if not handles and not self._is_global:
             return False
         if (code := flags.guarded_by(self._owner, key)) is None:
-            return type(value) is bool and self in handles
+            is_related = not branches or any(self._may_open(it, handles) for it in branches)
+            return type(value) is bool and self in handles and is_related
+        if not code.names and self in handles:  # only other code tests it
+            return any(it and it.names & code.writers and self._may_open(it, handles) for it in branches)
         is_unseen = code.is_setup and self._is_global and type(value) is bool
-        return is_unseen or any(code.has_import or not code.names.isdisjoint(it) for it in handles.values())
+        return is_unseen or any(code.has_import or at.is_opened_by(code.names, it) for at, it in handles.items())
+
+    def _may_open(self, branch: flags.Branch | None, handles: Handles) -> bool:
+        """An unknown function may fill an object, but not the variables of a loop. Each test of an attribute has the
+        name of its object, so that name does not count."""
+        if branch is None or (branch.calls > 0 and self._owner is not dict):
+            return True
+        names = branch.names if self._owner is dict else branch.names - self.own_names
+        return any(not names.isdisjoint(it) for it in handles.values())
+
+    def _branches_of(self, key: str) -> list[flags.Branch | None]:
+        """A dictionary of samples has too many keys to look for each."""
+        if key not in self._branches and len(self._branches) < KEYS_MAX:
+            self._branches[key] = flags.branches_of(self._owner, in_code(key))
+        return self._branches.get(key, [])
+
+
+def loads_first(kind: type) -> bool:
+    """Return whether this is a data set, which sets itself up with a sample before its state is restored."""
+    return hasattr(kind, "__getitem__") and hasattr(kind, "__len__") and not issubclass(kind, Module | Mapping)
+
+
+def in_code(key: str) -> str:
+    """The key of an outer variable begins with the name of its function or module."""
+    return key.rpartition(".")[2]
 
 
 def has_numbers(value: object) -> bool:
