@@ -125,13 +125,14 @@ class Job:
                 assert self._messages()[-1][0] == "saved"
         self.restart()
 
-    def resume(self, run, breaks_at, make=Script):
-        """Return the script of the second round, which has ended as one without --rescue."""
+    def resume(self, run, breaks_at, make=Script, later=()):
+        """Return the script of the last round, which has ended as one without --rescue. `later`: more breaks."""
         with self._monkeypatch.context() as patch:
             patch.setattr(launcher, "is_open", lambda: False)
             run(plain := make())
         wanted = plain.result()
-        self.fail(run, make(breaks_at))
+        for it in (breaks_at, *later):
+            self.fail(run, make(it))
         run(second := make())
         assert second.result() == wanted
         assert "resuming from" in self._caplog.text or not self.slots, "it has only trained again from its beginning"

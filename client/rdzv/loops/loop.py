@@ -106,8 +106,11 @@ class ResumableLoop:
         run, steps = self.run, self.steps
         run.resume(None, asks_newest=False, advice=ADVICE)
         self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
-        self._choose(self.numbers, has_epochs=has_epochs)
+        loaded = self._choose(self.numbers, has_epochs=has_epochs)
         run.begin()
+        if run.resumed is not None and run.resumed.size == exchange.size():
+            run.iterators.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
+            run.iterators.is_checkpoint_ahead = (loaded.step or 0) >= run.resumed.step
         if not run.is_armed:
             return
         self._stack.enter_context(outermost())
@@ -146,13 +149,14 @@ class ResumableLoop:
         del self.steps.on_forward, self.steps.on_update  # a cycle would keep the model until a collection
         reporting.report_step(None, done=True)
 
-    def _choose(self, numbers: range | None, *, has_epochs: bool) -> None:
-        """Choose between the rescue and the state that the script has loaded."""
+    def _choose(self, numbers: range | None, *, has_epochs: bool) -> Loaded:
+        """Choose between the rescue and the state that the script has loaded, and return the latter."""
         run, saved, declared = self.run, self.run.resumed, self.declared
         step = run.record.fields.get("saves", {}).get(declared.fingerprint())
         loaded = Loaded(step=step, updates=declared.counted_updates(), start=None if numbers is None else numbers.start)
         way = None if saved is None else (ReleasedWayBack if saved.is_released else WayBack)(run, saved, declared)
         wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
+        rows: list[tuple[Loaded, bool, bool]]
         rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
         loaded, wins, _ = rows[0]
         self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
@@ -161,6 +165,7 @@ class ResumableLoop:
         elif way is not None:
             self.way_back, way.place.reads_model = way, any(it[2] for it in rows)
             self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
+        return loaded
 
     def _drop_way_back(self) -> None:
         """The script has passed over the epoch of the point."""

@@ -136,6 +136,8 @@ class WayBack:
             )
 
     def _put(self, small: dict[str, Any], variables: Variables) -> None:
+        self._run.iterators.is_before_point = True
         with self._run.restoring():
             Restore(self._saved, self._run.state).put_earlier(small)
+        self._run.iterators.is_before_point = False
         variables.write()

@@ -9,6 +9,7 @@ from functools import cache
 from itertools import islice
 from typing import Any, TypeAlias
 
+import torch
 from torch import Tensor
 
 from rdzv.state import generators, loader_private, tensors
@@ -80,11 +81,15 @@ class BatchMarks:
 
 def sample_of(batch: Any) -> list[Any]:
     """Return some elements of the first tensors and values of a batch. It does not wait for a GPU."""
-    return list(islice(_leaves(batch), tensors.SPREAD))
+    return list(islice(_leaves(batch, with_arrays=True), tensors.SPREAD))
 
 
 def is_sample_of(sample: list[Any], batch: Any) -> bool:
-    return _bytes(sample) == _bytes(sample_of(batch))
+    return are_equal(sample, sample_of(batch))
+
+
+def are_equal(sample: list[Any], other: list[Any]) -> bool:
+    return _bytes(sample) == _bytes(other)
 
 
 def other_input(step: int, rank: int) -> str:
@@ -104,7 +109,8 @@ def _are_indexes(asked: Any) -> bool:
     return (asked[0] if type(asked) is list and asked else asked) is not None
 
 
-def _leaves(batch: Any) -> Iterator[Any]:
+def _leaves(batch: Any, *, with_arrays: bool = False) -> Iterator[Any]:
+    """The marks of released rescues have no arrays of numpy."""
     if tensors.is_plain(batch):
         yield tensors.sample(batch, ELEMENTS).clone()
     elif type(batch) in tensors.CONSTANT:
@@ -112,7 +118,10 @@ def _leaves(batch: Any) -> Iterator[Any]:
     elif isinstance(batch, Mapping | list | tuple):
         with suppress(Exception):  # a mapping of the script may compute its values
             for it in batch.values() if isinstance(batch, Mapping) else batch:
-                yield from _leaves(it)
+                yield from _leaves(it, with_arrays=with_arrays)
+    elif with_arrays and type(batch).__module__ == "numpy":
+        with suppress(AttributeError, TypeError, ValueError):  # it has no numbers that torch knows
+            yield torch.from_numpy(batch.flat[:: 1 + batch.size // ELEMENTS].copy())
 
 
 def difference(step: int, before: Sequence[Sequence[Any] | None], now: Sequence[BatchMark]) -> str:

@@ -1,0 +1,40 @@
+"""The numbers inside an iterator that show how far it is, whatever its items are."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import gc
+import inspect
+import itertools
+import operator
+from types import CodeType, GeneratorType
+from typing import Any
+
+from rdzv.state import loader_private
+
+DEPTH = 4  # of iterators in iterators
+
+
+def cursor_of(iterator: Any, depth: int = DEPTH) -> list[object]:
+    """Return its counters and the items that its sequences have left. A later start of a range changes neither."""
+    kind = type(iterator)
+    if kind.__module__ == "torch.utils.data.dataloader":
+        return [loader_private.yielded(iterator)]
+    if kind.__module__ not in ("builtins", "itertools") or not depth:
+        return []
+    own: list[object] = [repr(iterator) if kind is itertools.count else operator.length_hint(iterator)]
+    parts = gc.get_referents(iterator)
+    if kind is GeneratorType and (frame := iterator.gi_frame) is not None:
+        counters = map(frame.f_locals.get, _assigned_in(frame.f_code))
+        own = [inspect.getgeneratorstate(iterator), *(it for it in counters if type(it) is int)]
+        parts += gc.get_referents(frame)  # which has the variables in Python 3.10
+    elif kind in (map, zip):
+        parts = [it for part in parts if type(part) is tuple for it in part]
+    return own + [it for part in parts if hasattr(type(part), "__next__") for it in cursor_of(part, depth - 1)]
+
+
+@functools.lru_cache(maxsize=256)
+def _assigned_in(code: CodeType) -> list[str]:
+    stores = (it.argval for it in dis.get_instructions(code) if it.opname.startswith(("STORE_FAST", "STORE_DEREF")))
+    return sorted({it[0] if type(it) is tuple else it for it in stores})
