@@ -200,3 +200,10 @@ def test_a_new_result_of_a_compiled_extension_is_named_before_any_failure(job, c
             script.learn(batch + (tree is None))
             tree = make(torch.rand(9, 4).numpy()) if place == "step" else tree
     assert ["KDTree, which a rescue cannot make again" in it for it in lines(caplog)] == [True]
+
+
+def test_the_next_round_of_a_refused_training_does_not_blame_a_lost_shard(job, run, worker):
+    script = partial(run, hook="by = 2; CHANGE = lambda it: it * by")
+    job.fail(script, Script(("backward", 4)))
+    script(Script())
+    assert "could not save this training" in [it for it in worker.messages() if it[0] == "not resumed"][-1][2]

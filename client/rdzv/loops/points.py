@@ -255,6 +255,7 @@ class LoopRun(run.Run):
         """Earlier points would soon be older than the script's checkpoint."""
         if self.store is not None and self.store.is_armed:
             self.store.give_up(why)
+            self.record.update(is_refused=True)
             with suppress(OSError):
                 for slot in slots.of_this_worker():
                     slot.free()

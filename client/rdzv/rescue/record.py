@@ -8,6 +8,7 @@ checkpoints  its last regular ones, each with its stamp, whether it is finite, a
 begun        the paths and steps of the last saves that it has begun
 at_begin     fingerprints of the frozen weights and of the optimizer
 has_shards   it may have snapshots; see rdzv.rescue.shards
+is_refused   its last round could not follow its loop, and has dropped its snapshots
 is_local     each node has these files on its own disk
 loaded       the checkpoint from which a sharded training has taken its final weights, and its time
 births, is_deleted  see rdzv.rescue.deletion

@@ -193,6 +193,8 @@ def _decide(
     fields |= {"job": job.present().uid, "lineage": job.present().lineage}
     fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
     old.pop("is_deleted", None)
+    if old.pop("is_refused", False):
+        launcher.send("not resumed", text="--rescue could not save this training, as the last round has printed")
     fields |= {"has_shards": True} if "has_shards" in old else {}
     with suppress(OSError):
         has_ended = chosen is not None and chosen.is_final
