@@ -360,7 +360,7 @@ class Section:
             keys = node.missing_handles(node.entries, node.first)
             if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
                 opened[node.guards] = node.names_in_code(new)
-                found = node.guards.repeated(new, node.place)
+                found = {} if node.uncarried else node.guards.repeated(new, node.place)
                 self.repeated |= {place: path_of(node.name, key, {}) for key, place in found.items()}
         for node, before in stale.items():
             if node.is_mapping and node.entries:
