@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811
 import itertools
+import weakref
 from functools import partial
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 
 import rdzv
+from rdzv.rescue.data.cursors import cursor_of
 from tests.slow import mostly_slow
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_global_state import lines
@@ -44,6 +46,10 @@ SOURCES = {
     "stages from a start": in_stages,
     "triangle": lambda start: advanced(iter([0, 1, 2, 1] * 4), start),
     "numpy": lambda start: iter(np.linspace(0, 1, STEPS)[start:]),
+    "tasks": lambda start: advanced(itertools.cycle([0, 0, 1]), start),
+    "counted from its start": lambda start: (it for _, it in enumerate(range(start, STEPS))),
+    "stages of several numbers": lambda start: advanced((ROWS[it] for it in in_stages()), start),
+    "huge range": lambda start: iter(range(start, 10**20)),
     "count": itertools.count,
     "islice": lambda start: itertools.islice(in_stages(), start, None),
     "batches from a start": lambda start: (ROWS[it] for it in range(start, STEPS)),
@@ -91,7 +97,45 @@ def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, ha
 
 @pytest.mark.parametrize("source", ["schedule", "batches from a start"])
 def test_a_rescue_that_the_iterator_has_passed_is_not_used(job, source):
-    run = partial(train, make=lambda start: SOURCES[source](start + bool(start)), has_epochs=False)
-    job.fail(run, Script(("backward", 4)))
+    run = partial(train, make=lambda start: SOURCES[source](start + 3 * bool(start)), has_epochs=False)
+    job.fail(run, Script(("backward", 10)))
     with pytest.raises(RuntimeError, match=r"`source` is not restored.*The next round goes on without it"):
         run(Script())
+
+
+def test_data_with_another_seed_is_named_and_keeps_the_rescue(job, caplog):
+    run = partial(train, make=lambda start: (it + start for it in ROWS), has_epochs=False)
+    job.fail(run, Script(("backward", 6)))
+    run(Script())
+    assert "`source` may lose or repeat items" in caplog.text
+
+
+@pytest.mark.parametrize("step", [6, 10])
+def test_an_iterable_that_is_cut_at_the_checkpoint_is_not_skipped_again(job, step):
+    def run(script, start=0):
+        if start:
+            script.model.load_state_dict(torch.load("last.pt"))
+        for _, (at, batch) in rdzv.batches(script.state, zip(range(start, 12), script.loader.dataset, strict=False)):
+            script.learn(ROWS[:2] + batch)
+            if at == 3:
+                torch.save(script.model.state_dict(), "last.pt")
+
+    job.fail(run, Script(("backward", step)))
+    with pytest.raises(RuntimeError, match="its iterable begins at another batch"):
+        run(Script(), start=4)
+    job.restart()
+    run(last := Script(), start=4)
+    assert last.state.step == 8
+
+
+def test_reading_the_counters_of_a_generator_keeps_none_of_its_data():
+    def read():
+        shard = ROWS.clone()
+        yield weakref.ref(shard)
+        del shard
+        yield
+
+    shard = next(reader := read())
+    assert cursor_of(reader) == cursor_of(reader)
+    next(reader)
+    assert shard() is None

@@ -67,6 +67,8 @@ def run(job, monkeypatch, tmp_path, request):
         (f"if not @log: path = 'logs'; os.makedirs(path, exist_ok=True); {OPEN}\n{WRITE}", ""),
         (f"if i == 1: {OPEN}; @mixes = True\nif @mixes: batch = batch * 2\nif @log: {WRITE}", ""),
         (f"if not @log: {OPEN}\nif not @is_set: @is_set = True; batch = batch * 2\n{WRITE}", ""),
+        ("if not @is_set: torch.nn.init.normal_(script.model[0].bias); str(wandb); @is_set = True", ""),
+        ("if not @mixes and i == 1: wandb.init(); @mixes = True\nif @mixes: batch = batch * 2", ""),
         (f"if not @is_set: {OPEN}; @is_set = True\n{WRITE}", "is_set"),
         (f"if not @is_set: {OPEN}\n{WRITE}\n@is_set = True", "is_set"),
         (f"is_new = not @is_set\nif is_new: {OPEN}; @is_set = True\n{WRITE}", "is_set"),
@@ -93,9 +95,3 @@ def test_a_set_up_that_does_more_is_named_before_any_failure(run, caplog, more):
     (line,) = lines(caplog)
     number = int(re.search(r"at helpers.py:(\d+) runs again to open `\S*log`", line)[1])
     assert "log is None" in Path(sys.modules["helpers"].__file__).read_text().splitlines()[number - 1]
-
-
-@pytest.mark.parametrize("run", ["self."], indirect=True)
-def test_a_flag_guards_the_log_that_a_method_of_another_object_opens(job, run):
-    code = "if not @is_set: script.lazy.start(); @is_set = True\nscript.lazy.file.write('a step')"
-    assert job.resume(partial(run, code=code), ("backward", 4)).lazy.file.getvalue() == 2 * "a step"

@@ -17,6 +17,7 @@ import weakref
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import islice
 from types import FrameType
 from typing import Any
 
@@ -54,6 +55,10 @@ SAVES_MAX = 64  # that the record has
 SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
     "Save at the end of the epoch"
+)
+SKIPS_TWICE = (
+    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
+    "range(start, n) with next() in the loop"
 )
 _SMALL = (GraphPart.OBJECTS, GraphPart.SETTINGS)
 
@@ -110,7 +115,7 @@ class ResumableLoop:
         run.begin()
         if run.resumed is not None and run.resumed.size == exchange.size():
             run.iterators.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
-            run.iterators.is_checkpoint_ahead = (loaded.step or 0) >= run.resumed.step
+            run.iterators.at_checkpoint = loaded.taken
         if not run.is_armed:
             return
         self._stack.enter_context(outermost())
@@ -153,7 +158,8 @@ class ResumableLoop:
         """Choose between the rescue and the state that the script has loaded, and return the latter."""
         run, saved, declared = self.run, self.run.resumed, self.declared
         step = run.record.fields.get("saves", {}).get(declared.fingerprint())
-        loaded = Loaded(step=step, updates=declared.counted_updates(), start=None if numbers is None else numbers.start)
+        start, taken = None if numbers is None else numbers.start, run.record.fields.get("taken", {}).get(str(step), {})
+        loaded = Loaded(step=step, updates=declared.counted_updates(), start=start, taken=taken)
         way = None if saved is None else (ReleasedWayBack if saved.is_released else WayBack)(run, saved, declared)
         wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
         rows: list[tuple[Loaded, bool, bool]]
@@ -238,7 +244,9 @@ class ResumableLoop:
             self._take(present)
         run.pause()
         before = run.state.graph.changes() if present.index < 3 or (is_point and is_audit(self._points)) else None
-        if (batch := present.fetch()) is END:
+        batch = present.fetch()
+        self._require_batch(present, batch)
+        if batch is END:
             return None
         if before is not None:
             after = run.state.graph.changes()
@@ -409,6 +417,13 @@ class ResumableLoop:
         if isinstance(way := self.way_back, ReleasedWayBack) and self.present is not None:
             way.at_update(self.present.index - 1, has_ended=has_ended)
 
+    def _require_batch(self, present: Pass, batch: object) -> None:
+        """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
+        if (before := (self._expected or {}).get("batch")) is not None and self.run.iterators.has_checkpoint:
+            is_cut = type(present.iterable) in (zip, islice, enumerate)
+            if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
+                self.run.reject(SKIPS_TWICE)
+
     def _note_input(self, kind: str, value: Any, *, is_first: bool) -> None:
         """Record the batch or the model's input that follows a point, or compare it with that of the last round."""
         if is_first:
@@ -450,6 +465,9 @@ class ResumableLoop:
             if self.steps.count not in saves.values():
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
+            if taken := self.run.iterators.taken():
+                last = dict(list(self.run.record.fields.get("taken", {}).items())[-SAVES_MAX:])
+                self.run.record.update(taken=last | {str(self.steps.count): taken})
         stock(obj, f, *more, **named)
 
 

@@ -49,6 +49,7 @@ class Loaded:
     step: int | None  # at which this training has saved these weights. None: it has not
     updates: int  # that its optimizers have counted
     start: int | None  # of the range of its outermost loop
+    taken: dict[str, int] = field(default_factory=dict)  # from each iterator, up to that `step`
 
 
 def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -> bool:

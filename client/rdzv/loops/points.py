@@ -24,7 +24,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv.loops.channel import SideChannel, open_channel
-from rdzv.rescue import launcher, run
+from rdzv.rescue import launcher, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import packed_row
@@ -76,6 +76,7 @@ class LoopRun(run.Run):
         self._weights: list[weakref.ref[Tensor]] = []  # after the loop
         self._common: tuple[object, object, Sampler] = None, None, Sampler([])  # the tensors that all ranks have
         self._stored = 0  # the last step
+        self._was_own = False  # the restored point was of this job and size
 
     def take(self, step: int, place: tuple[int, ...], remade: Container[str], *, is_audit: bool) -> None:
         """Read the state at a point. `place` ends with the index of the batch. `remade`: the names of members that the
@@ -151,9 +152,15 @@ class LoopRun(run.Run):
 
     def end_restore(self) -> None:
         assert self.resumed is not None
+        self._was_own = self.resumed.is_of_this_job
         self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
         self.iterators.resumes = False
         self._make_room()
+
+    def reject(self, why: str) -> None:
+        """Raise RuntimeError, because the restored point does not fit. A later job may have other data."""
+        if self._was_own and resuming.mark_unfit(self.folder, self._stored):
+            raise RuntimeError(f"rdzv: cannot resume from {self.folder.stem}: {why}. The next round goes on without it")
 
     def forget_rescue(self, why: str) -> None:
         """The script has loaded a later state by itself."""

@@ -17,7 +17,7 @@ from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
-from rdzv.state.objects.reach import is_foreign
+from rdzv.state.objects.reach import is_foreign, release_locals
 from rdzv.state.objects.uses import globals_in
 from rdzv.state.tensors import CONSTANT
 
@@ -57,7 +57,7 @@ class Variables:
             modules.setdefault(id(place), (place, None))
             found = frame.f_locals
             self._take(frame, found, live, f"{code.co_name}." * (at > 0))
-            _release(found)
+            release_locals(found)
         for place, names in modules.values():
             is_innermost = self.frames[0].f_code.co_name == "<module>" and place is self.frames[0].f_globals
             if names is None:
@@ -146,13 +146,6 @@ def _assign(frame: FrameType, name: str, value: object) -> None:
         found[name] = value
         if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
-
-
-def _release(found: Any) -> None:
-    """Before Python 3.13 a frame keeps this copy of its variables, and with it the activations of the last step. The
-    script has the same copy if it keeps a result of `locals()`."""
-    if type(found) is dict and sys.getrefcount(found) <= 4 + (sys.version_info < (3, 11)) and sys.gettrace() is None:
-        found.clear()
 
 
 @functools.lru_cache(maxsize=256)

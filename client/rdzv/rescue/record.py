@@ -14,6 +14,7 @@ loaded       the checkpoint from which a sharded training has taken its final we
 births, is_deleted  see rdzv.rescue.deletion
 last_point   the step from which a loop that has ended is repeated
 saves        the steps at which a loop's script has saved, by the fingerprint of its weights
+taken        the items that it had taken from each of its iterators, by the step of a save
 has_ended, final_weights
 """
 

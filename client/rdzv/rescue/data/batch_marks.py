@@ -96,7 +96,7 @@ def other_input(step: int, rank: int) -> str:
     """Return a line about the first step of a loop's round."""
     return (
         f"step {step} on rank {rank} has another input than before, so samples may be lost or repeated. Give the "
-        "rdzv.State the source of the data, with state_dict() and load_state_dict()"
+        "data a fixed seed, or give the rdzv.State its source, with state_dict() and load_state_dict()"
     )
 
 

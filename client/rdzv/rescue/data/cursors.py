@@ -8,11 +8,14 @@ import gc
 import inspect
 import itertools
 import operator
+from contextlib import suppress
 from types import CodeType, GeneratorType
 from typing import Any
 
 from rdzv.state import loader_private
+from rdzv.state.objects.reach import release_locals
 
+CLOCK = 10**9  # a greater number may be the time
 DEPTH = 4  # of iterators in iterators
 
 
@@ -23,13 +26,18 @@ def cursor_of(iterator: Any, depth: int = DEPTH) -> list[object]:
         return [loader_private.yielded(iterator)]
     if kind.__module__ not in ("builtins", "itertools") or not depth:
         return []
-    own: list[object] = [repr(iterator) if kind is itertools.count else operator.length_hint(iterator)]
-    parts = gc.get_referents(iterator)
+    own: list[object] = []
+    with suppress(OverflowError):
+        own = [repr(iterator) if kind is itertools.count else operator.length_hint(iterator)]
+    frames = []
     if kind is GeneratorType and (frame := iterator.gi_frame) is not None:
-        counters = map(frame.f_locals.get, _assigned_in(frame.f_code))
-        own = [inspect.getgeneratorstate(iterator), *(it for it in counters if type(it) is int)]
-        parts += gc.get_referents(frame)  # which has the variables in Python 3.10
-    elif kind in (map, zip):
+        found = frame.f_locals
+        counters = list(map(found.get, _assigned_in(frame.f_code)))
+        own = [inspect.getgeneratorstate(iterator), *(it for it in counters if type(it) is int and it < CLOCK)]
+        release_locals(found)
+        frames = [frame]  # it has the variables in Python 3.10
+    parts = gc.get_referents(iterator, *frames)
+    if kind in (map, zip):
         parts = [it for part in parts if type(part) is tuple for it in part]
     return own + [it for part in parts if hasattr(type(part), "__next__") for it in cursor_of(part, depth - 1)]
 

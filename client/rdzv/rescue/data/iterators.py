@@ -1,18 +1,20 @@
 """Count the items that a script takes from its own iterators, so that the next round can skip them.
 
 The count begins with the training. A script that has loaded its own checkpoint may have advanced the iterator before
-that, or made it with a later start. The count is then of no use, and the next round searches for the last item.
+that, or made it with a later start. The next round then skips only the items since that checkpoint, and checks the last
+one against the rescue.
 """
 
 from __future__ import annotations
 
+import weakref
 from itertools import islice
 from typing import Any, SupportsIndex
 
 from torch import Tensor
 
 from rdzv import reporting
-from rdzv.rescue import fingerprints
+from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.data import batch_marks
 from rdzv.rescue.data.cursors import cursor_of
 from rdzv.rescue.data.draws import Draws
@@ -20,23 +22,30 @@ from rdzv.rescue.data.passes import END, Pass
 from rdzv.rescue.folder import Folder
 from rdzv.state import generators
 from rdzv.state.objects.codec import Uncarried
+from rdzv.state.objects.graph import spelled
 from rdzv.state.objects.reach import Positioned
 
-SETTINGS = 3  # numbers that an item of a schedule may have
+MISSED = "after the script's checkpoint, it does not get to its last item again"
 WATCHED = 64  # items in a step, up to which the random state is read for each
 
 
 class FollowedIterator(Positioned):
     """Stands for an iterator in the script's variables and objects. It can only go forward."""
 
-    def __init__(self, value: Any, draws: Draws | None, owner: Iterators) -> None:
+    def __init__(self, value: Any, draws: Draws | None, name: str, owner: Iterators) -> None:
         """Without `draws`, `value` is a loader whose iteration begins now."""
         self.source, self._draws, self._pass = None if draws else value, draws, Pass(value, draws)
-        self._first = self._last = list[Any]()  # samples of items
-        self._read_at, self._owner = 0, owner
+        self._first = self._previous = self._last = list[Any]()  # samples of items
+        self._read_at, self._name, self._owner = 0, name, owner
+        self._left_out = 0  # items of earlier rounds that come before the first one of this round
         self._cursors = [self._cursor()]  # before and after the first item
         self._ahead: list[Any] = []  # the first item, if only a comparison has taken it
         self._is_shifted: bool | None = None  # against the saved count. None: that is not known yet
+
+    @property
+    def _taken(self) -> int:
+        """The number of items that the training has taken in all rounds."""
+        return self._left_out + self._pass.index - len(self._ahead)
 
     def __iter__(self) -> FollowedIterator:
         return self
@@ -46,7 +55,7 @@ class FollowedIterator(Positioned):
             return self._ahead.pop()
         if (item := self._pass.fetch()) is END:
             raise StopIteration
-        self._last = batch_marks.sample_of(item)
+        self._previous, self._last = self._last, batch_marks.sample_of(item)
         if self._pass.index == 1:
             self._first, self._cursors = self._last, [self._cursors[0], self._cursor()]
         return item
@@ -65,7 +74,12 @@ class FollowedIterator(Positioned):
             self._draws.rest_if_idle()
         self._read_at = it.index
         known: dict[str, Any] = {"cursors": [*self._cursors, self._cursor()], "first": self._first, "last": self._last}
-        known |= {"index": it.index - len(self._ahead), "can_skip": it.can_skip}
+        known |= {
+            "index": it.index - len(self._ahead),
+            "taken": self._taken,
+            "before_last": self._previous,
+            "can_skip": it.can_skip,
+        }
         return known | it.position() | {"began": it.began if self.source is not None else {"random": {}, "own": {}}}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -82,44 +96,67 @@ class FollowedIterator(Positioned):
             self._ahead = []
             if index > self._pass.index:
                 self._pass.resume(saved["began"], saved, lambda _: index, can_skip=saved["can_skip"])
-            self._first, self._last, self._cursors = saved["first"], saved["last"], saved["cursors"][:2]
+                if self._name and self._pass.skipped and not batch_marks.are_equal(saved["last"], self._pass.skipped):
+                    self._miss(is_fatal=False)
+            self._first, self._cursors = saved["first"], saved["cursors"][:2]
         elif self._is_shifted and not self._owner.is_before_point:  # it may have passed an earlier position
             self._search(saved)
+        if not (self._is_shifted and self._owner.is_before_point):
+            self._left_out += saved["taken"] - self._taken
+            if not self._ahead:
+                self._previous, self._last = saved["before_last"], saved["last"]
         self._pass.is_replayed = False
 
     def _cursor(self) -> list[object]:
         return cursor_of(self._pass.iterable) if self.source is None else []
 
     def _begins_elsewhere(self, saved: dict[str, Any]) -> bool:
-        if self._owner.has_checkpoint and self._cursors[0] != saved["cursors"][0]:
+        left_out = saved["taken"] - saved["index"]  # so the script has advanced it before
+        is_further = left_out and left_out != self._owner.at_checkpoint.get(self._name, left_out)
+        if self._owner.has_checkpoint and (is_further or self._cursors[0] != saved["cursors"][0]):
             return True
         if saved["can_skip"]:  # a first item would begin its loader without the skip
             return False
         self._ahead += islice(self, 0 if self._pass.index else 1)
-        return not _is_same(saved["first"], saved["cursors"][1], self._first, self._cursors[-1])
+        has_other_cursor = self._owner.has_checkpoint and saved["cursors"][1] != self._cursors[-1]
+        return has_other_cursor or not batch_marks.are_equal(saved["first"], self._first)
 
     def _search(self, saved: dict[str, Any]) -> None:
-        *earlier, cursor = saved["cursors"]
-        if self._pass.index == len(self._ahead) and cursor == self._cursors[0] and cursor not in earlier:
-            return  # the checkpoint is of this very step
+        before = self._owner.at_checkpoint.get(self._name)
+        due = None if before is None else saved["taken"] - before
+        if due == 0 == self._pass.index - len(self._ahead):
+            return
         self._ahead = []
-        while not (self._pass.index and _is_same(saved["last"], cursor, self._last, self._cursor())):
-            if (is_counted := self._pass.index >= saved["index"]) or next(self, END) is END:
-                is_other_data = is_counted and _is_batch(saved["last"]) and not self._owner.is_checkpoint_ahead
-                if self._owner.has_checkpoint and not is_other_data:
-                    raise Uncarried("after the script's checkpoint, it does not get to its last item again")
-                return  # it has another seed or size, also without the rescue. The check of the input reports that
+        while not self._is_at(saved, due):
+            if self._pass.index >= saved["index"]:
+                is_schedule = not _is_batch(saved["last"]) and saved["cursors"][1] != saved["cursors"][-1]
+                self._miss(is_fatal=is_schedule or (due or 0) < 0)
+                return
+            if next(self, END) is END:
+                self._miss(is_fatal=True)
+                return
             reporting.note_skip()
             reporting.report_step(None)
 
+    def _is_at(self, saved: dict[str, Any], due: int | None) -> bool:
+        """`due`: the items since the checkpoint. A script may resume its batches only near that."""
+        if not (at := self._pass.index) or not batch_marks.are_equal(saved["last"], self._last):
+            return False
+        *earlier, cursor = saved["cursors"]
+        is_new = not batch_marks.are_equal(saved["before_last"], saved["last"])
+        is_known = is_new or (cursor == self._cursor() and cursor not in earlier)
+        return at in (due, saved["index"]) or (is_known and (due is None or at > due or _is_batch(saved["last"])))
 
-def _is_same(sample: list[Any], cursor: list[object], other_sample: list[Any], other_cursor: list[object]) -> bool:
-    """A batch identifies its position. A schedule may repeat its numbers."""
-    return batch_marks.are_equal(sample, other_sample) and (_is_batch(sample) or cursor == other_cursor)
+    def _miss(self, *, is_fatal: bool) -> None:
+        """Data with another seed would also differ after the checkpoint, so the rescue stays the better choice."""
+        if self._owner.has_checkpoint and is_fatal:
+            raise Uncarried(MISSED)
+        if self._owner.has_checkpoint:
+            launcher.log.warning("rdzv: %s may lose or repeat items: %s", spelled(self._name), MISSED)
 
 
 def _is_batch(sample: list[Any]) -> bool:
-    return len(sample) > SETTINGS or any(isinstance(it, Tensor) and it.numel() > 1 for it in sample)
+    return any(isinstance(it, Tensor) and it.numel() > 1 for it in sample)
 
 
 class _SizedIterator(FollowedIterator):
@@ -136,16 +173,21 @@ class Iterators:
     def __init__(self, folder: Folder, *, resumes: bool) -> None:
         self._folder, self.resumes, self.epoch = folder, resumes, 0
         self.has_checkpoint = False  # the script has loaded its own, and the rescue is of this size
-        self.is_checkpoint_ahead = False  # going back to it loses no step
+        self.at_checkpoint: dict[str, int] = {}  # the result of `taken` on rank 0, when the script saved that
         self.is_before_point = False  # a state from before the point is being put back
+        self._named = weakref.WeakValueDictionary[str, FollowedIterator]()
+
+    def taken(self) -> dict[str, int]:
+        return {name: it._taken for name, it in self._named.items()}
 
     def follow(self, value: Any, name: str) -> FollowedIterator:
         """`name`: of an iterator. Empty: `value` is a loader, and this stands for `iter(value)`."""
         draws = Draws(self._folder, fingerprints.digest(name)) if name else None
-        made = (_SizedIterator if hasattr(value, "__len__") else FollowedIterator)(value, draws, self)
+        made = (_SizedIterator if hasattr(value, "__len__") else FollowedIterator)(value, draws, name, self)
         if draws is not None:
             draws.begin_epoch(self.epoch, is_replayed=self.resumes)
             draws.record_next()
+            self._named[name] = made
             made._pass.is_replayed = self.resumes
         made._pass.open()
         return made

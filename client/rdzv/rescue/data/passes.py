@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
 from rdzv.rescue.data import samplers
-from rdzv.rescue.data.batch_marks import LEAVES
+from rdzv.rescue.data.batch_marks import LEAVES, sample_of
 from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.draws import Draws
 from rdzv.state import generators, loader_private, tensors, values
@@ -73,6 +73,7 @@ class Pass:
     def __init__(self, iterable: Any, draws: Draws | None) -> None:
         self.iterable, self.index = iterable, 0  # of the next batch
         self.loaders: list[Any] = []  # that have begun an iteration in its fetches
+        self.skipped: list[Any] = []  # a sample of the last batch that `resume` has loaded again
         self.is_replayed = False  # an earlier round has read the next batch too
         self.began: dict[str, Any] = {"random": generators.read(), "own": samplers.read(iterable)}
         self._has_state = _has_state(iterable)
@@ -248,7 +249,7 @@ class Pass:
                 if self._data is not None and position.get("data"):
                     self._data.put(position["data"])
             try:
-                if self.fetch() is END:
+                if (batch := self.fetch()) is END:
                     break
             except Exception as error:
                 if not is_secondary(error):
@@ -256,6 +257,7 @@ class Pass:
                         "rdzv: batch %d was being skipped, so the loop's body has not run before it", self.index
                     )
                 raise
+            self.skipped = sample_of(batch) if self.index == first and not can_skip else []
             if self.index == 1:
                 after_first()
             reporting.note_skip()

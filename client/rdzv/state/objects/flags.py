@@ -19,6 +19,7 @@ from rdzv.state.objects.uses import arguments_of, methods_of
 # Calls that set a process up, and leave no handle in the script's objects.
 _SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
 _TRACKERS = ({"wandb", "init"}, {"start_run"})
+_STARTS = (("wandb", "init"), ("mlflow", "start_run"))
 _STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
 
 
@@ -61,13 +62,16 @@ class Branch(NamedTuple):
     assigned: frozenset[str]  # attributes, keys and global variables
     variables: frozenset[str]  # the local ones that they assign
     calls: int  # whose result is not used, apart from those functions and the making of folders
-
-    @property
-    def starts_tracker(self) -> bool:
-        return any(it <= self.names for it in _TRACKERS)
+    starts_tracker: bool  # not in a function that has its own guard
 
     def assigns(self, name: str) -> bool:
         return name in self.assigned or name in self.variables
+
+
+def only_starts_tracker(name: str, branches: list[Branch | None]) -> bool:
+    """Return whether a flag with these branches guards the start of a tracker, and decides nothing else."""
+    is_of_tracker = all(it and it.assigned <= {name} and it.names & dict(_STARTS).keys() for it in branches)
+    return is_of_tracker and any(it and it.starts_tracker and it.assigns(name) for it in branches)
 
 
 def branches_of(owner: type | str | None, name: str) -> list[Branch | None]:
@@ -98,7 +102,7 @@ def _branches_in(codes: list[CodeType], name: str, with_locals: Container[CodeTy
         for at, it in enumerate(lines):
             is_read = "LOAD_" in it.opname and it.opname != "LOAD_CLOSURE" and name in _words(it)
             if is_read and lines[at + 1].opname != "STORE_SUBSCR" and (code in with_locals or "FAST" not in it.opname):
-                found.append(_branch(code, tested, codes) if (tested := _tested(lines[at:])) else None)
+                found.append(_branch(name, code, tested, codes) if (tested := _tested(lines[at:])) else None)
     return found
 
 
@@ -118,7 +122,7 @@ def _tested(lines: list[dis.Instruction]) -> list[dis.Instruction]:
     return [it for it in lines if it.offset < end]
 
 
-def _branch(code: CodeType, lines: list[dis.Instruction], codes: list[CodeType]) -> Branch:
+def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list[CodeType]) -> Branch:
     number = next(line for _, end, line in code.co_lines() if lines[0].offset < end)
     own, called = lines, set[str]()
     while new := (_names(lines) - called) & {it.co_name for it in codes if it is not code}:
@@ -130,7 +134,12 @@ def _branch(code: CodeType, lines: list[dis.Instruction], codes: list[CodeType])
     local = (_words(it)[0] for it in own if it.opname.startswith(("STORE_FAST", "STORE_NAME")))
     others = (it.argval for it in lines if it.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"))
     calls = sum(it.opname.startswith("CALL") and after.opname == "POP_TOP" for it, after in pairwise(lines))
+    near = [
+        *own,
+        *(at for it in codes if it.co_name in called and name in it.co_names for at in dis.get_instructions(it)),
+    ]
     return Branch(
+        starts_tracker=any((one.argval, other.argval) in _STARTS for one, other in pairwise(near)),
         place=f"{os.path.basename(code.co_filename)}:{number}",
         names=names,
         assigned=frozenset((*keys, *others)),

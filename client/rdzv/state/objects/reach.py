@@ -183,6 +183,13 @@ def members_of(value: Any) -> Members | None:
     return None
 
 
+def release_locals(found: Any) -> None:
+    """Before Python 3.13 a frame keeps this copy of its variables, and with it the activations of the last step. The
+    script has the same copy if it keeps a result of `locals()`."""
+    if type(found) is dict and sys.getrefcount(found) <= 4 + (sys.version_info < (3, 11)) and sys.gettrace() is None:
+        found.clear()
+
+
 def is_foreign(module: str | None) -> bool:
     """Return whether the code of this module belongs to a framework, a logger or Python."""
     return (

@@ -88,14 +88,9 @@ class Guards:
             key: it.place for key, it in found if it.calls > 0 or (it.assigned | (it.variables & live)) - {*handles}
         }
 
-    def is_opened_by(self, names: frozenset[str], handles: set[str]) -> bool:
-        """Return whether code with these names uses one of these handles, or calls a method that assigns it."""
-        codes = (flags.guarded_by(self._owner, it) for it in handles if names & self.own_names)
-        return bool(names & handles) or any(it and names & it.writers for it in codes)
-
     def _guards(self, key: str, value: object, handles: Handles) -> bool:
         branches = self._branches_of(key) if type(value) is bool else []
-        if any(it and it.starts_tracker and it.assigns(in_code(key)) for it in branches):
+        if flags.only_starts_tracker(in_code(key), branches):
             return True
         if not handles and not self._is_global:
             return False
@@ -105,7 +100,7 @@ class Guards:
         if not code.names and self in handles:  # only other code tests it
             return any(it and it.names & code.writers and self._may_open(it, handles) for it in branches)
         is_unseen = code.is_setup and self._is_global and type(value) is bool
-        return is_unseen or any(code.has_import or at.is_opened_by(code.names, it) for at, it in handles.items())
+        return is_unseen or any(code.has_import or not code.names.isdisjoint(it) for it in handles.values())
 
     def _may_open(self, branch: flags.Branch | None, handles: Handles) -> bool:
         """An unknown function may fill an object, but not the variables of a loop. Each test of an attribute has the
