@@ -34,9 +34,9 @@ def in_stages(step=0):
         step += 1
 
 
-def endless():
-    for _epoch in itertools.count():
-        yield from DataLoader(ROWS[:14], 2)
+def endless(loader):
+    while True:
+        yield from loader
 
 
 SOURCES = {
@@ -55,7 +55,8 @@ SOURCES = {
     "batches from a start": lambda start: (ROWS[it] for it in range(start, STEPS)),
     "arrays": lambda start: advanced((it for it in ROWS.numpy()), start),
     "loader": lambda start: advanced(iter(DataLoader(ROWS, 2)), start),
-    "endless loader": lambda start: advanced(endless(), start),
+    "endless loader": lambda start: advanced(endless(DataLoader(ROWS[:14], 2)), start),
+    "sampler from a start": lambda start: endless(DataLoader(ROWS, 2, sampler=range(2 * start, len(ROWS)))),
 }
 
 
@@ -92,7 +93,7 @@ def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, s
 @pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader"]))
 def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, has_epochs):
     job.resume(partial(train, make=SOURCES[source], has_epochs=has_epochs), ("backward", 8), later=[("backward", 10)])
-    assert lines(caplog) == []
+    assert ["where the script has put it" in it for it in lines(caplog)] == [True] * ("loader" in source)
 
 
 @pytest.mark.parametrize("source", ["schedule", "batches from a start"])
@@ -139,3 +140,46 @@ def test_reading_the_counters_of_a_generator_keeps_none_of_its_data():
     assert cursor_of(reader) == cursor_of(reader)
     next(reader)
     assert shard() is None
+
+
+def test_the_script_may_take_an_item_between_its_save_and_the_next_epoch(job):
+    def run(script):
+        start, path = 0, Path("last.pt")
+        if path.exists():
+            weights, start = torch.load(path)
+            script.model.load_state_dict(weights)
+        rates = (0.1 / (2 + it) for it in range(start, 3))
+        for epoch in rdzv.epochs(script.state, range(start, 3)):
+            for _, batch in rdzv.batches(script.state, script.loader):
+                script.learn(batch)
+            torch.save((script.model.state_dict(), epoch + 1), path)
+            script.optimizer.param_groups[0]["lr"] = next(rates)
+        path.unlink()
+
+    job.resume(run, ("backward", 8))
+
+
+@pytest.mark.parametrize("workers", mostly_slow([0, 2]))
+@pytest.mark.parametrize("seed", [None, 1])
+def test_an_iterator_that_has_given_no_batch_does_not_draw_its_seed_again(job, seed, workers):
+    def run(script):
+        generator = seed and torch.Generator().manual_seed(seed)
+        loader = DataLoader(script.samples, 2, shuffle=True, generator=generator, num_workers=workers)
+        for _ in rdzv.epochs(script.state, range(3)):
+            batches = iter(loader)
+            for _ in rdzv.batches(script.state, range(EPOCH)):
+                script.learn(next(batches))
+
+    job.resume(run, ("backward", EPOCH), later=[("backward", EPOCH + 2), ("backward", 2 * EPOCH)])
+
+
+@pytest.mark.parametrize(("size", "workers", "step"), [(5, 0, 2), (2, 2, 2)])
+def test_a_skip_does_not_exhaust_the_sampler_early(job, size, workers, step):
+    """A sampler draws once more at its end. The restore of its generator would take that back."""
+
+    def run(script):
+        generator = torch.Generator().manual_seed(1)
+        script.loader = DataLoader(script.samples, size, shuffle=True, generator=generator, num_workers=workers)
+        script.by_epochs()
+
+    job.resume(run, ("backward", step))

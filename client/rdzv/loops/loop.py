@@ -30,6 +30,7 @@ from rdzv.loops.epoch_top import ITERABLE, EpochTop
 from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.released import ReleasedWayBack
+from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Arguments, Variables
 from rdzv.loops.way_back import WayBack
@@ -51,7 +52,6 @@ from rdzv.state.objects.reach import Leftover
 ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
 ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
-SAVES_MAX = 64  # that the record has
 SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
     "Save at the end of the epoch"
@@ -113,6 +113,7 @@ class ResumableLoop:
         self.numbers, self._first = range_in(iterable), Variables([self.caller]).frames[-1]
         loaded = self._choose(self.numbers, has_epochs=has_epochs)
         run.begin()
+        self._counts = SavedCounts(run.record, run.iterators)
         if run.resumed is not None and run.resumed.size == exchange.size():
             run.iterators.has_checkpoint = bool(loaded.step or loaded.updates) or (loaded.start or 0) > 1
             run.iterators.at_checkpoint = loaded.taken
@@ -194,6 +195,7 @@ class ResumableLoop:
             way.put_epoch(self._outer, self._read_small(GraphPart.OUTER))
         else:
             self._orders = samplers.Orders()
+            self._counts.at_boundary(self.steps.count, is_epoch=True)
         self._earlier = {"epoch": self._read_small(GraphPart.OUTER), "ends": []}
         self._uncarried = self.run.state.graph.uncarried([*_SMALL, GraphPart.OUTER])
 
@@ -376,6 +378,7 @@ class ResumableLoop:
     def _take(self, present: Pass) -> None:
         run, steps, place = self.run, self.steps, self.place
         self._points += 1
+        self._counts.at_boundary(steps.count)
         place.span, place.index, place.updates = (
             max(place.span, present.index - place.index),
             present.index,
@@ -465,9 +468,7 @@ class ResumableLoop:
             if self.steps.count not in saves.values():
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
-            if taken := self.run.iterators.taken():
-                last = dict(list(self.run.record.fields.get("taken", {}).items())[-SAVES_MAX:])
-                self.run.record.update(taken=last | {str(self.steps.count): taken})
+            self._counts.at_save(self.steps.count)
         stock(obj, f, *more, **named)
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache, partial, partialmethod
-from itertools import chain, cycle, islice, repeat
+from itertools import cycle, islice, repeat
 from typing import Any, Protocol
 
 import torch
@@ -136,9 +136,8 @@ def yielded(batches: Any) -> int:
 
 
 def pass_over(batches: Any, count: int) -> None:
-    """Count batches that the sampler of this iterator leaves out, and let the sampler draw its order now."""
+    """Count batches that the sampler of this iterator leaves out."""
     batches._num_yielded += count
-    batches._sampler_iter = chain(list(islice(batches._sampler_iter, 1)), batches._sampler_iter)
 
 
 def repeat_first(batches: Any, count: int) -> None:

@@ -12,6 +12,9 @@ from contextlib import suppress
 from types import CodeType, GeneratorType
 from typing import Any
 
+from torch.utils.data import DataLoader
+
+from rdzv.rescue.data import samplers
 from rdzv.state import loader_private
 from rdzv.state.objects.reach import release_locals
 
@@ -40,6 +43,14 @@ def cursor_of(iterator: Any, depth: int = DEPTH) -> list[object]:
     if kind in (map, zip):
         parts = [it for part in parts if type(part) is tuple for it in part]
     return own + [it for part in parts if hasattr(type(part), "__next__") for it in cursor_of(part, depth - 1)]
+
+
+def origin_of(iterator: Any) -> list[object]:
+    """The same with the arguments of a generator, such as its first epoch or a loader without the finished samples."""
+    frame = iterator.gi_frame if type(iterator) is GeneratorType else None
+    parts = [] if frame is None else gc.get_referents(iterator, frame)
+    lengths = [samplers.length_of(it) for it in parts if issubclass(type(it), DataLoader)]
+    return [*cursor_of(iterator), *lengths, *(it for it in parts if type(it) is int and it < CLOCK)]
 
 
 @functools.lru_cache(maxsize=256)

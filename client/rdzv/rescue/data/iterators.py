@@ -15,8 +15,8 @@ from torch import Tensor
 
 from rdzv import reporting
 from rdzv.rescue import fingerprints, launcher
-from rdzv.rescue.data import batch_marks
-from rdzv.rescue.data.cursors import cursor_of
+from rdzv.rescue.data import batch_marks, samplers
+from rdzv.rescue.data.cursors import cursor_of, origin_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass
 from rdzv.rescue.folder import Folder
@@ -26,6 +26,8 @@ from rdzv.state.objects.graph import spelled
 from rdzv.state.objects.reach import Positioned
 
 MISSED = "after the script's checkpoint, it does not get to its last item again"
+UNCHECKED = "goes on where the script has put it, so it is only as exact as the script's own resume"
+SEARCHED = 1024  # batches of a loader beyond the expected one. A search loads each
 WATCHED = 64  # items in a step, up to which the random state is read for each
 
 
@@ -38,7 +40,7 @@ class FollowedIterator(Positioned):
         self._first = self._previous = self._last = list[Any]()  # samples of items
         self._read_at, self._name, self._owner = 0, name, owner
         self._left_out = 0  # items of earlier rounds that come before the first one of this round
-        self._cursors = [self._cursor()]  # before and after the first item
+        self._cursors = [origin_of(value) if draws else []]  # before and after the first item
         self._ahead: list[Any] = []  # the first item, if only a comparison has taken it
         self._is_shifted: bool | None = None  # against the saved count. None: that is not known yet
 
@@ -86,8 +88,7 @@ class FollowedIterator(Positioned):
         """Raises Uncarried if the script has moved the iterator, and it does not get to this position."""
         index, self._pass.is_replayed = saved["index"], True
         if self.source is not None and not self._pass.index:
-            generators.put(saved["began"]["random"])
-            self._pass = Pass(self.source, None)
+            self._begin_again(saved["began"], is_unread=not index)
         if self._draws is not None:
             self._draws.go_on()
             if self._is_shifted is None and index:
@@ -107,6 +108,14 @@ class FollowedIterator(Positioned):
                 self._previous, self._last = saved["before_last"], saved["last"]
         self._pass.is_replayed = False
 
+    def _begin_again(self, began: dict[str, Any], *, is_unread: bool) -> None:
+        generators.put(began["random"])
+        self._pass = Pass(self.source, None)
+        if is_unread and not self._owner.is_before_point:  # `iter()` had drawn its seed before the point
+            samplers.put(self.source, began["own"])
+            self._pass.began = began
+            self._pass.open()
+
     def _cursor(self) -> list[object]:
         return cursor_of(self._pass.iterable) if self.source is None else []
 
@@ -125,10 +134,13 @@ class FollowedIterator(Positioned):
         before = self._owner.at_checkpoint.get(self._name)
         due = None if before is None else saved["taken"] - before
         if due == 0 == self._pass.index - len(self._ahead):
+            if _is_batch(saved["last"]) or saved["cursors"][-1] != self._cursor():
+                launcher.log_on_rank_0(f"{spelled(self._name)} {UNCHECKED}")
             return
         self._ahead = []
+        last = min(saved["index"], due + SEARCHED) if saved["can_skip"] and due is not None else saved["index"]
         while not self._is_at(saved, due):
-            if self._pass.index >= saved["index"]:
+            if self._pass.index >= last:
                 is_schedule = not _is_batch(saved["last"]) and saved["cursors"][1] != saved["cursors"][-1]
                 self._miss(is_fatal=is_schedule or (due or 0) < 0)
                 return

@@ -225,6 +225,7 @@ class Pass:
         if is_wrapped:
             loader_private.repeat_first(batches, count)
         else:
+            sampler.skip_now()
             loader_private.pass_over(batches, count)
         return batches
 

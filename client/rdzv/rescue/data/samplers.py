@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -107,15 +108,25 @@ class Skipping:
     def __init__(self, sampler: Iterable[Any], first: int, end: int) -> None:
         self._sampler, self._first, self._end = sampler, first, end
         self.is_active, self.skip_batches = True, 0  # left out of this iteration so far; the name is Accelerate's
+        self._unskipped: Iterator[Any] | None = None
 
     def __len__(self) -> int:
         return len(self._sampler)  # type: ignore[arg-type]  # it raises TypeError as the loader would
 
     def __iter__(self) -> Iterator[Any]:
         self.skip_batches = getattr(self._sampler, "skip_batches", 0)
-        return self._rest(iter(self._sampler)) if self.is_active else iter(self._sampler)
+        indexes = iter(self._sampler)
+        self._unskipped = indexes if self.is_active else None
+        return self._rest(indexes) if self.is_active else indexes
+
+    def skip_now(self) -> None:
+        """Let the sampler draw its order. It must not get further than it was, because it may draw at its end too."""
+        if self._unskipped is not None:
+            self.skip_batches += (count := self._end - self._first)
+            deque(islice(self._unskipped, max(0, count)), maxlen=0)
+            self._unskipped = None
 
     def _rest(self, indexes: Iterator[Any]) -> Iterator[Any]:
         yield from islice(indexes, self._first)
-        self.skip_batches += self._end - self._first
-        yield from islice(indexes, self._end - self._first, None)
+        self.skip_now()
+        yield from indexes
