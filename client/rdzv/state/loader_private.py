@@ -119,6 +119,13 @@ def without_first_iterator() -> Iterator[None]:
         kind.__init__ = stock
 
 
+def end_processes(loader: Any) -> None:
+    """Let the next iteration of a loader start its persistent processes again."""
+    if loader._iterator is not None:
+        loader._iterator._shutdown_workers()
+        loader._iterator = None
+
+
 def starts_for_good(loader: Any) -> bool:
     """Return whether the next iteration of a DataLoader starts persistent processes."""
     return bool(loader.persistent_workers and loader.num_workers and loader._iterator is None)
@@ -140,11 +147,12 @@ def pass_over(batches: Any, count: int) -> None:
     batches._num_yielded += count
 
 
-def repeat_first(batches: Any, count: int) -> None:
+def repeat_first(batches: Any, count: int, after_load: Callable[[], object]) -> None:
     """Let the iterator of a DataLoader return its first batch `count` times."""
 
     def first() -> Iterator[Any]:
         batch = type(batches)._next_data(batches)
+        after_load()
         yield from repeat(batch, count - 1)
         del batches._next_data
         yield batch

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, SupportsIndex
 
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.rescue import fingerprints, launcher
@@ -20,7 +21,7 @@ from rdzv.rescue.data.cursors import cursor_of, origin_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass
 from rdzv.rescue.folder import Folder
-from rdzv.state import generators
+from rdzv.state import generators, loader_private
 from rdzv.state.objects.codec import Uncarried
 from rdzv.state.objects.graph import spelled
 from rdzv.state.objects.reach import Positioned
@@ -39,6 +40,7 @@ class FollowedIterator(Positioned):
         self.source, self._draws, self._pass = None if draws else value, draws, Pass(value, draws)
         self._first = self._previous = self._last = list[Any]()  # samples of items
         self._read_at, self._name, self._owner = 0, name, owner
+        self._pass.began["starts"] = type(value) is DataLoader and loader_private.starts_for_good(value)
         self._left_out = 0  # items of earlier rounds that come before the first one of this round
         self._cursors = [origin_of(value) if draws else []]  # before and after the first item
         self._ahead: list[Any] = []  # the first item, if only a comparison has taken it
@@ -109,6 +111,8 @@ class FollowedIterator(Positioned):
         self._pass.is_replayed = False
 
     def _begin_again(self, began: dict[str, Any], *, is_unread: bool) -> None:
+        if began.get("starts"):  # unlike later iterations, that one draws a seed
+            loader_private.end_processes(self.source)
         generators.put(began["random"])
         self._pass = Pass(self.source, None)
         if is_unread and not self._owner.is_before_point:  # `iter()` had drawn its seed before the point

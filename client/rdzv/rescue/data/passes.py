@@ -223,7 +223,7 @@ class Pass:
             batches = begin()
         sampler.is_active = False
         if is_wrapped:
-            loader_private.repeat_first(batches, count)
+            loader_private.repeat_first(batches, count, sampler.skip_now)
         else:
             sampler.skip_now()
             loader_private.pass_over(batches, count)

@@ -56,6 +56,7 @@ class _Loader:
         self.recent: deque[_AskedBatch] = deque(maxlen=self.capacity + AHEAD)
         self.window: list[_AskedBatch] = []  # those with which the next round may begin
         self.has_numbers = False  # the batches of this iteration have the numbers of the saved ones
+        self.has_resumed = False  # it was asked for a saved batch
 
     def saved(self, earlier: _SavedLoader, pick: Callable[[States | None], States | None]) -> _SavedLoader:
         """`earlier`: that of the iteration before. Without shuffling, it has the same indexes."""
@@ -182,8 +183,14 @@ class ProcessStates:
         it.has_numbers = key in saved or (it.has_numbers and processes.asked > 0)
         is_exact = it.has_numbers or processes.skipped == 0
         same = min((at for at in saved if at[0] == key[0] and at >= key and not is_exact), default=key)
+        has_gap = bool(it.recent) and key[1] > it.recent[-1].key[1] + 1
+        if same in saved and (has_gap or not it.has_resumed):  # the earlier ones were only skipped
+            it.has_resumed, it.window = True, []
+            it.recent.clear()
         turn = processes.turn(saved[same][0] if same in saved else None)
         before = ProcessState(saved[same][1]) if same in saved else it.last[turn]
+        if it.is_stream and not is_first and before.holder is None:  # it has begun before the training
+            before = it.last[turn] = ProcessState(holder=processes.id)
         given = None if before.holder == processes.id else before.states
         # A persistent process has begun in an earlier epoch, with another batch than its first one of this round.
         own = (at for number, at in saved.values() if number == turn and it.is_persistent and same not in saved)
