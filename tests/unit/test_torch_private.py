@@ -37,7 +37,7 @@ NAMES = {
     "torch.distributed.fsdp:FSDPModule._get_fsdp_state": (2, 6),
     "batches._next_data": (2, 4),
     "batches._num_yielded": (2, 4),
-    "batches._sampler_iter": (2, 4),
+    "batches._shutdown_workers": (2, 4),
     "batches._index_sampler": (2, 4),
     "batches._num_workers": (2, 4),
     "batches._base_seed": (2, 4),
