@@ -9,6 +9,7 @@ import sys
 import weakref
 from functools import reduce
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pandas as pd
@@ -18,6 +19,7 @@ import torch
 import rdzv
 from rdzv import stopping
 from rdzv.rescue import training_state
+from rdzv.rescue.shards import copier
 from rdzv.state import changes
 from rdzv.state.objects.contents import TableContent
 from rdzv.state.objects.watch import Idle, TensorWatch
@@ -349,3 +351,25 @@ def test_a_short_list_of_nested_rows_is_carried_as_a_long_one(job, caplog):
 
     job.resume(run, ("backward", 13))
     assert ["resuming" in it for it in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize("period", [1, 5])
+def test_a_replaced_shard_of_tokens_is_staged_only_if_that_is_frequent_and_no_slot_is_mapped_again(
+    job, monkeypatch, period
+):
+    def run(script):
+        tokens, shards = torch.rand(40_000), Notes()  # so no address is used twice
+        for step, _ in rdzv.batches(script.state, range(22)):
+            if step % period == 0:
+                shards.append(tokens := torch.rand(40_000))
+            script.learn(tokens[step : step + 8].view(2, 4))
+
+    monkeypatch.setattr(training_state, "MOVING_STEPS", 3)
+    state, mapped = training_state.TrainingState, copier._Mapped
+    with (
+        mock.patch.object(state, "_stage", autospec=True, side_effect=state._stage) as stage,
+        mock.patch.object(copier, "_Mapped", wraps=mapped) as map_slot,
+    ):
+        job.resume(run, ("backward", 18))
+    assert stage.called == (period == 1)
+    assert map_slot.call_count <= 2 * len(job.slots)

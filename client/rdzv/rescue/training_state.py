@@ -6,6 +6,7 @@ the next update. Those that are seen to change earlier, like a queue in the forw
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
@@ -37,6 +38,7 @@ UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
 SLOW_OBJECTS, TENSORS_MAX, OBJECTS_MAX = 2048, 16384, 32768  # new ones in one place, which each step copies
 SLOW_BYTES = 8 << 20  # of a table
 SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order
+MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is staged
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
 _UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
@@ -74,7 +76,8 @@ class TrainingState:
         self._buffers: set[str] = set()
         self._early: set[str] = set()  # these change before the update
         self._overwritten: set[str] = set()  # DDP gives these the same elements again in each forward pass
-        self._moves: dict[str, tuple[int, int]] = {}  # the last address, and how often it has changed
+        self._moves: dict[str, tuple[int, float]] = {}  # the last address, and the step at which it has changed
+        self._steps = 0
         self._addresses: list[int] = []
         self._moved: set[str] = set()
         self._named_setups: set[str] = set()
@@ -311,13 +314,15 @@ class TrainingState:
                     self._overwritten.add(name)
 
     def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:
-        addresses = list(map(Tensor.data_ptr, locals_of(found.values())))
+        """Return the tensors that get another address so often that a new layout of the slots would cost more."""
+        addresses, self._steps = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + 1
         if addresses != self._addresses:
             self._addresses = addresses
             for (name, _), address in zip(found, addresses, strict=True):
-                last, count = self._moves.get(name, (address, 0))
-                self._moves[name] = address, count + (last != address)
-            self._moved = {name for name, (_, count) in self._moves.items() if count > 1}
+                last, step = self._moves.setdefault(name, (address, -math.inf))
+                if last != address:
+                    self._moves[name] = address, self._steps
+                    self._moved |= {name} if self._steps - step <= MOVING_STEPS else set()
         return self._moved
 
     @torch.no_grad()  # type: ignore[untyped-decorator]

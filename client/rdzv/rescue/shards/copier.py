@@ -61,19 +61,25 @@ class Mark:
 class _Mapped:
     """A slot in the address space of this process. For a GPU it is pinned once."""
 
-    def __init__(self, slot: Slot, layout: Layout, size: int, *, pins: bool) -> None:
+    def __init__(self, slot: Slot, size: int, *, pins: bool) -> None:
         size = -(-(size + SPARE_BYTES) // mmap.PAGESIZE) * mmap.PAGESIZE
         os.posix_fallocate(slot.fd, 0, size)  # a lack of memory is then an error, and not a SIGBUS
         self.bytes = mmap.mmap(slot.fd, size, flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0))
         self.bytes.madvise(mmap.MADV_DONTFORK)
-        self.layout, self._memory = layout, torch.frombuffer(self.bytes, dtype=torch.uint8)
-        views = [it.view(self._memory) for it in layout.table]
+        self._memory = torch.frombuffer(self.bytes, dtype=torch.uint8)
+        self._gpu = torch.cuda.current_device() if pins else -1
+        self._is_pinned = pins and self._succeeds("cudaHostRegister", size, 0)  # otherwise the copy is only slower
+        self._layout: Layout | None = None
+
+    def arrange(self, layout: Layout) -> None:
+        """Make the `chunks` and `samples` of a layout that fits."""
+        if layout is self._layout:
+            return
+        views, pins = [it.view(self._memory) for it in layout.table], self._gpu >= 0
         limit = min(chunks.BYTES_MAX, layout.table_at // chunks.GPU_CHUNKS_MIN) if pins else chunks.BYTES_MAX
         kinds = (((views[at], layout.sources[at]) for at in kind) for kind in layout.kinds)
         self.chunks = [chunk for pairs in kinds for chunk in chunks.of(pairs, limit)]
-        self.samples = Views(views, layout.samples.kinds)
-        self._gpu = torch.cuda.current_device() if pins else -1
-        self._is_pinned = pins and self._succeeds("cudaHostRegister", size, 0)  # otherwise the copy is only slower
+        self.samples, self._layout = Views(views, layout.samples.kinds), layout
 
     def unpin(self) -> None:
         if self._is_pinned:
@@ -104,10 +110,11 @@ class MappedSlots:
 
     def get(self, slot: Slot, layout: Layout, size: int, *, pins: bool) -> _Mapped:
         old = self._mapped.get(slot.fd)
-        if old is None or old.layout is not layout or len(old.bytes) < size:
+        if old is None or len(old.bytes) < size:
             if old is not None:
                 old.unpin()
-            self._mapped[slot.fd] = _Mapped(slot, layout, size, pins=pins)
+            self._mapped[slot.fd] = _Mapped(slot, size, pins=pins)
+        self._mapped[slot.fd].arrange(layout)
         return self._mapped[slot.fd]
 
     def release(self, slots: Sequence[Slot]) -> None:
