@@ -206,4 +206,4 @@ def test_the_next_round_of_a_refused_training_does_not_blame_a_lost_shard(job, r
     script = partial(run, hook="by = 2; CHANGE = lambda it: it * by")
     job.fail(script, Script(("backward", 4)))
     script(Script())
-    assert "could not save this training" in [it for it in worker.messages() if it[0] == "not resumed"][-1][2]
+    assert ["could not save this training" in it[2] for it in worker.messages() if it[0] == "not resumed"] == [True]

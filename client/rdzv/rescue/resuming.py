@@ -73,12 +73,8 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     """Return what this training resumes from. Only rank 0 calls `identify`."""
     launchers = sorted(set(ranks.values(job.present().launcher)))
     found = _recognise(request, identify(), launchers) if exchange.rank() == 0 else None
-    facts = (
-        None
-        if found is None
-        else (found.stem, secrets.token_hex(6), "has_shards" in found.fields, "is_local" in found.fields)
-    )
-    known, name, has_shards, is_local = ranks.values(facts)[0]
+    known, name, fields = ranks.values(found and (found.stem, secrets.token_hex(6), list(found.fields)))[0]
+    has_shards, is_local, were_dropped = (it in fields for it in ("has_shards", "is_local", "is_refused"))
     stems = [None if it is None else it / name for it in places.places_of(request.home)]
     folder = None
     if is_local:
@@ -94,7 +90,7 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
     launcher.send("uses", text=str(folder.stem))
-    search = Search(str(folder.stem), ranks, is_local=is_local) if has_shards else None
+    search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
     snapshot = None if search is None else search.newest
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
     if search is not None and chosen.is_void:

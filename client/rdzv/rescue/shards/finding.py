@@ -67,7 +67,8 @@ class Search:
     `ranks` gets only values that JSON can hold.
     """
 
-    def __init__(self, training: str, ranks: Exchange, *, is_local: bool = False) -> None:
+    def __init__(self, training: str, ranks: Exchange, *, is_local: bool = False, were_dropped: bool = False) -> None:
+        """`were_dropped`: the last round has given up its snapshots, so none is missed."""
         self._files, self._ranks, self._slots = Files(training, is_local=is_local), ranks, slots.of_this_worker()
         pressure.stop()
         found, recorded = self._look()
@@ -89,6 +90,8 @@ class Search:
             if self.newest is not None and len(rejected) == 1:  # the launcher prints this if steps are lost
                 step = self.newest.plan.name.step
                 launcher.send("not resumed", text=f"no snapshot after that of step {step} has all its shards")
+            elif were_dropped:
+                pass
             elif not rejected and other is None and found.all():
                 launcher.not_resumed(
                     "no snapshot has all its shards: a worker was lost before its first copy, or a host before its "
