@@ -100,6 +100,12 @@ def calls() -> int:
     return 0 if _state.words is None else _state.words[_CALL]
 
 
+def withdraw(made: int) -> None:
+    """Let the launcher wait for no further call of `should_stop()`, unless there were others than the `made` ones."""
+    if _state.words is not None and calls() == made and not _state.stopped:
+        _state.words[_CALL] = 0
+
+
 def has_stopped() -> bool:
     """Return whether `should_stop()` has returned True. This is no call of it."""
     return _state.stopped

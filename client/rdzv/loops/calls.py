@@ -60,6 +60,10 @@ def _epochs(state: State, iterable: Iterable[Any], caller: FrameType) -> Iterato
             if loop.run.is_armed:
                 with loop.declared.on_device():
                     loop.begin_epoch(number, item if type(item) is int else None)
+            elif loop.steps.is_open:
+                loop.unfollow()
+                loop.end_pass(loop.present)
+                loop.steps.end_pass()
             yield item
         if number >= 0 and loop.run.is_armed and not steps and not loop.steps.count:
             launcher.name_obstacle("it has made no update inside rdzv.batches()")
@@ -75,9 +79,13 @@ def _batches(
     state: State, iterable: Iterable[Any], caller: FrameType, find_counter: Callable[[], str]
 ) -> Iterator[tuple[int, Any]]:
     with _training(state, iterable, caller, has_epochs=False):
-        loop = next((it for it in _inside if it.declared.state is state and it.run.is_armed), None)
-        if loop is None or loop.present is not None:  # such as an evaluation inside a step
+        loop = next((it for it in _inside if it.declared.state is state and it.steps.is_open), None)
+        if loop is None or loop.present is not None or loop.steps.is_in_body:  # such as an evaluation inside a step
             yield from enumerate(iterable)
+            return
+        if not loop.run.is_armed:
+            loop.unfollow()
+            yield from loop.steps.reported(enumerate(iterable))
             return
         with loop.declared.on_device():
             present = loop.begin_pass(iterable, caller)

@@ -34,6 +34,7 @@ from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Arguments, Variables
 from rdzv.loops.way_back import WayBack
+from rdzv.loops.whole_saves import WholeSaves
 from rdzv.rescue import launcher, rehearsal, room
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
@@ -69,7 +70,7 @@ class ResumableLoop:
     def __init__(self, declared: DeclaredTraining, description: Description, caller: FrameType) -> None:
         self.declared, self.caller, self._description = declared, caller, description
         self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
-        self.steps = StepWatch(declared, self.run)
+        self.steps, self._saves = StepWatch(declared, self.run), WholeSaves()
         self.way_back: WayBack | None = None  # until the loop is at its point again
         self.present: Pass | None = None
         self._outer: Variables | None = None  # None: it has no epochs
@@ -131,7 +132,7 @@ class ResumableLoop:
         self._hooks.replace(DataLoader, "__iter__", self._iterate)
         self._hooks.replace(torch, "save", self._save)
         steps.on_forward, steps.on_update = self._before_forward, self._at_update
-        steps.begin(self._hooks, self._stack)
+        steps.begin()
         self._stack.callback(run.sentinel(lambda: None if self.way_back else steps.present(), self._batch).close)
         if (way := self.way_back) is not None:
             self.place, self._processes.earlier = replace(way.place, earlier=[]), list(way.position["processes"])
@@ -151,9 +152,16 @@ class ResumableLoop:
         if has_run_out:
             self._drop_way_back()
         self._stack.close()
+        self.steps.close()
         self.run.leave(has_run_out=has_run_out)
         del self.steps.on_forward, self.steps.on_update  # a cycle would keep the model until a collection
         reporting.report_step(None, done=True)
+
+    def unfollow(self) -> None:
+        """The run has given up. Steps and evaluations are still reported, or the launcher would see a hang."""
+        self._stack.close()
+        self.steps.is_followed = False
+        self.run.stop_asking()
 
     def _choose(self, numbers: range | None, *, has_epochs: bool) -> Loaded:
         """Choose between the rescue and the state that the script has loaded, and return the latter."""
@@ -238,7 +246,8 @@ class ResumableLoop:
         if present is not self.present and run.is_armed:
             run.give_up("one rdzv.batches() is used in several epochs. Call it in each one, or leave out rdzv.epochs()")
         if not run.is_armed or present is not self.present:
-            self._stack.close()
+            self.unfollow()
+            steps.begin_body()
             return None if (batch := present.fetch()) is END else (present.index - 1, batch)
         self._end_body(present)
         is_point = steps.has_updated and run.taken is None
@@ -279,7 +288,7 @@ class ResumableLoop:
             self._orders = samplers.Orders(() if self.way_back is None else self.way_back.began["pass"]["orders"])
         self.run.state.remove([self._inner.values, self._sources], self._inner_names)
         del self._inner, self._sources
-        self.steps.phase.begin("evaluation")  # or the hang detection would take it for a long step
+        self.steps.end_pass()
 
     def _follow_variables(self, caller: FrameType, iterable: object) -> None:
         """What the epoch has made so far, the next round makes too. But it has other weights then."""
@@ -469,7 +478,7 @@ class ResumableLoop:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
             self._counts.at_save(self.steps.count)
-        stock(obj, f, *more, **named)
+        self._saves.write(lambda file: stock(obj, file, *more, **named), f)
 
 
 def _may_be_result(tensor: torch.Tensor) -> bool:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
@@ -21,6 +21,8 @@ from rdzv.loops.points import LoopRun
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private
 
+T = TypeVar("T")
+
 
 class StepWatch:
     """Counts the steps of one rank, and tells its run when the weights are about to change."""
@@ -29,19 +31,21 @@ class StepWatch:
         self.count = self.updates = 0  # iterations with an update; calls of optimizers
         self.is_in_body = False  # of an iteration of `rdzv.batches()`
         self.has_updated = self.has_used_model = self.has_seen_forward = False  # until the loop resets them
-        self.numbers_steps = True
+        self.is_open = False  # from `begin` until `close`
+        self.numbers_steps = self.is_followed = True  # without the second one, it only reports to the launcher
         self.gradients: dict[str, Tensor] = {}  # at the last point: those that no optimizer has used, by their weight
         self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
         self.phase = CurrentPhase()
         self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
         self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
-        self._declared, self._run = declared, run
+        self._declared, self._run, self._stack = declared, run, ExitStack()
         self._stepped: list[Any] = []  # optimizers, in this iteration
-        self._is_forward_last = self._has_resumed = False
+        self._is_forward_last = self._has_resumed = self._has_reported = False
         self._weights = {*map(id, declared.model.parameters()), *map(id, declared.weights)}
 
-    def begin(self, hooks: TorchHooks, stack: ExitStack) -> None:
-        self._hooks = hooks
+    def begin(self) -> None:
+        stack, self.is_open = self._stack, True
+        hooks = self._hooks = TorchHooks(stack)
         stack.callback(self.phase.end)
         if (engine := self._declared.engine) is None:
             hooks.around_updates(self._before_step, self._after_step)
@@ -50,6 +54,10 @@ class StepWatch:
         hooks.before(Module, "train", self._before_mode)
         hooks.before(Module, "state_dict", self._note_use)
         self.find_models()
+
+    def close(self) -> None:
+        self.is_open = False
+        self._stack.close()
 
     def find_models(self) -> None:
         """Look at the outermost modules that are trained. Call this when the state has got more objects."""
@@ -75,8 +83,24 @@ class StepWatch:
         return self.count + (not self._stepped)
 
     def begin_body(self) -> None:
+        if self._has_reported and not self._stepped:  # a batch without an update is progress too
+            reporting.report_step(None)
         self.is_in_body, self._stepped = True, []
         self.phase.end()
+
+    def end_pass(self) -> None:
+        self.is_in_body = False
+        if self.is_open:
+            self.phase.begin("evaluation")  # or the hang detection would take it for a long step
+
+    def reported(self, batches: Iterable[T]) -> Iterator[T]:
+        """Yield the batches of a pass that no rescue follows."""
+        try:
+            for it in batches:
+                self.begin_body()
+                yield it
+        finally:
+            self.end_pass()
 
     def read_gradients(self) -> None:
         """An optimizer may collect gradients over several updates of another one, or make its step before the backward
@@ -118,7 +142,7 @@ class StepWatch:
                 self.phase.begin("evaluation")
 
     def _before_forward(self, module: Module, /, *args: Any, **named: Any) -> None:
-        if id(module) not in self._models:
+        if id(module) not in self._models or not self.is_followed:
             return
         self.has_used_model = True
         if self._has_resumed and isinstance(wrapper := getattr(module, "_orig_mod", module), DistributedDataParallel):
@@ -131,12 +155,12 @@ class StepWatch:
             self.has_seen_forward = self._is_forward_last = True
 
     def _before_step(self, optimizer: Any) -> None:
-        is_followed = id(modules.innermost(optimizer)) in self._run.state.graph.names
+        is_known = id(modules.innermost(optimizer)) in self._run.state.graph.names
         if self._trains(modules.optimized([optimizer])):
-            if not is_followed and self.is_in_body:
+            if not is_known and self.is_in_body:
                 self._run.problem = "an optimizer that is not in its rdzv.State changes its model"
             self._before_update()
-        elif is_followed:
+        elif is_known:
             self._run.release_weights(is_update=True)
 
     def _after_step(self, optimizer: Any) -> None:
@@ -147,20 +171,25 @@ class StepWatch:
         with self._declared.on_device():
             if self.is_in_body:
                 self.phase.end()
-                self.on_update(False)
-            self._run.before_update()
+            if self.is_followed:
+                if self.is_in_body:
+                    self.on_update(False)
+                self._run.before_update()
 
     def _after_update(self, optimizer: Any) -> None:
         self._is_forward_last, self.updates = (
             False,
             self.updates + (optimizer not in self._stepped or self._is_forward_last),
         )
+        if self.is_in_body and not self._stepped:
+            self.count, self.has_updated, self._has_reported = self.count + 1, True, True
+            reporting.report_step(self.count if self.numbers_steps else None)
+        elif self._has_reported:
+            reporting.report_step(None)
         if self.is_in_body:
-            if not self._stepped:
-                self.count, self.has_updated = self.count + 1, True
-                reporting.report_step(self.count if self.numbers_steps else None)
             self._stepped.append(optimizer)
-            self.on_update(True)
+            if self.is_followed:
+                self.on_update(True)
 
 
 def _sort_before_evaluation(wrapper: DistributedDataParallel) -> None:

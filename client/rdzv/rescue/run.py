@@ -231,7 +231,14 @@ class Run:
             if stopping.should_stop() and not self.puts_off_stop():
                 self.save_now()
                 stopping.leave()
+        elif asks_to_stop and not self.is_armed:
+            self.stop_asking()
         rehearsal.after_step(step, self._keep)
+
+    def stop_asking(self) -> None:
+        """No drain can save this training any longer."""
+        stopping.withdraw(self._stop_calls)
+        self._stop_calls = -1
 
     def puts_off_stop(self) -> bool:
         """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""

@@ -19,6 +19,7 @@ from rdzv.page.layout import RESCUE
 from rdzv.rescue import last_weights, launcher, rehearsal, run
 from rdzv.rescue.points import offer
 from rdzv.rescue.points.continuation import PointCounters
+from rdzv.rescue.points.evaluations import Evaluations
 from rdzv.rescue.replicas import COMPARED_STEPS, ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.stores.store import StepStore
@@ -71,6 +72,8 @@ class PointDriver:
         except Refused as why:
             self.close()
             launcher.name_obstacle(str(why))
+        Evaluations(self._stack)
+        if self._store is None:
             return
 
         def before_step(optimizer: Any, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -113,6 +116,9 @@ class PointDriver:
                 stopping.leave()
             store.guard.pause()
             rehearsal.after_step(position.step, store.keep)
+        if store is not None and not store.is_armed:
+            stopping.withdraw(self._stop_calls)
+            self._stop_calls = -1
 
     def close(self) -> None:
         self._stack.close()
