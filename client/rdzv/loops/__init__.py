@@ -9,7 +9,6 @@ way_back.py   brings it back to a point
 epoch_top.py  what the top of an epoch has computed; top_codec.py encodes that
 place.py      where a point is, and whether the script has loaded a later state; pure
 saved_counts.py  how far its iterators were at the script's checkpoints
-whole_saves.py   keeps a kill from tearing those
 steps.py      notices its forward passes and updates
 points.py     its `Run`: agrees on each point with the other ranks, and stores it, in a thread
 channel.py    that thread, and its own process group

@@ -34,7 +34,6 @@ from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Arguments, Variables
 from rdzv.loops.way_back import WayBack
-from rdzv.loops.whole_saves import WholeSaves
 from rdzv.rescue import launcher, rehearsal, room
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
@@ -70,7 +69,7 @@ class ResumableLoop:
     def __init__(self, declared: DeclaredTraining, description: Description, caller: FrameType) -> None:
         self.declared, self.caller, self._description = declared, caller, description
         self.run, self.place, self._stack = LoopRun(self), LoopPlace(), ExitStack()
-        self.steps, self._saves = StepWatch(declared, self.run), WholeSaves()
+        self.steps = StepWatch(declared, self.run)
         self.way_back: WayBack | None = None  # until the loop is at its point again
         self.present: Pass | None = None
         self._outer: Variables | None = None  # None: it has no epochs
@@ -478,7 +477,7 @@ class ResumableLoop:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
             self._counts.at_save(self.steps.count)
-        self._saves.write(lambda file: stock(obj, file, *more, **named), f)
+        stock(obj, f, *more, **named)
 
 
 def _may_be_result(tensor: torch.Tensor) -> bool:
