@@ -101,7 +101,7 @@ def calls() -> int:
 
 
 def withdraw(made: int) -> None:
-    """Let the launcher wait for no further call of `should_stop()`, unless there were others than the `made` ones."""
+    """Let the launcher wait for no further `should_stop()`, unless the script calls it too. `made`: our own calls."""
     if _state.words is not None and calls() == made and not _state.stopped:
         _state.words[_CALL] = 0
 

@@ -11,7 +11,7 @@ from rdzv.page import mine
 from rdzv.page.layout import PATH
 from rdzv.rescue import launcher
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
-from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
+from tests.unit.test_rescue_worker import Worker, worker  # noqa: F401  a fixture
 
 
 @pytest.fixture
@@ -90,3 +90,10 @@ def test_an_evaluation_between_rescue_points_is_a_phase_and_a_frozen_layer_is_no
     assert read().phase == "evaluation"
     end(worker)
     assert read().phase == ""
+
+
+def test_a_second_training_with_rescue_points_asks_for_stops_too(read, worker):
+    worker.train(3)
+    before = read().calls
+    Worker(worker.path.with_name("second.pt"), None).train(3)
+    assert read().calls > before

@@ -32,7 +32,8 @@ class StepWatch:
         self.is_in_body = False  # of an iteration of `rdzv.batches()`
         self.has_updated = self.has_used_model = self.has_seen_forward = False  # until the loop resets them
         self.is_open = False  # from `begin` until `close`
-        self.numbers_steps = self.is_followed = True  # without the second one, it only reports to the launcher
+        self.numbers_steps = True
+        self.is_followed = True  # False: the rescue is off, and steps are only reported to the launcher
         self.gradients: dict[str, Tensor] = {}  # at the last point: those that no optimizer has used, by their weight
         self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
         self.phase = CurrentPhase()

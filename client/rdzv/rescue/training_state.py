@@ -314,7 +314,7 @@ class TrainingState:
                     self._overwritten.add(name)
 
     def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:
-        """Return the tensors that get another address so often that a new layout of the slots would cost more."""
+        """Return the tensors that have moved twice within MOVING_STEPS. Each move would need a new layout."""
         addresses, self._steps = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + 1
         if addresses != self._addresses:
             self._addresses = addresses

@@ -11,6 +11,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
 
+import torch
 from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
@@ -59,7 +60,7 @@ class PointDriver:
     """The rescue points of one training."""
 
     def __init__(self, kind: ScriptCheckpoint, target: Path, position: PointCounters, *, follows: bool) -> None:
-        self.kind, self._stack, self._stop_calls = kind, ExitStack(), 0
+        self.kind, self._stack, self._stop_calls = kind, ExitStack(), stopping.calls() if follows else 0
         self._store: StepStore | None = None
         self._vote, self._steps = ReplicaVote(), 0
         try:
@@ -81,8 +82,7 @@ class PointDriver:
                 sentinel.look_ahead()
             return kind.before_step(optimizer, args, options)
 
-        vars(before_step)["_torchdynamo_disable"] = True
-        self._stack.callback(register_optimizer_step_pre_hook(before_step).remove)
+        self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
         self._stack.callback(self._store.close)
         self._step = position.step or 0  # the last finished one
         sentinel = Sentinel(Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store))

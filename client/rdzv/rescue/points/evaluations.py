@@ -17,7 +17,7 @@ from rdzv.state import modules
 
 
 class Evaluations:
-    """One lasts from `eval()` of the trained model until its `train()`, or until the next update."""
+    """An evaluation lasts from `eval()` of the trained model until its `train()`, or until the next update."""
 
     def __init__(self, stack: ExitStack) -> None:
         self._phase, self._trained = CurrentPhase(), 0  # the most elements that one optimizer has updated
@@ -36,7 +36,7 @@ class Evaluations:
             self._trained = max(self._trained, _elements(modules.optimized([optimizer])))
 
     def _before_eval(self, module: Module) -> None:
-        """A script may freeze some layers in each step. Sizes tell those from the model, also with master weights."""
+        """A script may freeze some layers in each step. Only the model has over half of the trained elements."""
         if self._model is None and module.training and 2 * _elements(module.parameters()) > self._trained:
             self._model = id(module)
             self._phase.begin("evaluation")
