@@ -11,7 +11,7 @@ from torch.nn import Module
 from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 
-from rdzv.integrations.phases import CurrentPhase
+from rdzv import reporting
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules
 
@@ -20,7 +20,7 @@ class Evaluations:
     """An evaluation lasts from `eval()` of the trained model until its `train()`, or until the next update."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._phase, self._trained = CurrentPhase(), 0  # the most elements that one optimizer has updated
+        self._phase, self._trained = ExitStack(), 0  # the most elements that one optimizer has updated
         self._model: int | None = None  # the id of the one that is evaluated
         self._optimizers: set[int] = set()
         stack.callback(self._end)
@@ -39,7 +39,7 @@ class Evaluations:
         """A script may freeze some layers in each step. Only the model has over half of the trained elements."""
         if self._model is None and module.training and 2 * _elements(module.parameters()) > self._trained:
             self._model = id(module)
-            self._phase.begin("evaluation")
+            self._phase.enter_context(reporting.phase("evaluation"))
 
     def _before_mode(self, module: Module, mode: bool = True) -> None:
         if mode and id(module) == self._model:
@@ -47,7 +47,7 @@ class Evaluations:
 
     def _end(self) -> None:
         self._model = None
-        self._phase.end()
+        self._phase.close()
 
 
 def _elements(weights: Iterable[Tensor]) -> int:
