@@ -2,9 +2,10 @@
 
 import math
 import random
+import sys
 import zipfile
 from collections import deque
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,7 +13,7 @@ import torch
 
 from rdzv.node.cli.options import UsageError, parse
 from rdzv.node.launcher.rehearsal import comparison, verdict
-from rdzv.rescue.rehearsal.census import CHUNK, census, census_of_data, sketch
+from rdzv.rescue.rehearsal.census import CHUNK, _is_library, census, census_of_data, sketch
 from rdzv.rescue.rehearsal.recorder import is_too_early
 from rdzv.rescue.rehearsal.records import LoadRecord, Moment, Take
 from tests.unit.data_sets import Declared
@@ -234,3 +235,11 @@ def test_a_data_set_with_its_own_state_may_have_any_cache():
     found = census_of_data(rows, None)
     assert found["dataset.calls"] == sketch(1)
     assert not [it for it in found if "kept" in it]
+
+
+def test_a_framework_outside_of_site_packages_is_no_part_of_the_script(monkeypatch):
+    module = ModuleType("transformers.made_up")
+    module.__file__ = "/src/transformers/made_up.py"
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    assert _is_library(vars(module))
+    assert not _is_library(globals())
