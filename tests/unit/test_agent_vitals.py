@@ -53,6 +53,13 @@ def test_checksums_are_reported_when_all_workers_have_one_step():
     assert steps == [[], [4, 4], [4, 4], [100, 100]]
 
 
+def test_a_checksum_is_not_paired_with_one_of_the_last_training():
+    sim = AgentSim().running()
+    for rank, value in (0, 1), (1, 1), (0, 2):
+        sim.receive(Measured("r1", ReplicaSum(rank=rank, step=4, value=value)))
+    assert [it.value for it in sim.worker_group.vitals.sums] == [1, 1]
+
+
 def test_vitals_arrive_complete():
     sent = Vitals(
         quiet=Quiet("no-exit", 3, "note"),

@@ -6,6 +6,7 @@ Under HSDP, the mesh defines which ranks must have the same shards.
 
 from __future__ import annotations
 
+import itertools
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
@@ -20,6 +21,8 @@ from rdzv.state.exchange import Exchange
 
 COMPARED_STEPS = 128  # between two comparisons at most
 
+_trainings = itertools.count()
+
 
 class ReplicaVote:
     """Follows the comparisons of one training; see rdzv.rescue.sharing. All ranks make the same calls."""
@@ -32,7 +35,7 @@ class ReplicaVote:
         self._shards_were_equal = False
         self._common: dict[Key, int] = {}  # at the last comparison, with their marks
         self._alike: set[Key] = set()
-        self._sum = self._group = 0
+        self._sum = self._group = self._training = 0
         self._reported: int | None = None  # only later steps are reported
 
     def count(
@@ -75,12 +78,11 @@ class ReplicaVote:
     def report(self, finished: int) -> None:
         """Report the last comparison, which has followed this step. The first two may repeat an ended training."""
         if self._reported is None:
-            self._reported = finished + 1
+            self._reported, self._training = finished + 1, next(_trainings)
         elif finished > self._reported:
             self._reported, heals = finished, bool(self.odd or self.odd_shards)
-            launcher.report(
-                "sum", rank=exchange.rank(), step=finished + 1, group=self._group, value=self._sum, heals=heals
-            )
+            group = _crc((self._group, self._training))  # a late report must not meet this step of the next training
+            launcher.report("sum", rank=exchange.rank(), step=finished + 1, group=group, value=self._sum, heals=heals)
 
 
 def _may_heal() -> bool:

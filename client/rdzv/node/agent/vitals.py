@@ -46,7 +46,7 @@ def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:
     if isinstance(value, ReplicaSum):
         sums = (*(it for it in group.sums if it.rank != value.rank), value)
         is_whole = sum(it.step == value.step for it in sums) == group.assignment.slots
-        return replace(group, sums=sums, vitals=replace(vitals, sums=sums) if is_whole else vitals)
+        return replace(group, sums=(), vitals=replace(vitals, sums=sums)) if is_whole else replace(group, sums=sums)
     if isinstance(value, RefusedUpdate):
         return replace(group, vitals=replace(vitals, refused=(*vitals.refused, value)))
     if isinstance(value, tuple):
