@@ -100,10 +100,24 @@ def calls() -> int:
     return 0 if _state.words is None else _state.words[_CALL]
 
 
-def withdraw(made: int) -> None:
-    """Let the launcher wait for no further `should_stop()`, unless the script calls it too. `made`: our own calls."""
-    if _state.words is not None and calls() == made and not _state.stopped:
-        _state.words[_CALL] = 0
+class StopCaller:
+    """Calls `should_stop()` for a training under `--rescue`, unless its script does, and then saves by itself."""
+
+    def __init__(self, earlier: int) -> None:
+        """`earlier`: the calls that are not of this training."""
+        self._made = earlier
+
+    def should_stop(self) -> bool:
+        if calls() != self._made:
+            return False
+        self._made += 1
+        return should_stop()
+
+    def withdraw(self) -> None:
+        """Let the launcher wait for no further call."""
+        if _state.words is not None and calls() == self._made and not _state.stopped:
+            _state.words[_CALL] = 0
+        self._made = -1
 
 
 def has_stopped() -> bool:

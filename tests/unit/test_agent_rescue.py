@@ -12,6 +12,7 @@ from rdzv.node.agent.facts import (
     RescueNews,
     RescueWord,
     TimePassed,
+    TrainingUsed,
     WorkerEnded,
     WorkersStarted,
 )
@@ -261,6 +262,24 @@ def test_a_rescue_is_dropped_after_two_failed_rounds_without_a_new_step():
     next_round(sim)
     orders = fails(sim)
     assert orders.index(DropRescue(TRAINING)) < orders.index(only(orders, Stop))
+
+
+def test_only_rounds_that_have_come_to_a_rescue_count_against_it():
+    sim, dropped = rescued(no_progress_restarts=0), []
+    for reads in (True, False, False, False, True):
+        if reads:
+            sim.receive(TrainingUsed(TRAINING, is_read_next=True))
+        dropped.append(DropRescue(TRAINING) in fails(sim))
+        next_round(sim)
+    assert dropped == [False, False, False, False, True]
+
+
+@pytest.mark.parametrize("has_given_up", [False, True])
+def test_a_round_goes_back_after_a_training_that_has_given_up_its_rescue(has_given_up):
+    sim = armed()
+    says(sim, 0, "advanced")
+    says(sim, 0, "disarmed", has_given_up)
+    assert rescue.has_ended_training(sim.agent, is_done=True) is not has_given_up
 
 
 @pytest.mark.parametrize("why", ["a new step", "a lost node", "a victim", "a new rescue"])

@@ -59,6 +59,12 @@ def test_the_same_command_with_another_model_replaces_nothing(left_by, field, de
     assert bool(other.state_bytes()) is stays
 
 
+@pytest.mark.parametrize("ending", [".pt", ".dropped"])
+def test_only_a_rescue_that_is_in_use_is_offered_to_a_new_job(left_by, ending):
+    (line,) = leftovers.describe(left_by("own", ending=ending)[1].trainings)
+    assert ("--rescue-from" in line) is (ending == ".pt")
+
+
 def test_a_job_that_has_saved_nothing_replaces_nothing(left_by):
     (folder, _), (_, claim) = left_by("other"), left_by("own", ending=".batch")
     leftovers.sweep(claim, has_succeeded=False)

@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv import reporting
-from rdzv.integrations.phases import CurrentPhase
 from rdzv.loops.place import LoopPlace
+from rdzv.rescue.evaluations import Evaluations
 from tests.slow import slow
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -635,11 +635,11 @@ def test_one_iterator_for_several_epochs_trains_on_without_hooks(job, caplog):
 def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
     steps, phases = [], []
     monkeypatch.setattr(reporting, "report_step", lambda step, **_: steps.append(step))
-    monkeypatch.setattr(CurrentPhase, "begin", lambda _, name: phases.append((script.state.step, name)))
+    monkeypatch.setattr(Evaluations, "begin", lambda *_: phases.append(script.state.step))
     script = Script()
     script.by_epochs(tail=lambda: script.state.step == 2 and script.model.eval().train())
     assert list(filter(None, steps)) == list(range(1, 3 * BATCHES + 1))
-    assert phases == [(it, "evaluation") for it in (2, 6, 12, 18)]
+    assert phases == [2, 6, 12, 18]
 
 
 def test_a_script_can_free_its_model_after_the_loop(job):

@@ -1,6 +1,8 @@
 """A healthy training reports to its launcher, also without a rescue. Otherwise it would be ended as one that hangs."""
 
 # ruff: noqa: F811
+import copy
+
 import pytest
 import torch
 
@@ -90,6 +92,26 @@ def test_an_evaluation_between_rescue_points_is_a_phase_and_a_frozen_layer_is_no
     assert read().phase == "evaluation"
     end(worker)
     assert read().phase == ""
+
+
+def test_the_evaluation_of_an_average_is_a_phase_and_a_teacher_of_each_step_is_none(job, read):
+    script = Script()
+    average, teacher = (copy.deepcopy(script.model).requires_grad_(False).eval() for _ in range(2))
+    for index, batch in rdzv.batches(script.state, script.loader):
+        teacher.eval()
+        script.learn(batch)
+        if index == 4:
+            average.train(False)
+        read()
+    assert [it.phase for it in read[2:]] == ["", "", "evaluation", ""]
+
+
+@pytest.mark.slow
+def test_rescue_points_follow_a_compiled_optimizer(worker):
+    worker.train(2)
+    worker.optimizer.step = torch.compile(worker.optimizer.step, backend="eager")
+    worker.train(2)
+    assert worker.ask("hold")[:2] == ("holds", 4)
 
 
 def test_a_second_training_with_rescue_points_asks_for_stops_too(read, worker):

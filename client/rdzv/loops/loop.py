@@ -34,7 +34,7 @@ from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Arguments, Variables
 from rdzv.loops.way_back import WayBack
-from rdzv.rescue import launcher, rehearsal, room
+from rdzv.rescue import launcher, rehearsal, room, torn_saves
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.draws import Draws
@@ -160,7 +160,7 @@ class ResumableLoop:
         """The run has given up. Steps and evaluations are still reported, or the launcher would see a hang."""
         self._stack.close()
         self.steps.is_followed = False
-        self.run.stop_asking()
+        self.run.stops.withdraw()
 
     def _choose(self, numbers: range | None, *, has_epochs: bool) -> Loaded:
         """Choose between the rescue and the state that the script has loaded, and return the latter."""
@@ -208,7 +208,7 @@ class ResumableLoop:
 
     def begin_pass(self, iterable: Any, caller: FrameType) -> Pass:
         """Return a pass that is at its next batch. One that had ended before the rescue has none, if it trains."""
-        self.steps.phase.end()
+        self.steps.evaluations.end()
         self.place.reads_model |= self.steps.has_used_model
         self._follow_variables(caller, iterable)
         way, at = self.way_back, len(self.place.earlier)
@@ -477,7 +477,8 @@ class ResumableLoop:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
             self._counts.at_save(self.steps.count)
-        stock(obj, f, *more, **named)
+        with torn_saves.noted(self.run.folder, f):
+            stock(obj, f, *more, **named)
 
 
 def _may_be_result(tensor: torch.Tensor) -> bool:

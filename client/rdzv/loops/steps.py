@@ -15,9 +15,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from rdzv import reporting
 from rdzv.integrations.deepspeed import rescue as deepspeed
-from rdzv.integrations.phases import CurrentPhase
 from rdzv.loops.declared import LAZY, DeclaredTraining
 from rdzv.loops.points import LoopRun
+from rdzv.rescue.evaluations import Evaluations
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private
 
@@ -36,7 +36,6 @@ class StepWatch:
         self.is_followed = True  # False: the rescue is off, and steps are only reported to the launcher
         self.gradients: dict[str, Tensor] = {}  # at the last point: those that no optimizer has used, by their weight
         self.buckets: dict[str, list[list[int]]] = {}  # of each DDP wrapper that has sorted them
-        self.phase = CurrentPhase()
         self.on_forward: Callable[[Any], None] = lambda _: None  # gets the inputs of a training's forward pass
         self.on_update: Callable[[bool], None] = lambda _: None  # before an update with False, and after it with True
         self._declared, self._run, self._stack = declared, run, ExitStack()
@@ -47,7 +46,6 @@ class StepWatch:
     def begin(self) -> None:
         stack, self.is_open = self._stack, True
         hooks = self._hooks = TorchHooks(stack)
-        stack.callback(self.phase.end)
         if (engine := self._declared.engine) is None:
             hooks.around_updates(self._before_step, self._after_step)
         else:
@@ -55,6 +53,7 @@ class StepWatch:
         hooks.before(Module, "train", self._before_mode)
         hooks.before(Module, "state_dict", self._note_use)
         self.find_models()
+        self.evaluations = Evaluations(stack, self._declared.weights, lambda it: id(it) in self._models)
 
     def close(self) -> None:
         self.is_open = False
@@ -87,12 +86,12 @@ class StepWatch:
         if self._has_reported and not self._stepped:  # a batch without an update is progress too
             reporting.report_step(None)
         self.is_in_body, self._stepped = True, []
-        self.phase.end()
+        self.evaluations.next_iteration()
 
     def end_pass(self) -> None:
         self.is_in_body = False
         if self.is_open:
-            self.phase.begin("evaluation")  # or the hang detection would take it for a long step
+            self.evaluations.begin()
 
     def reported(self, batches: Iterable[T]) -> Iterator[T]:
         """Yield the batches of a pass that no rescue follows."""
@@ -135,12 +134,8 @@ class StepWatch:
         self.has_used_model |= id(module) in self._models
 
     def _before_mode(self, module: Module, mode: bool = True) -> None:
-        if self.is_in_body and id(module) in self._models:
-            if mode:
-                self.phase.end()
-            elif module.training:
-                self._run.release_weights()
-                self.phase.begin("evaluation")
+        if self.is_in_body and id(module) in self._models and module.training and not mode:
+            self._run.release_weights()
 
     def _before_forward(self, module: Module, /, *args: Any, **named: Any) -> None:
         if id(module) not in self._models or not self.is_followed:
@@ -169,10 +164,8 @@ class StepWatch:
             self._after_update(optimizer)
 
     def _before_update(self) -> None:
-        with self._declared.on_device():
-            if self.is_in_body:
-                self.phase.end()
-            if self.is_followed:
+        if self.is_followed:
+            with self._declared.on_device():
                 if self.is_in_body:
                     self.on_update(False)
                 self._run.before_update()

@@ -11,6 +11,7 @@ places.py          where they are; job.py has what the launcher knows of that
 privacy.py         closes them to other users
 deletion.py        notices that their output folder was deleted
 room.py            removes them when the script needs the disk
+torn_saves.py      removes a checkpoint that a kill has cut short
 watchdog.py        reports a failed collective of NCCL, for which torch would end the process
 
 adapter.py         what a framework or a loop tells about its training
@@ -19,6 +20,7 @@ training_state.py  reads its state; layer_hooks.py lists the hooks of its layers
 sharing.py         finds which tensors are the same on which ranks
 restore.py         the format of a saved step, and how it is put back; released.py has earlier formats
 torch_hooks.py     replaces methods of torch's classes while it runs
+evaluations.py     reports those of a hand-written loop as phases
 record.py          what the next round must know of it
 fingerprints.py    of its settings, data and weights
 recognition.py     which earlier training such a call continues; pure

@@ -14,6 +14,7 @@ NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
 NAME.draws-*  see rdzv.rescue.data.draws, rdzv.loops.epoch_top and rdzv.integrations.lightning.reloads
+NAME.saving-* see rdzv.rescue.torn_saves
 NAME.*.tmp    a rescue that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.
@@ -176,12 +177,19 @@ class Folder:
         self.remove_placeholder()
         self._remove_temporary()
         numbered = (
-            self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in ("draws", "generation", "job")
+            self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*")
+            for it in ("draws", "generation", "job", "saving")
         )
         for path in chain(map(self.file, _ENDINGS), *numbered):
             remove(path)
         with suppress(OSError):
             self.stem.parent.rmdir()
+
+    def has_own_state(self) -> bool:
+        """Return whether a later job can go on from a file here. That of a rescue point is the script's checkpoint."""
+        if self.file(".wrote").exists() and "identity" not in self.read():
+            return False
+        return any(map(Path.exists, chain(map(self.file, (".pt", ".ckpt")), self.file(".shards").glob("*/*"))))
 
     def state_bytes(self) -> int:
         """Return the size of its rescues and snapshots."""

@@ -156,10 +156,10 @@ def _answer(order: Body) -> None:
         holder.answer(order["do"])
 
 
-def disarm(holder: Holding) -> None:
+def disarm(holder: Holding, *, has_given_up: bool = False) -> None:
     if _worker.holder is holder:
         _worker.holder = None
-        send("disarmed")
+        send("disarmed", int(has_given_up))
 
 
 def note_first_update(optimizer: Any) -> None:

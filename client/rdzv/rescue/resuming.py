@@ -89,7 +89,7 @@ def agree(ranks: Exchange, request: Request, identify: Callable[[], Identity]) -
             folder = places.agree_on_own_disks(ranks, stems)
     if folder is None:
         return Chosen(folder=None, checkpoint=request.path)
-    launcher.send("uses", text=str(folder.stem))
+    launcher.send("uses", 1, str(folder.stem))  # see `TrainingUsed.is_read_next`
     search = Search(str(folder.stem), ranks, is_local=is_local, were_dropped=were_dropped) if has_shards else None
     snapshot = None if search is None else search.newest
     chosen: Chosen = ranks.values(found and _decide(folder, request, found, launchers, snapshot))[0]
@@ -236,6 +236,8 @@ def _explain(
     if not match.is_same and match.known is not None and (match.known.is_of_this_job or match.known.has_rescue):
         why = match.difference or "it is of another job, or of another part of the script"
         launcher.not_resumed(f"this is another training than that of {match.known.name}.json: {why}. The script {does}")
+    if not saved and found.fields.get("job") in job.present().adopted:
+        launcher.not_resumed(f"the job of --rescue-from has left no usable rescue, so the script {does}")
     if match.is_own and found.fields.get("has_ended") and not (chosen and chosen.is_final):
         launcher.not_resumed("this training had ended, but its end is not saved, so steps of it are repeated")
     if (unused := choice.unused(asked, saved)) is not None:

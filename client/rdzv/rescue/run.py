@@ -81,7 +81,7 @@ class Run:
         self._is_apart = False
         self._vote = ReplicaVote()
         self._processes, self._job = ProcessStates(), job.present()
-        self._stop_calls = stopping.calls()
+        self.stops = stopping.StopCaller(stopping.calls())
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
 
@@ -226,19 +226,12 @@ class Run:
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
         a callback asks `should_stop()` by itself."""
-        if asks_to_stop and self.is_armed and stopping.calls() == self._stop_calls:
-            self._stop_calls += 1
-            if stopping.should_stop() and not self.puts_off_stop():
-                self.save_now()
-                stopping.leave()
-        elif asks_to_stop and not self.is_armed:
-            self.stop_asking()
+        if asks_to_stop and not self.is_armed:
+            self.stops.withdraw()
+        elif asks_to_stop and self.stops.should_stop() and not self.puts_off_stop():
+            self.save_now()
+            stopping.leave()
         rehearsal.after_step(step, self._keep)
-
-    def stop_asking(self) -> None:
-        """No drain can save this training any longer."""
-        stopping.withdraw(self._stop_calls)
-        self._stop_calls = -1
 
     def puts_off_stop(self) -> bool:
         """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""

@@ -171,7 +171,7 @@ class RescueWord(enum.Enum):
     ADVANCED = "advanced"  # it has made a new step in it
     SHARDED = "sharded"  # that training copies its shards in each step
     COPIED = "copied"  # all ranks have copied a new step of it, for the first time in this round
-    DISARMED = "disarmed"
+    DISARMED = "disarmed"  # `number` is 1 if the training goes on without a rescue
     HOLDS = "holds"  # the step `number`
     HOLDS_NOTHING = "holds nothing"  # `text` says why; empty: nothing would be lost
     WRITES = "writes"  # it has written `number` bytes
@@ -191,6 +191,7 @@ class TrainingUsed(Struct, frozen=True):
     """A worker keeps its rescues at this path."""
 
     training: str
+    is_read_next: bool = False  # no round reads them before this fact. A script loads a rescue point by itself
 
 
 class WorkersStopped(Struct, frozen=True, kw_only=True):

@@ -458,6 +458,10 @@ def drop_not_recorded(why: str) -> str:
     return f"cannot record that the snapshots are dropped: {why}; another node may bring one back"
 
 
+def torn_save(path: str) -> str:
+    return f"{path} is removed, because its worker ended inside torch.save and left it incomplete"
+
+
 def rescue_dropped(path: str) -> str:
     return f"the last rescue is dropped: two rounds failed without a new step; it is now {path}"
 

@@ -14,7 +14,7 @@ import signal
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages
-from rdzv.node.agent.facts import RescueNews, RescueWord
+from rdzv.node.agent.facts import RescueNews, RescueWord, TrainingUsed
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Assignment, Cause, DesiredState
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
@@ -59,6 +59,14 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
     return _of_holder(agent, fact, now)
 
 
+def used(agent: Agent, fact: TrainingUsed) -> Agent:
+    """Return the agent that knows whether a failure of this round can be the fault of this training's rescue."""
+    if not fact.is_read_next:
+        return agent
+    trials = replace(agent.trials, announced=agent.trials.announced | {fact.training})
+    return replace(agent, trials=trials, rescue=replace(agent.rescue, read=agent.rescue.read | {fact.training}))
+
+
 def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
     it, rank, failures = agent.rescue, fact.local_rank, agent.trials.failures
     match fact.word:
@@ -77,7 +85,8 @@ def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[
         case RescueWord.NOT_RESUMED:
             it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:
-            return forget(agent, rank), []
+            it = replace(it, has_advanced=False, is_between=False) if fact.number else it
+            return forget(replace(agent, rescue=it), rank), []
         case RescueWord.HOLDS if rank in it.armed:
             it = replace(it, answered=it.answered | {rank}, steps={**it.steps, rank: fact.number})
         case RescueWord.HOLDS_NOTHING:
@@ -263,13 +272,14 @@ def _noted(agent: Agent, why: str) -> Agent:
 
 
 def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, list[Order]]:
-    """Let the workers be stopped. A round that has failed without a new step counts against the last rescue."""
+    """Let the workers be stopped. A round that has read the last rescue and failed without a new step counts
+    against it."""
     agent = replace(agent, rescue=replace(agent.rescue, is_over=True))
     orders: list[Order] = [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
     training, failures = agent.trials.training, dict(agent.trials.failures)
     if training not in failures or is_rescued(agent) or agent.leaving_for_good or _is_left_out(agent):
         return agent, orders
-    failures[training] += _has_failed(agent)
+    failures[training] += _has_failed(agent) and training not in agent.trials.announced - agent.rescue.read
     dropped = agent.trials.dropped
     if failures[training] >= TRIALS:
         del failures[training]

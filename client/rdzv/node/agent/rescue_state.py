@@ -30,6 +30,7 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     writing: Writing | None = None
     result: Rescue | None = None  # of the write
     rescued: Rescued = Rescued()
+    read: frozenset[str] = frozenset()  # those of `Trials.announced` that this round has come to
     has_advanced: bool = False  # the workers have made a new step in a training that can be rescued
     is_between: bool = False  # they have left that training for another, and have made no new step there
     has_dropped: bool = False  # the last rescue, after this round
@@ -67,3 +68,4 @@ class Trials(Struct, frozen=True, kw_only=True):
     has_shards: bool = False  # that one is sharded, and the launcher holds its snapshots
     failures: Mapping[str, int] = field(default_factory=dict)  # rounds that have failed since its rescue, by training
     dropped: frozenset[str] = frozenset()  # trainings that have lost a rescue for that reason
+    announced: frozenset[str] = frozenset()  # trainings whose workers report before they read the rescue

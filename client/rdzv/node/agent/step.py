@@ -151,7 +151,7 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
         case HardwareRead() | CommandChecked() | Unreaped():
             return gate.apply(agent, fact, now)
         case TrainingUsed():
-            return trainings.used(agent, [fact.training]), []
+            return trainings.used(rescue.used(agent, fact), [fact.training]), []
         case Alerted():
             return vitals.alerted(agent, fact), []
         case TimePassed():

@@ -65,7 +65,7 @@ def describe(trainings: Sequence[str]) -> list[str]:
         return []
     last = list(sizes)[-1]
     line = f"{size_text(sum(sizes.values()))} stay in {', '.join({str(it.stem.parent): 0 for it in sizes})}"
-    if not last.file(".wrote").exists() or "identity" in last.read():  # or the script's own checkpoint has the step
+    if last.has_own_state():
         line += f"; a new job goes on from there with --rescue-from={shlex.quote(str(last.stem))}"
     return [one_line(line)]
 

@@ -24,6 +24,7 @@ from rdzv.node.launcher import leftovers
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
+from rdzv.rescue import torn_saves
 from rdzv.rescue.folder import HIDDEN, OF_REHEARSAL, Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common import aio
@@ -189,6 +190,12 @@ class Rescues:
             with suppress(OSError, TimeoutError):  # another job would take the placeholder for a checkpoint
                 await run_blocking(partial(folder.remove_placeholder, self._round_uid), within_s=FILES_S)
 
+    async def remove_torn_saves(self) -> None:
+        """Call this before workers start. Those of the last round have then ended on all nodes."""
+        for paths in await self._for_each(torn_saves.remove, "check"):
+            for path in paths or ():
+                self._warn(messages.torn_save(path))
+
     async def end(self, end: orders.Exit) -> list[str]:
         """Remove the rescues if the job has succeeded. Return what the console must print of those that stay."""
         has_succeeded, lines = end.is_outcome and not end.code, []
@@ -260,7 +267,7 @@ class Rescues:
             self._trainings.add(body["text"])
             self._has_new_training.set()
             self.has_begun = True
-            self._on_fact(facts.TrainingUsed(body["text"]))
+            self._on_fact(facts.TrainingUsed(body["text"], is_read_next=bool(body["number"])))
         elif word == "snapshots":
             self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
             if self._snapshots is not None:

@@ -198,6 +198,7 @@ class Workers:
     async def _make_files(self, seat: model.Assignment) -> Files:
         if self._options.rescue:
             await self.rescues.slots.make_room()
+            await self.rescues.remove_torn_saves()
         scratch = await self._scratch_dir()
         envs = {
             local_rank: {

@@ -1,7 +1,6 @@
 """`rdzv.rescue_point()`: a rescue in the format of the script's own checkpoint, from which its own code resumes.
 
 driver.py        follows the loop from one rescue point to the next
-evaluations.py   reports its evaluations as phases
 whole.py         a checkpoint that one survivor writes; formats.py has its three kinds
 checks.py        finds a training for which that would be wrong
 checkpoint.py    the file that it shares with the script

@@ -18,9 +18,9 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from rdzv import reporting, stopping
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import last_weights, launcher, rehearsal, run
+from rdzv.rescue.evaluations import Evaluations
 from rdzv.rescue.points import offer
 from rdzv.rescue.points.continuation import PointCounters
-from rdzv.rescue.points.evaluations import Evaluations
 from rdzv.rescue.replicas import COMPARED_STEPS, ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.stores.store import StepStore
@@ -60,7 +60,7 @@ class PointDriver:
     """The rescue points of one training."""
 
     def __init__(self, kind: ScriptCheckpoint, target: Path, position: PointCounters, *, follows: bool) -> None:
-        self.kind, self._stack, self._stop_calls = kind, ExitStack(), stopping.calls() if follows else 0
+        self.kind, self._stack, self._stops = kind, ExitStack(), stopping.StopCaller(stopping.calls() if follows else 0)
         self._store: StepStore | None = None
         self._vote, self._steps = ReplicaVote(), 0
         try:
@@ -73,7 +73,7 @@ class PointDriver:
         except Refused as why:
             self.close()
             launcher.name_obstacle(str(why))
-        Evaluations(self._stack)
+        self._evaluations = Evaluations(self._stack)
         if self._store is None:
             return
 
@@ -93,10 +93,11 @@ class PointDriver:
     def reach(self, target: Path, position: PointCounters) -> None:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""
         store = self._store
+        self._evaluations.next_iteration()
         is_step = store is not None and store.is_armed and self.kind.has_updated
         if store is not None:
             self._step = self._step + 1 if position.step is None else position.step
-        stops = is_step and self._is_asked_to_stop()
+        stops = is_step and self._stops.should_stop()
         self._steps += is_step
         is_due = is_step and (is_audit(self._steps) or self._steps % COMPARED_STEPS == 0)
         vote = self._vote if is_due else None
@@ -117,17 +118,10 @@ class PointDriver:
             store.guard.pause()
             rehearsal.after_step(position.step, store.keep)
         if store is not None and not store.is_armed:
-            stopping.withdraw(self._stop_calls)
-            self._stop_calls = -1
+            self._stops.withdraw()
 
     def close(self) -> None:
         self._stack.close()
-
-    def _is_asked_to_stop(self) -> bool:
-        if stopping.calls() != self._stop_calls:  # the script asks, and saves by itself
-            return False
-        self._stop_calls += 1
-        return stopping.should_stop()
 
 
 _drivers: list[PointDriver] = []

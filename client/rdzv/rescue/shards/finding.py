@@ -87,17 +87,16 @@ class Search:
             )
         if exchange.rank() == 0:
             self._files.withdraw()
+            is_missed = not (were_dropped or rejected) and other is None
             if self.newest is not None and len(rejected) == 1:  # the launcher prints this if steps are lost
                 step = self.newest.plan.name.step
                 launcher.send("not resumed", text=f"no snapshot after that of step {step} has all its shards")
-            elif were_dropped:
-                pass
-            elif not rejected and other is None and found.all():
+            elif is_missed and found.all():
                 launcher.not_resumed(
                     "no snapshot has all its shards: a worker was lost before its first copy, or a host before its "
                     "first write to the folder"
                 )
-            elif not rejected and other is None:
+            elif is_missed:
                 launcher.send("not resumed", text="no snapshot has all its shards")
 
     def start(self, *, resumes: bool) -> Start:

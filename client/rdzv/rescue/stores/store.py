@@ -39,7 +39,7 @@ class StepStore(ABC):
         self.guard, self.is_armed = StepGuard(), True
         self.last: FinishedStep | None = None  # None: the worker has nothing that its checkpoint lacks
         self._folder, self._ranks, self._writing = folder, ranks, threading.Lock()
-        self._has_advanced = False
+        self._has_advanced = self._has_given_up = False
         self.look_once_more: Callable[[], object] = bool  # see rdzv.rescue.doubts
         self.is_odd = False  # this rank's weights differ from those of the majority
         self._checkpoint: tuple[float, float | None] = time.monotonic(), None  # when, and how long it took
@@ -119,9 +119,10 @@ class StepStore(ABC):
     def give_up(self, why: str) -> None:
         """Print why this training cannot be rescued, and follow it no further. All ranks do this at the same step."""
         launcher.name_obstacle(why)
+        self._has_given_up = True
         self.close()
 
     def close(self) -> None:
         with self._writing:
-            launcher.disarm(self)
+            launcher.disarm(self, has_given_up=self._has_given_up)
             self.is_armed, self.last = False, None

@@ -1,0 +1,87 @@
+"""Report the evaluations of a hand-written loop as phases. The hang detection would take them for long steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.nn.parameter import is_lazy
+from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
+
+from rdzv import reporting
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import modules
+
+
+class Evaluations:
+    """An evaluation lasts from a model's `eval()` until the next iteration, or `train()` of it or of the trained one.
+
+    Steps call `eval()` too. A frozen layer is no model, because it has less than half as many elements as are trained.
+    A teacher is not trained, and has had that call in each of the last two iterations.
+    """
+
+    def __init__(
+        self, stack: ExitStack, weights: Iterable[Tensor] = (), is_trained: Callable[[Module], bool] = lambda _: False
+    ) -> None:
+        """`weights` and `is_trained`: what the caller knows of the trained model before its next update."""
+        self._phase, self._is_open, self._is_declared = ExitStack(), False, is_trained
+        self._trained = _elements(weights, of_trained=True)  # the most that one optimizer has
+        self._model: int | None = None  # the id of the one that has begun the phase
+        self._optimizers: set[int] = set()
+        self._switched: list[set[int]] = [set(), set(), set()]  # to `eval()`, in this iteration and the two before
+        self._is_inside = False  # `train()`, which calls that of each layer
+        stack.callback(self.end)
+        TorchHooks(stack).replace(Module, "train", self._train)
+        stack.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._before_update)))
+
+    def begin(self, model: Module | None = None) -> None:
+        """Without a model, the phase lasts until `end` or the next iteration."""
+        self._model = None if model is None else id(model)
+        if not self._is_open:
+            self._phase.enter_context(reporting.phase("evaluation"))
+            self._is_open = True
+
+    def end(self) -> None:
+        self._model, self._is_open = None, False
+        self._phase.close()
+
+    def next_iteration(self) -> None:
+        self._switched = [set(), *self._switched[:-1]]
+        self.end()
+
+    def _before_update(self, optimizer: Optimizer, *_: object) -> None:
+        if id(optimizer) not in self._optimizers:
+            self._optimizers.add(id(optimizer))
+            self._trained = max(self._trained, _elements(modules.optimized([optimizer]), of_trained=True))
+
+    def _train(self, stock: Callable[..., Any], module: Module, mode: bool = True) -> Any:
+        if self._is_inside:
+            return stock(module, mode)
+        if not mode:
+            self._switched[0].add(id(module))
+            if not self._is_open and self._is_evaluated(module):
+                self.begin(module)
+        elif self._model is not None and (id(module) == self._model or self._is_trained(module)):
+            self.end()
+        self._is_inside = True
+        try:
+            return stock(module, mode)
+        finally:
+            self._is_inside = False
+
+    def _is_evaluated(self, module: Module) -> bool:
+        if module.training and self._is_trained(module):
+            return True
+        is_of_steps = all(id(module) in it for it in self._switched)
+        return not is_of_steps and 2 * _elements(module.parameters(), of_trained=False) > self._trained
+
+    def _is_trained(self, module: Module) -> bool:
+        return self._is_declared(module) or 2 * _elements(module.parameters(), of_trained=True) > self._trained
+
+
+def _elements(weights: Iterable[Tensor], *, of_trained: bool) -> int:
+    return sum(it.numel() for it in weights if (it.requires_grad or not of_trained) and not is_lazy(it))
