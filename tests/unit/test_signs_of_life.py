@@ -107,6 +107,7 @@ def test_the_evaluation_of_an_average_is_a_phase_and_a_teacher_of_each_step_is_n
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning:torch")
 def test_rescue_points_follow_a_compiled_optimizer(worker):
     worker.train(2)
     worker.optimizer.step = torch.compile(worker.optimizer.step, backend="eager")
