@@ -101,7 +101,7 @@ def calls() -> int:
 
 
 class StopCaller:
-    """Calls `should_stop()` for a training under `--rescue`, unless its script does, and then saves by itself."""
+    """Calls `should_stop()` for a training under `--rescue`, as long as its script makes no such call."""
 
     def __init__(self, earlier: int) -> None:
         """`earlier`: the calls that are not of this training."""

@@ -99,11 +99,29 @@ def test_the_evaluation_of_an_average_is_a_phase_and_a_teacher_of_each_step_is_n
     average, teacher = (copy.deepcopy(script.model).requires_grad_(False).eval() for _ in range(2))
     for index, batch in rdzv.batches(script.state, script.loader):
         teacher.eval()
+        assert index < 2 or read().phase == ""
         script.learn(batch)
         if index == 4:
             average.train(False)
+        assert read().phase == "evaluation" * (index == 4)
+
+
+@pytest.mark.parametrize("period", [1, 2])
+def test_a_backbone_that_steps_keep_in_eval_mode_hides_no_hang(read, worker, period):
+    for step in range(10):
+        worker.train()
+        worker.model.train()
+        if step % period == 0:
+            worker.model[0].eval()
         read()
-    assert [it.phase for it in read[2:]] == ["", "", "evaluation", ""]
+    assert {it.phase for it in read[4:]} == {""}
+
+
+def test_an_update_ends_an_evaluation(read, worker):
+    worker.train(2)
+    worker.model.eval()
+    worker.optimizer.step()
+    assert read().phase == ""
 
 
 @pytest.mark.slow

@@ -59,3 +59,11 @@ def test_a_file_that_a_later_round_writes_stays(folder, monkeypatch):
     monkeypatch.setenv(ROUND_UID, "later")
     folder.write()
     assert torn_saves.remove(folder) == []
+
+
+def test_the_rest_of_a_torn_checkpoint_is_not_trained_on(folder):
+    os.truncate("last.pt", 100)
+    torn_saves.remove(folder)
+    (script := Script()).start = 2
+    with pytest.raises(RuntimeError, match="a part of a checkpoint"):
+        script.by_epochs()

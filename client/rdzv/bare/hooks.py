@@ -105,6 +105,8 @@ def _call_at_steps(target: str, when: str, module: ModuleType) -> None:
         if not found:
             try:
                 found.append(_function(target))
+                if dynamo := sys.modules.get("torch._dynamo"):  # in a compiled step, it would trace the function
+                    found[0] = dynamo.disable(found[0])
             except ImportError:  # the launcher has printed that the workers' Python does not have it
                 found.append(id)
         found[0](optimizer)

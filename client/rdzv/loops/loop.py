@@ -172,6 +172,8 @@ class ResumableLoop:
         wins = way is not None and is_later(loaded, way.place, way.step, has_epochs=has_epochs)
         rows: list[tuple[Loaded, bool, bool]]
         rows = Exchange().values((loaded, wins, way is not None and way.place.reads_model))
+        if any(is_ahead or (way is None and (it.step or it.updates or it.start)) for it, is_ahead, _ in rows):
+            torn_saves.require_whole(run.folder)
         loaded, wins, _ = rows[0]
         self.steps.count, self.steps.updates = loaded.step or loaded.updates, loaded.updates
         if wins:
@@ -184,6 +186,7 @@ class ResumableLoop:
     def _drop_way_back(self) -> None:
         """The script has passed over the epoch of the point."""
         if (way := self.way_back) is not None:
+            torn_saves.require_whole(self.run.folder)
             self.way_back = None
             way.undo(self._outer)
             self.run.forget_rescue("the script has passed over its epoch")

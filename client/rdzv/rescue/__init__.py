@@ -20,7 +20,7 @@ training_state.py  reads its state; layer_hooks.py lists the hooks of its layers
 sharing.py         finds which tensors are the same on which ranks
 restore.py         the format of a saved step, and how it is put back; released.py has earlier formats
 torch_hooks.py     replaces methods of torch's classes while it runs
-evaluations.py     reports those of a hand-written loop as phases
+evaluations.py     reports a loop's evaluations as phases
 record.py          what the next round must know of it
 fingerprints.py    of its settings, data and weights
 recognition.py     which earlier training such a call continues; pure

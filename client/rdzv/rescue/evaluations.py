@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from typing import Any
@@ -16,12 +17,14 @@ from rdzv import reporting
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules
 
+RECENT = 8  # iterations
+
 
 class Evaluations:
-    """An evaluation lasts from a model's `eval()` until the next iteration, or `train()` of it or of the trained one.
+    """Opens a phase at a model's `eval()`, and closes it at `train()`, at the next update or at the next iteration.
 
-    Steps call `eval()` too. A frozen layer is no model, because it has less than half as many elements as are trained.
-    A teacher is not trained, and has had that call in each of the last two iterations.
+    `eval()` of the whole trained model always counts. Ordinary steps call it on frozen layers and teachers too. So it
+    counts for another module only if that is large, and has not had two such calls in the recent iterations.
     """
 
     def __init__(
@@ -31,8 +34,8 @@ class Evaluations:
         self._phase, self._is_open, self._is_declared = ExitStack(), False, is_trained
         self._trained = _elements(weights, of_trained=True)  # the most that one optimizer has
         self._model: int | None = None  # the id of the one that has begun the phase
-        self._optimizers: set[int] = set()
-        self._switched: list[set[int]] = [set(), set(), set()]  # to `eval()`, in this iteration and the two before
+        self._sizes: dict[int, int] = {}  # the elements of each optimizer, by its id
+        self._switched: deque[set[int]] = deque([set()], RECENT + 1)  # to `eval()`, by iteration, the newest first
         self._is_inside = False  # `train()`, which calls that of each layer
         stack.callback(self.end)
         TorchHooks(stack).replace(Module, "train", self._train)
@@ -50,13 +53,15 @@ class Evaluations:
         self._phase.close()
 
     def next_iteration(self) -> None:
-        self._switched = [set(), *self._switched[:-1]]
+        self._switched.appendleft(set())
         self.end()
 
     def _before_update(self, optimizer: Optimizer, *_: object) -> None:
-        if id(optimizer) not in self._optimizers:
-            self._optimizers.add(id(optimizer))
-            self._trained = max(self._trained, _elements(modules.optimized([optimizer]), of_trained=True))
+        if id(optimizer) not in self._sizes:
+            self._sizes[id(optimizer)] = _elements(modules.optimized([optimizer]), of_trained=True)
+        self._trained = max(self._trained, size := self._sizes[id(optimizer)])
+        if self._model is not None and 2 * size >= self._trained:  # an evaluation may train a small probe
+            self.end()
 
     def _train(self, stock: Callable[..., Any], module: Module, mode: bool = True) -> Any:
         if self._is_inside:
@@ -76,11 +81,11 @@ class Evaluations:
     def _is_evaluated(self, module: Module) -> bool:
         if module.training and self._is_trained(module):
             return True
-        is_of_steps = all(id(module) in it for it in self._switched)
+        is_of_steps = sum(id(module) in it for it in self._switched) > 2
         return not is_of_steps and 2 * _elements(module.parameters(), of_trained=False) > self._trained
 
     def _is_trained(self, module: Module) -> bool:
-        return self._is_declared(module) or 2 * _elements(module.parameters(), of_trained=True) > self._trained
+        return self._is_declared(module) or _elements(module.parameters(), of_trained=True) >= self._trained
 
 
 def _elements(weights: Iterable[Tensor], *, of_trained: bool) -> int:

@@ -14,7 +14,8 @@ NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
 NAME.draws-*  see rdzv.rescue.data.draws, rdzv.loops.epoch_top and rdzv.integrations.lightning.reloads
-NAME.saving-* see rdzv.rescue.torn_saves
+NAME.saving-* the file that a rank is saving; see rdzv.rescue.torn_saves
+NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written
 
 A file server has its own clock, so the time of a file is only ever compared with that of a file.
@@ -43,7 +44,7 @@ HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
 _OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
-_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job")
+_ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
 
 Stamp: TypeAlias = list[int]
 

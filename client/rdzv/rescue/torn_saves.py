@@ -1,7 +1,7 @@
 """Remove a file that a worker has left incomplete inside the script's `torch.save`. It needs no torch.
 
-A script loads its checkpoint before its loop, so each later round would fail before it comes to its rescue. The save
-itself stays in place: a rename would change what open handles and listings of the folder show.
+A script that loads this file fails in each later round, before it comes to its rescue. The first such round shows
+that. The save itself stays in place, because a rename would change what open handles and listings of the folder show.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def noted(folder: Folder, file: object) -> Iterator[None]:
     yield
     with suppress(OSError):
         folder.file(ending).unlink()
+        folder.file(".torn").unlink()
 
 
 def remove(folder: Folder) -> list[str]:
@@ -39,9 +40,19 @@ def remove(folder: Folder) -> list[str]:
         record = folder.read(name.suffix)
         with suppress(OSError):  # another node was quicker
             if record and record["round"] == last_round and _is_torn(path := record["path"]):
+                folder.file(".torn").touch()
                 os.unlink(path)
                 removed.append(path)
     return removed
+
+
+def require_whole(folder: Folder) -> None:
+    """Call this if the script's own checkpoint counts instead of a rescue. Raises RuntimeError if it lacks a file."""
+    if os.path.exists(folder.file(".torn")):
+        raise RuntimeError(
+            "rdzv: the script may have loaded a part of a checkpoint, whose incomplete file was removed. Move the "
+            "other files of that checkpoint aside"
+        )
 
 
 def _is_torn(path: str) -> bool:

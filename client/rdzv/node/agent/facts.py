@@ -191,7 +191,7 @@ class TrainingUsed(Struct, frozen=True):
     """A worker keeps its rescues at this path."""
 
     training: str
-    is_read_next: bool = False  # no round reads them before this fact. A script loads a rescue point by itself
+    is_read_next: bool = False  # the worker reads its rescue only after this fact; False for a rescue point
 
 
 class WorkersStopped(Struct, frozen=True, kw_only=True):

@@ -192,6 +192,8 @@ class Rescues:
 
     async def remove_torn_saves(self) -> None:
         """Call this before workers start. Those of the last round have then ended on all nodes."""
+        if self.has_begun or not self._round_uid:
+            return
         for paths in await self._for_each(torn_saves.remove, "check"):
             for path in paths or ():
                 self._warn(messages.torn_save(path))
