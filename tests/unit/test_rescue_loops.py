@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 import copy
 import gc
+import os
 import pickle
 import time
 import weakref
@@ -16,6 +17,7 @@ from torch.utils.data import DataLoader
 import rdzv
 from rdzv import reporting
 from rdzv.loops.place import LoopPlace
+from rdzv.rescue import launcher
 from rdzv.rescue.evaluations import Evaluations
 from tests.slow import slow
 from tests.unit.loop_job import BATCHES, Notes, Script, job  # noqa: F401  a fixture
@@ -640,6 +642,32 @@ def test_an_evaluation_is_a_phase_and_a_step_is_reported(job, monkeypatch):
     script.by_epochs(tail=lambda: script.state.step == 2 and script.model.eval().train())
     assert list(filter(None, steps)) == list(range(1, 3 * BATCHES + 1))
     assert phases == [2, 6, 12, 18]
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+@pytest.mark.parametrize("breaks_at", [("saved", 4), ("saved", 8), ("backward", 10)])
+def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch(job, breaks, breaks_at):
+    def run(script):
+        script.optimizer = script.state.optimizer = torch.optim.SGD(script.model.parameters(), lr=0.1)
+        if os.path.exists("own.pt"):
+            weights, script.state.step, random_state = torch.load("own.pt", weights_only=True)
+            script.model.load_state_dict(weights)
+            torch.set_rng_state(random_state)
+        for _epoch in range(script.state.step // 4, 4):
+            for index, _ in rdzv.batches(script.state, range(4)):
+                script.learn(torch.rand(2, 4))
+                if breaks and index == 3:
+                    break
+            torch.save((script.model.state_dict(), script.state.step, torch.get_rng_state()), "own.pt")
+            script.at("saved")
+        os.remove("own.pt")
+        return script.result()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(launcher, "is_open", lambda: False)
+        wanted = run(Script())
+    job.fail(run, Script(breaks_at))
+    assert run(Script()) == wanted
 
 
 def test_a_script_can_free_its_model_after_the_loop(job):

@@ -54,6 +54,17 @@ def test_a_script_that_skips_its_finished_stage_gets_the_rescue_of_the_next(size
     assert found(new, ENDED) is None
 
 
+def test_a_script_that_loads_the_end_of_its_second_stage_does_not_get_that_of_the_first():
+    second = known(replace(FIRST, order=2, weights="w1"), "second", has_ended=True, final_weights=["w2"])
+    third, new = known(replace(FIRST, order=3, weights="w2"), "third"), replace(FIRST, weights="w2")
+    assert (found(new, ENDED, second), found(new, ENDED, second, third)) == (None, "third")
+
+
+def test_an_ended_loop_is_found_under_another_run_id():
+    ended = known(replace(FIRST, output=f"/work/{'a1' * 6}/loop-0"), has_ended=True)
+    assert [found(replace(FIRST, output=f"/work/{'b2' * 6}/loop-{it}"), ended) for it in (0, 1)] == ["it", None]
+
+
 def test_a_script_that_repeats_its_stages_gets_each_one():
     same = known(replace(FIRST, order=2), "second")
     assert (found(FIRST, same, ENDED), found(replace(FIRST, order=2), same)) == ("ended", "second")

@@ -11,13 +11,14 @@ import functools
 import gc
 import inspect
 import sys
+import traceback
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
-from rdzv.state.objects.reach import is_foreign, release_locals
+from rdzv.state.objects.reach import is_foreign, is_installed, release_locals
 from rdzv.state.objects.uses import globals_in
 from rdzv.state.tensors import CONSTANT
 
@@ -146,6 +147,26 @@ def _assign(frame: FrameType, name: str, value: object) -> None:
         found[name] = value
         if sys.version_info < (3, 13):  # since then, that mapping writes to the frame
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), 0)
+
+
+def outer_counters(caller: FrameType) -> dict[str, str]:
+    """Return the integers of the script's `for` statements around this call, such as an epoch or a fold."""
+    found: dict[str, str] = {}
+    for frame, _ in traceback.walk_stack(caller):
+        if is_installed(frame.f_globals.get("__name__")):
+            continue
+        code = (it for it in dis.get_instructions(frame.f_code) if it.opname != "EXTENDED_ARG")
+        for head, store in pairwise(code):
+            if head.opname == "FOR_ITER" and store.offset < frame.f_lasti < head.argval:
+                name = store.argval[0] if isinstance(store.argval, tuple) else store.argval
+                known = frame.f_locals
+                if store.opname.startswith("STORE_") and type(value := known.get(name)) is int:
+                    found.setdefault(f"`{name}`", str(value))
+                if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+                    release_locals(known)
+        if frame.f_code.co_name == "<module>":
+            break
+    return found
 
 
 @functools.lru_cache(maxsize=256)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from rendezvousd.common.text import listed
@@ -21,6 +21,7 @@ _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the
 _OF_SEED = re.compile("seed|random_state")
 # A part of a path with a time, a long id or a version of a logger.
 _STAMPED = re.compile(r"[^/]*(\d{6}|\d\d[-_:.]\d\d[-_:.]\d\d|[0-9a-f-]{16}|version_\d)[^/]*")
+_RUN_ID = re.compile(r"/[0-9a-f]{12}(?=/loop-\d+$)")  # its digest, in the made-up folder of a loop
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,9 +68,19 @@ class Match:
 def recognise(new: Identity, records: Sequence[Known], *, asks_newest: bool) -> Match:
     """Return the training that this one continues, or else the most similar one."""
     similar = [it for it in records if it.identity.shapes == new.shapes]
-    matches = [_match(new, it, asks_newest) for it in similar if it.is_of_this_job or it.identity.output == new.output]
+    own = [_under_run_id_of(new, it) for it in similar if it.is_of_this_job]
+    if any(new.weights in it.final_weights for it in own):  # the script has loaded that end, and may skip several
+        own = [it for it in own if not it.has_ended or new.weights in (it.identity.weights, *it.final_weights)]
+    others = [it for it in similar if not it.is_of_this_job and it.identity.output == new.output]
+    matches = [_match(new, it, asks_newest) for it in (*own, *others)]
     usable = [it for it in matches if it.is_same or (it.known is not None and it.known.has_state)]
     return max(usable, key=lambda it: _likeness(new, it), default=Match(known=None))
+
+
+def _under_run_id_of(new: Identity, known: Known) -> Known:
+    """A job that continues another one may have another run id."""
+    is_same = _RUN_ID.sub("", new.output) == _RUN_ID.sub("", known.identity.output)
+    return replace(known, identity=replace(known.identity, output=new.output)) if is_same else known
 
 
 def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
