@@ -90,10 +90,10 @@ def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, s
 
 
 @pytest.mark.parametrize("has_epochs", mostly_slow([True, False]))
-@pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader"]))
+@pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader", "arrays"]))
 def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, has_epochs):
     job.resume(partial(train, make=SOURCES[source], has_epochs=has_epochs), ("backward", 8), later=[("backward", 10)])
-    assert ["where the script has put it" in it for it in lines(caplog)] == [True] * ("loader" in source)
+    assert ["where the script has put it" in it for it in lines(caplog)] == [True] * (source == "arrays")
 
 
 @pytest.mark.parametrize("source", ["schedule", "batches from a start"])

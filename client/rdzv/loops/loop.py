@@ -33,7 +33,7 @@ from rdzv.loops.released import ReleasedWayBack
 from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
 from rdzv.loops.variables import Arguments, Variables
-from rdzv.loops.way_back import WayBack
+from rdzv.loops.way_back import SKIPS_TWICE, WayBack
 from rdzv.rescue import launcher, rehearsal, room, torn_saves
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.data import batch_marks, samplers
@@ -55,10 +55,6 @@ ARGUMENTS = "batches()"  # the beginning of the names of objects that only the i
 SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
     "Save at the end of the epoch"
-)
-SKIPS_TWICE = (
-    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
-    "range(start, n) with next() in the loop"
 )
 _SMALL = (GraphPart.OBJECTS, GraphPart.SETTINGS)
 
@@ -230,6 +226,8 @@ class ResumableLoop:
         draws.begin_epoch(self.place.passes, is_replayed=way is not None)
         self.place.index, self.place.start = 0, None if numbers is None else numbers.start
         self.present = Pass(iterable, draws)
+        if self._outer is None:
+            self.run.iterators.passes.add(self.present)
         if way is not None and not is_earlier:
             self.steps.count, self.steps.updates, self._steps_before = way.step, way.place.updates, -1
             way.skip(self.present, self._inner)

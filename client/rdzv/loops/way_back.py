@@ -13,6 +13,9 @@ from rdzv.loops.place import LoopPlace, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.variables import Variables
 from rdzv.rescue import launcher
+from rdzv.rescue.data import iterations
+from rdzv.rescue.data.cursors import bounds_of
+from rdzv.rescue.data.iterators import ITERABLE
 from rdzv.rescue.data.passes import Pass
 from rdzv.rescue.restore import Restore, SavedStep, small_in
 from rdzv.state import exchange, generators
@@ -20,6 +23,11 @@ from rdzv.state.errors import Refused
 from rdzv.state.objects import decoding
 from rdzv.state.objects.graph import GraphPart
 from rdzv.state.objects.nodes import Node
+
+SKIPS_TWICE = (
+    "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
+    "range(start, n) with next() in the loop"
+)
 
 
 class WayBack:
@@ -120,6 +128,8 @@ class WayBack:
     def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
         place, sizes = self.place, (self._saved.size, exchange.size())
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
+        if self._catches_up(present, position, after_first):
+            return
         can_skip = self.position["can_skip"]
         with self._run.restoring():
             present.resume(
@@ -134,6 +144,22 @@ class WayBack:
                 "may repeat or leave out some samples. The global batch and the schedule change too, unless the script "
                 "adapts them"
             )
+
+    def _catches_up(self, present: Pass, position: dict[str, Any], put_meters: Callable[[], object]) -> bool:
+        """Return whether the script has skipped batches up to its checkpoint. Its indexes then count from there."""
+        before = self._run.iterators.at_checkpoint.get(ITERABLE)
+        has_skipped = bounds_of(present.iterable)[0] or any(it[0] for it in iterations.read(present.iterable))
+        if not (before and position.get("iterations") and (has_skipped or position["has_caught_up"])):
+            return False
+        index = position["left_out"] + self.place.index - before
+        if not (position["has_caught_up"] or self.began["pass"]["cursor"] != present.began["cursor"]):
+            return False  # each round leaves out the same batches
+        with self._run.restoring():
+            put_meters()
+            if index < 0 or not present.catch_up(position, index):
+                raise Refused(SKIPS_TWICE)
+        present.left_out = before
+        return True
 
     def _put(self, small: dict[str, Any], variables: Variables) -> None:
         self._run.iterators.is_before_point = True

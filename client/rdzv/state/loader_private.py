@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import weakref
 from collections.abc import Callable, Iterator
@@ -12,7 +13,7 @@ from itertools import cycle, islice, repeat
 from typing import Any, Protocol
 
 import torch
-from torch.utils.data import dataloader
+from torch.utils.data import IterableDataset, dataloader
 
 
 class Follower(Protocol):
@@ -142,6 +143,43 @@ def yielded(batches: Any) -> int:
     return int(batches._num_yielded)
 
 
+def has_indexes(value: Any) -> bool:
+    """Return whether this is the iterator of a DataLoader whose data set is no stream."""
+    is_of_torch = type(value).__module__ == dataloader.__name__ and hasattr(value, "__next__")
+    return is_of_torch and not isinstance(value._dataset, IterableDataset)
+
+
+def is_unread(batches: Any) -> bool:
+    """Return whether an iterator has yet to ask its sampler."""
+    return not batches._num_workers and not batches._num_yielded
+
+
+def loader_of(batches: Any) -> Any:
+    """Return the DataLoader of an iterator, which does not refer to it, or an equal one if it has been freed."""
+    found = (it for it in gc.get_objects() if issubclass(type(it), dataloader.DataLoader))
+    alike = (it for it in found if vars(it).get("dataset") is batches._dataset and it.collate_fn is batches._collate_fn)
+    sampler = batches._index_sampler
+    for it in (it for it in alike if it._iterator is batches or index_sampler(it) is sampler):
+        return it
+    names = ("num_workers", "collate_fn", "pin_memory", "worker_init_fn", "prefetch_factor", "persistent_workers")
+    options = {it: vars(batches).get(f"_{it}") for it in names}
+    options |= {"batch_sampler": sampler} if batches._auto_collation else {"sampler": sampler, "batch_size": None}
+    options["generator"] = getattr(getattr(sampler, "sampler", sampler), "generator", None)
+    return dataloader.DataLoader(batches._dataset, **options)
+
+
+def begin_in(batches: Any, loader: Any) -> None:
+    """Begin an iteration of a loader in one of its older iterators."""
+    if loader._iterator is batches:
+        batches._reset(loader)
+        return
+    if batches._num_workers:
+        batches._shutdown_workers()
+    vars(batches).clear()
+    batches.__init__(loader)
+    loader._iterator = batches if starts_for_good(loader) else None
+
+
 def pass_over(batches: Any, count: int) -> None:
     """Count batches that the sampler of this iterator leaves out."""
     batches._num_yielded += count
@@ -165,6 +203,7 @@ class LoaderProcesses:
 
     def __init__(self, batches: Any) -> None:
         self._batches: Callable[[], Any] = weakref.ref(batches)
+        self._token = vars(batches).setdefault("rdzv_token", object())  # `begin_in` drops it
         self.data: object = batches._dataset
         self.count, self.seed = int(batches._num_workers), int(batches._base_seed)
         self.loader: int | None = vars(batches).get("rdzv_loader")  # its id
@@ -177,7 +216,7 @@ class LoaderProcesses:
 
     @property
     def are_alive(self) -> bool:
-        return (batches := self._batches()) is not None and not batches._shutdown
+        return getattr(batches := self._batches(), "rdzv_token", None) is self._token and not batches._shutdown
 
     @property
     def capacity(self) -> int:

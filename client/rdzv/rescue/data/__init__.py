@@ -2,6 +2,7 @@
 
 passes.py       one pass over an iterable, which can begin in the middle
 iterators.py    stands for an iterator that the script advances by itself; cursors.py shows how far one is
+iterations.py   begins the loaders inside such an iterator again
 samplers.py     what decides the order of a DataLoader
 draws.py        the random numbers of a stream
 data_state.py   what a data set and its collator have changed, without their caches.py

@@ -28,6 +28,7 @@ from rdzv.state.objects.reach import Positioned
 
 MISSED = "after the script's checkpoint, it does not get to its last item again"
 UNCHECKED = "goes on where the script has put it, so it is only as exact as the script's own resume"
+ITERABLE = "batches()"  # among the names of iterators
 SEARCHED = 1024  # batches of a loader beyond the expected one. A search loads each
 WATCHED = 64  # items in a step, up to which the random state is read for each
 
@@ -41,7 +42,6 @@ class FollowedIterator(Positioned):
         self._first = self._previous = self._last = list[Any]()  # samples of items
         self._read_at, self._name, self._owner = 0, name, owner
         self._pass.began["starts"] = type(value) is DataLoader and loader_private.starts_for_good(value)
-        self._left_out = 0  # items of earlier rounds that come before the first one of this round
         self._cursors = [origin_of(value) if draws else []]  # before and after the first item
         self._ahead: list[Any] = []  # the first item, if only a comparison has taken it
         self._is_shifted: bool | None = None  # against the saved count. None: that is not known yet
@@ -49,7 +49,7 @@ class FollowedIterator(Positioned):
     @property
     def _taken(self) -> int:
         """The number of items that the training has taken in all rounds."""
-        return self._left_out + self._pass.index - len(self._ahead)
+        return self._pass.left_out + self._pass.index - len(self._ahead)
 
     def __iter__(self) -> FollowedIterator:
         return self
@@ -93,7 +93,7 @@ class FollowedIterator(Positioned):
             self._begin_again(saved["began"], is_unread=not index)
         if self._draws is not None:
             self._draws.go_on()
-            if self._is_shifted is None and index:
+            if self._is_shifted is None and (index or saved.get("has_caught_up")):
                 self._is_shifted = self._begins_elsewhere(saved)
         if not self._is_shifted and index:
             self._ahead = []
@@ -105,7 +105,7 @@ class FollowedIterator(Positioned):
         elif self._is_shifted and not self._owner.is_before_point:  # it may have passed an earlier position
             self._search(saved)
         if not (self._is_shifted and self._owner.is_before_point):
-            self._left_out += saved["taken"] - self._taken
+            self._pass.left_out += saved["taken"] - self._taken
             if not self._ahead:
                 self._previous, self._last = saved["before_last"], saved["last"]
         self._pass.is_replayed = False
@@ -126,6 +126,7 @@ class FollowedIterator(Positioned):
     def _begins_elsewhere(self, saved: dict[str, Any]) -> bool:
         left_out = saved["taken"] - saved["index"]  # so the script has advanced it before
         is_further = left_out and left_out != self._owner.at_checkpoint.get(self._name, left_out)
+        is_further = is_further or saved.get("has_caught_up")
         if self._owner.has_checkpoint and (is_further or self._cursors[0] != saved["cursors"][0]):
             return True
         if saved["can_skip"]:  # a first item would begin its loader without the skip
@@ -137,6 +138,14 @@ class FollowedIterator(Positioned):
     def _search(self, saved: dict[str, Any]) -> None:
         before = self._owner.at_checkpoint.get(self._name)
         due = None if before is None else saved["taken"] - before
+        index, cursor = self._pass.index, self._cursor()
+        if due is not None and self._pass.catch_up(saved, due, saved["cursors"][-1]):
+            self._ahead = []
+            return
+        if self._pass.index > index:
+            self._last = self._pass.skipped
+        elif (due or 0) < 0 and cursor != self._cursor():  # only its loaders have gone back
+            raise Uncarried(MISSED)
         if due == 0 == self._pass.index - len(self._ahead):
             if _is_batch(saved["last"]) or saved["cursors"][-1] != self._cursor():
                 launcher.log_on_rank_0(f"{spelled(self._name)} {UNCHECKED}")
@@ -191,10 +200,12 @@ class Iterators:
         self.has_checkpoint = False  # the script has loaded its own, and the rescue is of this size
         self.at_checkpoint: dict[str, int] = {}  # the result of `taken` on rank 0, when the script saved that
         self.is_before_point = False  # a state from before the point is being put back
+        self.passes = weakref.WeakSet[Pass]()  # the only one of a loop without epochs
         self._named = weakref.WeakValueDictionary[str, FollowedIterator]()
 
     def taken(self) -> dict[str, int]:
-        return {name: it._taken for name, it in self._named.items()}
+        own = [(ITERABLE, it.left_out + it.index) for it in self.passes if hasattr(it.iterable, "__next__")]
+        return dict(own) | {name: it._taken for name, it in self._named.items()}
 
     def follow(self, value: Any, name: str) -> FollowedIterator:
         """`name`: of an iterator. Empty: `value` is a loader, and this stands for `iter(value)`."""

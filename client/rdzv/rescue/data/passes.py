@@ -15,13 +15,14 @@ import logging
 import weakref
 from collections import UserDict, deque
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from types import GeneratorType
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
-from rdzv.rescue.data import samplers
+from rdzv.rescue.data import cursors, iterations, samplers
 from rdzv.rescue.data.batch_marks import LEAVES, sample_of
 from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.draws import Draws
@@ -72,10 +73,12 @@ class Pass:
 
     def __init__(self, iterable: Any, draws: Draws | None) -> None:
         self.iterable, self.index = iterable, 0  # of the next batch
+        self.has_caught_up, self.left_out = False, 0  # items of earlier rounds before its first one
         self.loaders: list[Any] = []  # that have begun an iteration in its fetches
         self.skipped: list[Any] = []  # a sample of the last batch that `resume` has loaded again
         self.is_replayed = False  # an earlier round has read the next batch too
         self.began: dict[str, Any] = {"random": generators.read(), "own": samplers.read(iterable)}
+        self.began["cursor"] = cursors.cursor_of(iterable) if hasattr(iterable, "__next__") else []
         self._has_state = _has_state(iterable)
         is_plain = self._has_state or isinstance(iterable, range | list | tuple | itertools.count)
         self._draws = None if is_plain else draws
@@ -120,7 +123,9 @@ class Pass:
         if self._has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
-        return {"previous": self._previous if self._is_wrapper else {}, "data": data, "state": state}
+        found = {"iterations": iterations.read(self.iterable), "has_caught_up": self.has_caught_up}
+        found |= {"left_out": self.left_out}
+        return found | {"previous": self._previous if self._is_wrapper else {}, "data": data, "state": state}
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
@@ -129,6 +134,8 @@ class Pass:
             self._read_data(self._data)
         if self._draws is not None:
             self._draws.before_batch(is_replayed=self.is_replayed)
+        if not self.index:
+            iterations.note_unread(self.iterable)
         fetching.append(self)
         try:
             batch = next(self.open(), END)
@@ -174,8 +181,37 @@ class Pass:
         else:
             self._read_again(position, first_at, after_first, can_skip=can_skip)
 
+    def catch_up(self, position: Mapping[str, Any], index: int, cursor: object = None) -> bool:
+        """Go to a `position` that is `index` items after the script's checkpoint, to which the script has skipped.
+        Return False if its loaders do not show that. `cursor`: that of the position, which a way back must reach."""
+        saved, parts = position.get("iterations"), cursors.nested(self.iterable)
+        if not saved or any(type(it) is itertools.cycle for it in parts):  # it keeps the batches of the script's skip
+            return False
+        start, stop = cursors.bounds_of(self.iterable)
+        if start and (count := start + min(index, 0)) >= 0:
+            Pass(parts[1], None)._read_again(position, lambda _: count, bool, can_skip=False)
+            self.iterable = self._batches = itertools.islice(parts[1], stop and max(0, stop - count))
+            index = max(index, 0)
+        if index > self.index and not iterations.inside(self.iterable):
+            self.skipped = sample_of(self.fetch())
+        goes_back, found = index < self.index, iterations.inside(self.iterable)
+        has_hidden_count = any(type(it) not in cursors.READABLE and it not in found for it in parts)
+        if not iterations.lead_to(self.iterable, saved, index - self.index) or (goes_back and has_hidden_count):
+            return False
+        if index > self.index:  # a wrapper may keep a batch of its last fetch
+            self._read_again({"previous": {}}, lambda _: index - 1, bool, can_skip=False)
+            self.loaders += iterations.put(self.iterable, saved, before=1)
+            generators.put(position["previous"])
+            self._draws = None
+            self._read_again(position, lambda _: index, bool, can_skip=False)
+        self.loaders += iterations.put(self.iterable, saved)
+        self._inner = None
+        self.has_caught_up = not goes_back or cursor == cursors.cursor_of(self.iterable)
+        return self.has_caught_up
+
     def iterate(self, loader: Any, begin: Callable[[], Any]) -> Any:
         """Return the iterator of a DataLoader that begins in a fetch."""
+        begin = partial(iterations.begin, loader, begin)
         last, self.loaders = self.loaders[-1:], [*self.loaders[:1], loader]
         if last:
             if self._inner is None or (count := loader_private.yielded(self._inner)) != samplers.length_of(last[0]):
@@ -218,10 +254,8 @@ class Pass:
         if not count:
             return begin()
         is_wrapped = loader is not self.iterable
-        sampler = samplers.Skipping(loader_private.index_sampler(loader), int(is_wrapped), count)
-        with loader_private.other_sampler(loader, sampler):
+        with samplers.skipping(loader, int(is_wrapped), count) as sampler:
             batches = begin()
-        sampler.is_active = False
         if is_wrapped:
             loader_private.repeat_first(batches, count, sampler.skip_now)
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Any
 
@@ -39,6 +39,12 @@ def _parts(loader: Any) -> dict[str, Any]:
 
 def _own(value: object) -> dict[str, Any]:
     return getattr(value, "__dict__", {})
+
+
+def is_stock(loader: Any) -> bool:
+    """Return whether `read` has all the state of its samplers."""
+    kinds = (type(it) for path, it in _parts(loader).items() if path)
+    return all(it in (list, range) or it.__module__.startswith(("torch.", "accelerate.")) for it in kinds)
 
 
 def read(loader: Any) -> dict[str, Any]:
@@ -100,6 +106,14 @@ def start_processes(loader: Any, begin: Callable[[], object]) -> None:
     with loader_private.other_sampler(loader, loader_private.index_sampler(loader)):
         generators.put(random)
         put(loader, own)
+
+
+@contextmanager
+def skipping(loader: Any, first: int, end: int) -> Iterator[Skipping]:
+    """Leave these batches out of the iteration that begins in the block."""
+    with loader_private.other_sampler(loader, sampler := Skipping(loader_private.index_sampler(loader), first, end)):
+        yield sampler
+    sampler.is_active = False
 
 
 class Skipping:
