@@ -90,6 +90,30 @@ def test_the_next_round_opens_the_log_again_and_gets_all_other_flags(job, run, c
         "torch.manual_seed(1)",
     ],
 )
+@pytest.mark.parametrize("test", mostly_slow(["@log is None:", "not @is_set: @is_set = True;"]))
+def test_a_set_up_that_changes_the_training_turns_the_rescue_off(job, run, caplog, test, more):
+    run = partial(run, code=f"if {test} {OPEN}; {more}\n{WRITE}")
+    job.fail(run, Script(("backward", 4)))
+    (line,) = lines(caplog)
+    assert re.search(r"cannot save this training: the `if` at helpers.py:\d+ opens `\S*log` and also", line)
+    run(Script())
+    assert "resuming from" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        "@log.write(str(script.optimizer.param_groups[0]['lr']))",
+        "@mean = torch.zeros(())",
+        "torch.randn(2, generator=torch.Generator().manual_seed(1))",
+        "\nif @log is None: torch.manual_seed(1)\nelse: @mean = torch.rand(4)",
+    ],
+)
+def test_a_set_up_with_harmless_lines_keeps_the_rescue(job, run, more):
+    job.resume(partial(run, code=f"if @log is None: {OPEN}; {more}\n{WRITE}"), ("backward", 4))
+
+
+@pytest.mark.parametrize("more", ["@mean = batch.mean().item()", "@log.write(str(script.model(batch)))"])
 def test_a_set_up_that_does_more_is_named_before_any_failure(run, caplog, more):
     run(Script(), f"if @log is None: {OPEN}; {more}\n{WRITE}")
     (line,) = lines(caplog)

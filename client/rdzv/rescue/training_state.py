@@ -188,7 +188,13 @@ class TrainingState:
         return small | {"hooks": self.hooks.read()}
 
     def _name_setups(self) -> None:
+        """Raises Refused."""
         sections = list(map(self.graph.section, GraphPart))
+        for place, (name, effect) in (pair for it in sections for pair in it.effects.items()):
+            raise Refused(
+                f"the `if` at {place} opens {spelled(name)} and also {effect}, which a restart would repeat. "
+                "Move it before the training, or give the other lines their own `if`"
+            )
         lines = {
             spelled(name): f"{spelled(name)} is not carried, because it seems to belong to a log, a file or a client. "
             "If it affects the weights, set that up before the training"

@@ -20,6 +20,7 @@ from rdzv.state.objects.uses import arguments_of, methods_of
 _SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
 _TRACKERS = ({"wandb", "init"}, {"start_run"})
 _STARTS = (("wandb", "init"), ("mlflow", "start_run"))
+_DRAWS = ("manual_seed", "seed", "rand", "randn", "randint", "randperm", "rand_like", "randn_like")  # of torch
 _STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
 
 
@@ -54,6 +55,13 @@ def guarded_by(owner: type | str | None, name: str) -> GuardedCode | None:
     return GuardedCode(names, any(it.opname == "IMPORT_NAME" for it in lines), is_setup, frozenset(callers))
 
 
+class Block(NamedTuple):
+    """Instructions without a jump, so all of them run if one does."""
+
+    assigned: frozenset[str]
+    effect: str  # on the training, for people. Empty: none is certain
+
+
 class Branch(NamedTuple):
     """The lines that depend on one test of a member, with the functions that they call."""
 
@@ -63,6 +71,7 @@ class Branch(NamedTuple):
     variables: frozenset[str]  # the local ones that they assign
     calls: int  # whose result is not used, apart from those functions and the making of folders
     starts_tracker: bool  # not in a function that has its own guard
+    blocks: list[Block]
 
     def assigns(self, name: str) -> bool:
         return name in self.assigned or name in self.variables
@@ -138,6 +147,18 @@ def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list
         *own,
         *(at for it in codes if it.co_name in called and name in it.co_names for at in dis.get_instructions(it)),
     ]
+    ends = (it.opcode in (*dis.hasjrel, *dis.hasjabs) or it.opname.startswith(("RETURN_", "RAISE_")) for it in lines)
+    pairs = enumerate(zip(ends, lines[1:], strict=False), 1)
+    cuts = [at for at, (has_ended, it) in pairs if has_ended or it.is_jump_target or not it.offset]
+    keywords = {
+        at
+        for of in codes
+        if of is code or of.co_name in called
+        for it in of.co_consts
+        if type(it) is tuple
+        for at in it
+    }
+    may_draw = "generator" not in keywords and names.isdisjoint(("fork_rng", "set_rng_state"))
     return Branch(
         starts_tracker=any((one.argval, other.argval) in _STARTS for one, other in pairwise(near)),
         place=f"{os.path.basename(code.co_filename)}:{number}",
@@ -145,7 +166,20 @@ def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list
         assigned=frozenset((*keys, *others)),
         variables=frozenset(local),
         calls=calls - len(procedures) - len(names & _SETUPS),
+        blocks=[_block(lines[start:end], may_draw=may_draw) for start, end in pairwise([0, *cuts, len(lines)])],
     )
+
+
+def _block(lines: list[dis.Instruction], *, may_draw: bool) -> Block:
+    effect = ""
+    keys = {str(key.argval) for key, it in pairwise(lines) if it.opname == "STORE_SUBSCR"}
+    if may_draw and any(one.argval == "torch" and other.argval in _DRAWS for one, other in pairwise(lines)):
+        effect = "changes the random state"
+    if any(
+        one.argval == "param_groups" and it.opname == "STORE_SUBSCR" for one, it in zip(lines, lines[4:], strict=False)
+    ):
+        effect = "changes a setting of an optimizer"
+    return Block(frozenset(keys.union(*(_words(it)[:1] for it in lines if it.opname.startswith("STORE_")))), effect)
 
 
 def _returns_nothing(code: CodeType) -> bool:

@@ -338,6 +338,7 @@ class Section:
         self._large: dict[str, Any] = {}
         self.guesses: set[str] = set()  # all results of `Node.guesses`
         self.repeated: dict[str, str] = {}  # the names of the handles of `Guards.repeated`, by place
+        self.effects: dict[str, tuple[str, str]] = {}  # the same for `Guards.effects`, with the effect
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
 
     def wake(self) -> None:
@@ -366,6 +367,13 @@ class Section:
             if node.is_mapping and node.entries:
                 node.entries = node.guards.tag(node.entries, before, node.first, opened)
                 self.guesses.update(node.guesses())
+                keys = (
+                    node.missing_handles(node.entries, node.first)
+                    if node.guards in opened and not node.uncarried
+                    else []
+                )
+                for key, place, effect in node.guards.effects(keys, node.entries, node.encoded.table) if keys else ():
+                    self.effects[place] = path_of(node.name, key, {}), effect
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)

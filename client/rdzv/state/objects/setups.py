@@ -2,7 +2,8 @@
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
 the flag or the path that the set-up has assigned. Both are guesses, so round 1 names what is left out for them.
-It also names each set-up that does more than assign its handle. Only a rehearsal shows whether that may run twice.
+A set-up that certainly changes the training turns the rescue off. Any other one that does more than assign its handle
+is named, because only a rehearsal shows whether it may run twice.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import io
 import math
 import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any
 
 from torch.nn import Module
@@ -87,6 +88,19 @@ class Guards:
         return {
             key: it.place for key, it in found if it.calls > 0 or (it.assigned | (it.variables & live)) - {*handles}
         }
+
+    def effects(self, keys: Iterable[Any], entries: Any, table: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
+        """Yield the key, the place and the effect of each set-up of these new handles that must not run again.
+        `entries` and `table` have the members after it."""
+        if isinstance(self._owner, type) and loads_first(self._owner):
+            return
+        new = {key: table.get(it[1]) for key, it in _by_name(entries).items() if type(it) is tuple and it[0] == "new"}
+        state = {in_code(key) for key, it in new.items() if it and _is_state(it)}
+        for key in (it for it in keys if type(it) is str):
+            for branch in (it for test in (key, *guards_in(entries)) for it in self._branches_of(test) if it):
+                for block in (it for it in branch.blocks if in_code(key) in it.assigned):
+                    if effect := next((f"assigns `{it}`" for it in sorted(state & block.assigned)), block.effect):
+                        yield key, branch.place, effect
 
     def _guards(self, key: str, value: object, handles: Handles) -> bool:
         branches = self._branches_of(key) if type(value) is bool else []
