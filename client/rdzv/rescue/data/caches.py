@@ -3,13 +3,18 @@
 A dictionary is a *cache* while loads only add open files to it, or the pieces of a word as a tokenizer does, or the
 very samples that they return without a random number. So is a list with a place for each sample, in which they only
 replace None. The next round adds the same values, so no rescue needs them.
+
+A load may also return a copy or a transform of its entry. If such a container would outgrow a rescue, it gets a
+*trial*, which loads the same samples with and without its entries. It is a cache while that makes no difference.
 """
 
 from __future__ import annotations
 
+import copy
+import pickle
 import re
-from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, compress, count, islice
@@ -26,7 +31,9 @@ from rdzv.state.objects.graph import GraphPart, ObjectGraph
 from rdzv.state.objects.nodes import LONG, Node
 
 LIST_LOADS = 128  # after which a long list that is still unchanged is no cache. Each look compares all its items
+RETRIAL_LOADS = 16  # after which each audit repeats the trial. One costs two loads
 _NUMBERS = (int, float, bool, type(None))  # one that a load returns may be the same object as a count
+Entries = dict[Node, list[tuple[Any, object]]]  # that the present load has added, by container
 
 
 @dataclass
@@ -61,15 +68,18 @@ class Caches:
     def __init__(self, graph: ObjectGraph) -> None:
         self._graph, self._loads, self.misused = graph, 0, ""
         self._found: list[_Cache] = []
+        self._tried: list[Node] = []  # that have passed their trial
+        self._untried: Entries = {}
         self._lists_until = 0
         self._watch([])
 
     def look(self) -> None:
         """Call this when the graph has got other objects."""
         nodes = self._graph.section(GraphPart.OBJECTS).nodes.values()
-        held = {id(part) for it in nodes if self._found and not it.is_long for _, part in it.pairs()}
-        for it in (it for it in self._found if id(it.place) not in held):
-            self._graph.release(it.place)
+        held = {id(part) for it in nodes if self.places and not it.is_long for _, part in it.pairs()}
+        for it in (it for it in self.places if id(it) not in held):
+            self._graph.release(it)
+        self._tried = [it for it in self._tried if id(it.place) in held]
         self._found = [it for it in self._found if id(it.place) in held]
         found = (it for it in nodes if it.place is self._graph.named[it.name] and not it.name.endswith("]"))  # no rows
         self._watch([it for it in found if isinstance(it.place, dict) or self._has_gaps_for_samples(it)])
@@ -77,7 +87,7 @@ class Caches:
 
     @property
     def places(self) -> list[object]:
-        return [it.place for it in self._found]
+        return [it.place for it in self._found] + [it.place for it in self._tried]
 
     @property
     def may_have_any(self) -> bool:
@@ -102,6 +112,26 @@ class Caches:
                 if parts := _returned_parts(value, returned):
                     it.entries |= dict.fromkeys(parts, (key, value, _sum_of(value)))
 
+    def _take_untried(self, bytes_max: int) -> Entries:
+        """Return the containers of the last load that exceed this size once they have an entry for each sample."""
+        found, self._untried, large = self._untried, {}, {}
+        for it, new in found.items():
+            with suppress(Exception):  # its owner may have no length
+                if len(pickle.dumps(new)) * len(self._owner_of(it)) > bytes_max * len(new):
+                    large[it] = new
+        return large
+
+    def try_out(self, bytes_max: int, loads: int, trial: Callable[[Entries], bool]) -> None:
+        """Call this after each load. `trial` returns whether its samples are the same without these containers."""
+        if (new := self._take_untried(bytes_max)) and trial(new):
+            self._tried += new
+            self._graph.hide(it.place for it in new)
+        if self._tried and loads >= RETRIAL_LOADS and is_audit(loads) and not trial({it: [] for it in self._tried}):
+            self.misused = self._tried[0].name
+
+    def _owner_of(self, node: Node) -> Any:
+        return self._graph.named[node.name.rpartition(".")[0]]
+
     def _find(self, grown: set[Node], returned: set[int]) -> None:
         """A container gets one chance, when it first gains an entry."""
         for it in (it for it in self._nodes if it in grown and not it.dirty):
@@ -113,19 +143,43 @@ class Caches:
             if new is not None and _can_be_made_again(new, returned):
                 self._found.append(_Cache(it.name, it.place, first, sum(at is None for at in first)))
                 self._graph.hide([it.place])
+            elif new and type(it.place) in (dict, list):
+                self._untried[it] = new
         self._watch([it for it in self._nodes if it not in grown])
 
     def _has_gaps_for_samples(self, node: Node) -> bool:
         """A list of another length may be a buffer of the last samples."""
         if type(node.place) is list and any(it is None for it in node.place[-LONG:]):
             with suppress(Exception):  # its owner may have no length
-                owner = self._graph.named[node.name.rpartition(".")[0]]
+                owner = self._owner_of(node)
                 return not isinstance(owner, IterableDataset) and len(owner) == len(node.place)
         return False
 
     def _watch(self, nodes: list[Node]) -> None:
         self._nodes, self._places = nodes, [it.place for it in nodes]
         self._sizes, self._lists = list(map(len, self._places)), [it for it in nodes if not it.is_mapping]
+
+
+@contextmanager
+def on_trial(added: Entries, *, keeps_entries: bool = False) -> Iterator[None]:
+    """Give these containers their first members during the block. `keeps_entries`: their present ones instead, with
+    copies of the added ones, into which a load may write."""
+
+    def fill(place: Any, members: Any) -> None:
+        place.clear()
+        (place.update if type(place) is dict else place.extend)(members)
+
+    present = {it: it.place.copy() for it in added}
+    try:
+        for it, entries in added.items():
+            if not keeps_entries:
+                fill(it.place, it.first)
+            for key, value in entries if keeps_entries else ():
+                it.place[key] = copy.deepcopy(value)
+        yield
+    finally:
+        for it, members in present.items():
+            fill(it.place, members)
 
 
 def is_handle(value: object) -> bool:
