@@ -86,6 +86,27 @@ class Counting(Rows):
         return self[0].sum().item()
 
 
+class Drawing(Rows):
+    def __init__(self):
+        super().__init__()
+        self.random = random.Random(1)
+
+    def __getitem__(self, at):
+        return super().__getitem__(at) + self.random.random()
+
+
+class Hoarding(Rows):
+    def __getitem__(self, at):
+        self.last = torch.rand(100_000)
+        return super().__getitem__(at)
+
+
+class Copying(Cached):
+    def __getitem__(self, at):
+        return self.cache.setdefault(at, torch.full([100_000], at / 8))[:4].clone()
+
+
+VALIDATIONS = {"counts": Counting, "draws": Drawing, "caches": Copying, "hoards": Hoarding}
 TURNS = []
 MAKERS = {
     "turns": lambda model, _: TURNS[model.current_epoch % 2],
@@ -105,7 +126,7 @@ MAKERS = {
 }
 
 
-def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  # noqa: C901  a whole script
+def train(make, breaks_at=None, *, every=1, workers=0, variant="", more=(), **options):  # noqa: C901  a whole script
     import lightning
 
     from rdzv.integrations.lightning import rescue
@@ -123,11 +144,14 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
             self.loss, self.calls, self.scores, self.order = 0.0, 0, np.zeros(50_000), np.arange(50_000)
             self.history, self.helper, TURNS[:] = {"losses": []}, Counting(), (Counting(1), Counting(2))
             self.rows, self.chosen, self.cached, self.opening = Rows(), Rows(), Cached(), Opening()
+            self.held_out = VALIDATIONS.get(variant, Rows)()
 
         def train_dataloader(self):
             return loader(make(self.trainer.lightning_module, self))
 
         def val_dataloader(self):
+            if variant in VALIDATIONS:
+                return loader(self.held_out)
             if "opened" in variant:
                 return loader(self.opening)
             if "kept" in variant:
@@ -181,7 +205,7 @@ def train(make, breaks_at=None, *, every=1, workers=0, variant="", **options):  
     off = dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar", "enable_model_summary"), False)
     options = {"max_epochs": 5, "limit_train_batches": 4, "limit_val_batches": 0, **off, **options}
     trainer = lightning.Trainer(
-        default_root_dir="trained", reload_dataloaders_every_n_epochs=every, callbacks=[Counter()], **options
+        default_root_dir="trained", reload_dataloaders_every_n_epochs=every, callbacks=[Counter(), *more], **options
     )
     (model := Model()).net, model.sizes, model.judge = torch.nn.Linear(4, 4), [], None
     try:
@@ -263,6 +287,21 @@ def test_each_round_makes_the_data_that_a_datamodule_keeps_for_its_validation(re
 @pytest.mark.parametrize("checks", [0, 1])
 def test_the_data_set_of_a_validation_may_open_its_file(resumes_exactly, checks):
     resumes_exactly("epoch", (6,), every=0, variant="opened", limit_val_batches=2, num_sanity_val_steps=checks)
+
+
+@pytest.mark.parametrize("options", [{}, {"num_sanity_val_steps": 0, "check_val_every_n_epoch": 2}], ids=str)
+@pytest.mark.parametrize("variant", ["counts", "draws", "caches"])
+def test_the_data_set_of_a_validation_keeps_its_changes(resumes_exactly, variant, options):
+    resumes_exactly("epoch", (2, 4, 9, 10, 17), every=0, variant=variant, limit_val_batches=2, **options)
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_larger_change_turns_the_rescue_off_if_a_metric_steers_the_training(job, caplog, stops):
+    from lightning.pytorch.callbacks import EarlyStopping
+
+    train(MAKERS["epoch"], every=0, variant="hoards", limit_val_batches=2, more=[EarlyStopping("loss")] * stops)
+    (line,) = lines(caplog)
+    assert ("Hoarding" in line, "cannot save this training" in line) == (True, stops)
 
 
 def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):

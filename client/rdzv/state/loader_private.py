@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache, partial, partialmethod
@@ -295,6 +295,19 @@ def around_loads(call: Callable[[Load, object], object]) -> Callable[[], None]:
             del calls[process]
 
     return end
+
+
+@contextmanager
+def other_loads(data_sets: Container[int], call: Callable[[Load, object], object]) -> Iterator[None]:
+    """Replace the function of `around_loads` during the block, for the data sets with these ids."""
+    earlier = _load_hooks().get(os.getpid())
+    end = around_loads(lambda load, it: (call if id(load.data) in data_sets else earlier or Load.__call__)(load, it))
+    try:
+        yield
+    finally:
+        end()
+        if earlier is not None:
+            around_loads(earlier)
 
 
 @cache

@@ -24,7 +24,7 @@ def attributes_of(datamodule: Any) -> reach.Members:
 
 def leave_out_data(graph: ObjectGraph, loaders: list[Any]) -> None:
     """Stop following the data sets and samplers of these loaders, if only the datamodule has led to them.
-    `TrainerData` carries those of the training, and each round makes those of the validation."""
+    `TrainerData` carries those of the training, and `ValidationData` those of the validation."""
     if data := [it for it in data_of(loaders) if graph.names.get(id(it), "").startswith(f"{NAME}.")]:
         graph.hide(data)
 

@@ -8,7 +8,7 @@ import os
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +23,7 @@ from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
 from rdzv.integrations.lightning.sanity import SanityChanges
+from rdzv.integrations.lightning.validation import ValidationData
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun, start_workers
@@ -159,6 +160,7 @@ class LightningAdapter:
         self._has_begun = self._must_resume = self._has_validated = False
         self._reloads: Reloads | None = None
         self._check = SanityChanges()
+        self._validation = ValidationData(trainer)
         self._makes_loaders = False  # again, as an earlier round has
         callback.puts_off_stop = self.run.puts_off_stop
         stack.callback(setattr, callback, "puts_off_stop", bool)
@@ -229,6 +231,7 @@ class LightningAdapter:
             "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
+            "validation": self._validation.read() or None,  # `torch.load` refuses empty bytes
             "loaded_in": self._trainer.fit_loop._last_train_dl_reload_epoch,
         }
 
@@ -239,6 +242,8 @@ class LightningAdapter:
                 callback.load_state_dict(state)
         saved = self.run.resumed
         assert saved is not None
+        with self.run.restoring_data():
+            self._validation.put(own.get("validation") if saved.size == trainer.world_size else None)
         # The checkpoints of a training that has ended are written, and a later one may have removed them.
         savers = saved.shared["savers"] if saved.is_final else own["savers"]
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
@@ -448,7 +453,12 @@ class LightningAdapter:
             return stock()
         state = self.run.state
         owners = [self._trainer.lightning_module, *(it for _, it in state.objects.others)]
-        return datamodule.make_validation(state.graph, owners, stock, partial(_loaders_of, loop))
+        datamodule.make_validation(state.graph, owners, stock, partial(_loaders_of, loop))
+        return self._follow_validation()
+
+    def _follow_validation(self) -> None:
+        of_training = _loaders_of(self._trainer.fit_loop)
+        self._validation.follow(_loaders_of(self._epoch.val_loop), of_training, self.run.state.graph)
 
     def _follow_data(self) -> None:
         self.run.follow_data(self._trainer.fit_loop._combined_loader.flattened, loaders.unsaved_parts)
@@ -457,6 +467,7 @@ class LightningAdapter:
         elif self.run.is_armed:
             found = [*_loaders_of(self._trainer.fit_loop), *_loaders_of(self._epoch.val_loop)]
             datamodule.leave_out_data(self.run.state.graph, found)
+            self._follow_validation()
 
     def _begin(self) -> None:
         module = self._trainer.lightning_module
@@ -468,6 +479,7 @@ class LightningAdapter:
             self.run.begin(self._follow_data)
         if self.run.is_armed:
             self.run.state.graph.imported -= self._check.imported
+            self._validation.after_sanity_check()
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
             self._load_datamodule(own := self.run.resumed.position)
@@ -545,7 +557,8 @@ class LightningAdapter:
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         self.run.release_weights()
-        return stock(*more, **named)
+        with self._validation.loading() if self.run.is_armed else nullcontext():
+            return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
         if self.run.is_replaying:

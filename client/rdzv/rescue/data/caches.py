@@ -112,22 +112,27 @@ class Caches:
                 if parts := _returned_parts(value, returned):
                     it.entries |= dict.fromkeys(parts, (key, value, _sum_of(value)))
 
-    def _take_untried(self, bytes_max: int) -> Entries:
-        """Return the containers of the last load that exceed this size once they have an entry for each sample."""
-        found, self._untried, large = self._untried, {}, {}
-        for it, new in found.items():
-            with suppress(Exception):  # its owner may have no length
-                if len(pickle.dumps(new)) * len(self._owner_of(it)) > bytes_max * len(new):
-                    large[it] = new
-        return large
+    def put_off(self, bytes_max: int) -> None:
+        """Call this after loads that were not followed. A large dictionary gets its chance with its next entry."""
+        for it in self._nodes:
+            if it.is_mapping and self._outgrows(it, [(key, it.place.get(key)) for key in it.changed()], bytes_max):
+                it.begin_anew()
+        self._watch(self._nodes)
 
     def try_out(self, bytes_max: int, loads: int, trial: Callable[[Entries], bool]) -> None:
         """Call this after each load. `trial` returns whether its samples are the same without these containers."""
-        if (new := self._take_untried(bytes_max)) and trial(new):
+        new, self._untried = {it: own for it, own in self._untried.items() if self._outgrows(it, own, bytes_max)}, {}
+        if new and trial(new):
             self._tried += new
             self._graph.hide(it.place for it in new)
         if self._tried and loads >= RETRIAL_LOADS and is_audit(loads) and not trial({it: [] for it in self._tried}):
             self.misused = self._tried[0].name
+
+    def _outgrows(self, node: Node, new: list[tuple[Any, object]], bytes_max: int) -> bool:
+        """Return whether a container exceeds this size once it has an entry like these for each sample."""
+        with suppress(Exception):  # its owner may have no length
+            return bool(new) and len(pickle.dumps(new[0])) * len(self._owner_of(node)) > bytes_max
+        return False
 
     def _owner_of(self, node: Node) -> Any:
         return self._graph.named[node.name.rpartition(".")[0]]

@@ -133,11 +133,12 @@ class DataState:
         is_process: bool = False,
         is_foreign: Callable[[Any], bool] = lambda _: False,
         carried: Container[int] | None = None,
+        bytes_max: int = BYTES_MAX,
     ) -> None:
         """`is_process`: this is a loader's process. `is_foreign` returns whether to leave an object out.
         `carried` has the ids of the models and tensors of GPUs that the training carries. None: it carries all."""
         self._graph = _DataGraph(is_foreign, carried, is_process=is_process)
-        self._bytes_max = PROCESS_BYTES_MAX if is_process else BYTES_MAX
+        self._bytes_max = PROCESS_BYTES_MAX if is_process else bytes_max
         self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
         self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of the smallest tensors
         self.follow(sources)
@@ -181,6 +182,10 @@ class DataState:
             self._caches.try_out(self._bytes_max, self.loads, partial(self._is_same_without, load, indexes))
         return batch
 
+    def after_other_loads(self) -> None:
+        """Call this if batches were made without `load`."""
+        self._caches.put_off(self._bytes_max)
+
     def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
         """Empty: nothing has changed. `may_be_late`: no earlier result is used. Raises Refused."""
         with self._noting_problem():
@@ -197,6 +202,11 @@ class DataState:
         if name:
             raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot save. {self._cure(name)}")
         return b"" if data == self._first else data
+
+    @property
+    def first(self) -> bytes:
+        """The state that an empty result of `read` stands for. Empty: it has no generator and no `state_dict()`."""
+        return self._first if self._graph.with_own_state(_PART) else b""
 
     def read_whole(self) -> bytes:
         """The same without a limit, for a result that stays in this process."""

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from rdzv.rescue.data import cursors, samplers
 from rdzv.state import generators, loader_private
@@ -69,7 +69,7 @@ def _length_of(batches: Any) -> int | None:
     """The `__len__` of a sampler may be slow, or shuffle, so each step must not call it."""
     if "rdzv_length" not in vars(batches):
         batches.rdzv_length = samplers.length_of(batches)
-    return vars(batches).get("rdzv_length")
+    return cast("int | None", batches.rdzv_length)
 
 
 def _draws(loader: Any) -> bool:
