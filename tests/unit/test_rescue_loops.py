@@ -653,7 +653,7 @@ def test_a_script_without_epochs_that_loads_its_checkpoint_gets_no_earlier_epoch
             weights, script.state.step, random_state = torch.load("own.pt", weights_only=True)
             script.model.load_state_dict(weights)
             torch.set_rng_state(random_state)
-        for _epoch in range(script.state.step // 4, 4):
+        for _count, _epoch in enumerate(range(script.state.step // 4, 4)):
             for index, _ in rdzv.batches(script.state, range(4)):
                 script.learn(torch.rand(2, 4))
                 if breaks and index == 3:

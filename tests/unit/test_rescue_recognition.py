@@ -9,7 +9,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 from rdzv.rescue import fingerprints
-from rdzv.rescue.recognition import Identity, Known, recognise
+from rdzv.rescue.recognition import COUNTER, Identity, Known, recognise
 
 FIRST = Identity(
     output="out",
@@ -58,6 +58,12 @@ def test_a_script_that_loads_the_end_of_its_second_stage_does_not_get_that_of_th
     second = known(replace(FIRST, order=2, weights="w1"), "second", has_ended=True, final_weights=["w2"])
     third, new = known(replace(FIRST, order=3, weights="w2"), "third"), replace(FIRST, weights="w2")
     assert (found(new, ENDED, second), found(new, ENDED, second, third)) == (None, "third")
+
+
+def test_a_counter_shows_another_training_unless_it_may_count_those_that_are_left():
+    old, new = (replace(FIRST, details={f"{COUNTER}fold": it}) for it in "20")
+    records = known(old, has_ended=True), known(old), known(replace(old, order=3))
+    assert [found(new, it) for it in records] == [None, None, "it"]
 
 
 def test_an_ended_loop_is_found_under_another_run_id():

@@ -160,8 +160,7 @@ def _choose(state: State, iterable: object, caller: FrameType) -> ResumableLoop 
 def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -> Description:
     """Other jobs and other loops have the same working directory, so each loop gets a made-up folder in it."""
     name = f"{fingerprints.digest(os.environ.get('TORCHELASTIC_RUN_ID'))}/loop-{next(_numbers[os.getcwd()])}"
-    counters = variables.outer_counters(caller)
-    settings = {"the trainer": "a loop", "the state": declared.outline, **counters}
+    settings = {"the trainer": "a loop", "the state": declared.outline}
     for at, optimizer in enumerate(declared.optimizers):
         settings |= fingerprints.settings_of(getattr(optimizer, "defaults", {}), f"optimizer{at or ''}.")
     return Description(
@@ -169,7 +168,7 @@ def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -
         output=os.path.join(os.getcwd(), name),
         home=os.getcwd(),
         settings=settings,
-        details=_details_of(caller, iterable) | counters,  # at another size, settings may differ
+        details=_details_of(caller, iterable) | variables.outer_counters(caller),
         has_loaded_end=isinstance(iterable, range) and not iterable,
     )
 

@@ -17,6 +17,7 @@ from itertools import pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
+from rdzv.rescue.recognition import COUNTER
 from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
 from rdzv.state.objects.reach import is_foreign, is_installed, release_locals
 from rdzv.state.objects.uses import globals_in
@@ -155,18 +156,25 @@ def outer_counters(caller: FrameType) -> dict[str, str]:
     for frame, _ in traceback.walk_stack(caller):
         if is_installed(frame.f_globals.get("__name__")):
             continue
-        code = (it for it in dis.get_instructions(frame.f_code) if it.opname != "EXTENDED_ARG")
-        for head, store in pairwise(code):
-            if head.opname == "FOR_ITER" and store.offset < frame.f_lasti < head.argval:
-                name = store.argval[0] if isinstance(store.argval, tuple) else store.argval
-                known = frame.f_locals
-                if store.opname.startswith("STORE_") and type(value := known.get(name)) is int:
-                    found.setdefault(f"`{name}`", str(value))
-                if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
-                    release_locals(known)
+        if names := list(_targets_around(frame.f_code, frame.f_lasti)):
+            known = frame.f_locals
+            found = {f"{COUNTER}{it}": str(known[it]) for it in names if type(known.get(it)) is int} | found
+            if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
+                release_locals(known)
         if frame.f_code.co_name == "<module>":
             break
     return found
+
+
+def _targets_around(code: CodeType, offset: int) -> Iterator[str]:
+    is_target = False
+    for it in dis.get_instructions(code):
+        if it.opname == "FOR_ITER":
+            is_target = it.offset + 2 < offset < it.argval
+        elif is_target and it.opname.startswith("STORE_"):
+            yield from it.argval[: it.opname.count("STORE")] if isinstance(it.argval, tuple) else [it.argval]
+        elif not it.opname.startswith(("UNPACK_", "EXTENDED_ARG")):
+            is_target = False
 
 
 @functools.lru_cache(maxsize=256)

@@ -17,6 +17,7 @@ from typing import Any
 from rendezvousd.common.text import listed
 
 SHARDED = "sharded"  # stands for final weights that no rank has
+COUNTER = "counts of "  # begins the name of a detail that is the integer of a `for` around the training
 _OF_SIZE = re.compile("batch|accumul")  # settings that scripts compute from the world size
 _OF_SEED = re.compile("seed|random_state")
 # A part of a path with a time, a long id or a version of a logger.
@@ -98,13 +99,19 @@ def _match(new: Identity, known: Known, asks_newest: bool) -> Match:
         replaces = known.has_rescue and not settings and not _differing(new.details, old.details)
         is_same = old.output == new.output and (is_in_order or is_moved) and (asks_newest or replaces)
         return Match(known=known, is_same=is_same, difference=settings or ("its script was edited" * is_edited))
-    other = _other_than_ended(new, known) if known.has_ended else ""
-    if not known.has_ended and not is_in_order:
-        other = _details(new, old) if _differing(new.details, old.details) else _other_beginning(new, old)
+    other = _other_than_ended(new, known) if known.has_ended else _other_than_interrupted(new, old)
     # At another size, a script may also scale its learning rate or its steps.
     may_scale = is_resized and is_in_order and not (known.has_ended and old.output != new.output)
     is_same = not other and (not settings or may_scale)
     return Match(known=known, is_same=is_same, is_own=is_same, difference=settings or other)
+
+
+def _other_than_interrupted(new: Identity, old: Identity) -> str:
+    """A script that skips trainings may count only those that are left."""
+    names = _differing(new.details, old.details)
+    if new.order == old.order:
+        return _details(new, old) if any(it.startswith(COUNTER) and not _OF_SEED.search(it) for it in names) else ""
+    return _other_beginning(new, old) if all(it.startswith(COUNTER) for it in names) else _details(new, old)
 
 
 def _other_than_ended(new: Identity, known: Known) -> str:

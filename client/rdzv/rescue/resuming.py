@@ -112,6 +112,9 @@ def _recognise(request: Request, identity: Identity, launchers: Sequence[str]) -
     known = [it for stem, fields in records.items() if (it := _known(stem, fields, launchers)) is not None]
     if _trained:  # the script is past all that it had finished, so it has skipped these
         known = [it for it in known if not (it.has_ended and it.is_of_this_job)]
+        # It has also trained on from these weights, so an interrupted training that began with them is behind it.
+        passed = {Folder(it).read().get("identity", {}).get("weights") for it in _trained} - {identity.weights, ""}
+        known = [it for it in known if it.identity.weights not in passed]
     match = recognition.recognise(identity, known, asks_newest=asked.is_newest)
     if match.is_same and match.known is not None:
         stem = Path(match.known.name)
