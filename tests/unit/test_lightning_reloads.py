@@ -101,12 +101,12 @@ class Hoarding(Rows):
         return super().__getitem__(at)
 
 
-class Copying(Cached):
+class Caching(Cached):
     def __getitem__(self, at):
-        return self.cache.setdefault(at, torch.full([100_000], at / 8))[:4].clone()
+        return self.cache.setdefault(at, torch.full([100_000], at / 8)[:4])
 
 
-VALIDATIONS = {"counts": Counting, "draws": Drawing, "caches": Copying, "hoards": Hoarding}
+VALIDATIONS = {"counts": Counting, "draws": Drawing, "caches": Caching, "hoards": Hoarding}
 TURNS = []
 MAKERS = {
     "turns": lambda model, _: TURNS[model.current_epoch % 2],

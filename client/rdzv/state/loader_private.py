@@ -273,13 +273,6 @@ class Load:
         finally:
             self._fetcher.collate_fn = self.collator
 
-    def samples(self, indexes: Any) -> object:
-        """Return what a data set that is no stream gives to the collator."""
-        if not self._fetcher.auto_collation:
-            return self.data[indexes]
-        read = getattr(self.data, "__getitems__", None)
-        return read(indexes) if read else [self.data[it] for it in indexes]
-
     def begin_again(self) -> None:
         """Make a new iterator of a stream."""
         self._fetcher.dataset_iter = iter(self.data)

@@ -3,18 +3,14 @@
 A dictionary is a *cache* while loads only add open files to it, or the pieces of a word as a tokenizer does, or the
 very samples that they return without a random number. So is a list with a place for each sample, in which they only
 replace None. The next round adds the same values, so no rescue needs them.
-
-A load may also return a copy or a transform of its entry. If such a container would outgrow a rescue, it gets a
-*trial*, which loads the same samples with and without its entries. It is a cache while that makes no difference.
 """
 
 from __future__ import annotations
 
-import copy
 import pickle
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, compress, count, islice
@@ -31,9 +27,7 @@ from rdzv.state.objects.graph import GraphPart, ObjectGraph
 from rdzv.state.objects.nodes import LONG, Node
 
 LIST_LOADS = 128  # after which a long list that is still unchanged is no cache. Each look compares all its items
-RETRIAL_LOADS = 16  # after which each audit repeats the trial. One costs two loads
 _NUMBERS = (int, float, bool, type(None))  # one that a load returns may be the same object as a count
-Entries = dict[Node, list[tuple[Any, object]]]  # that the present load has added, by container
 
 
 @dataclass
@@ -68,18 +62,15 @@ class Caches:
     def __init__(self, graph: ObjectGraph) -> None:
         self._graph, self._loads, self.misused = graph, 0, ""
         self._found: list[_Cache] = []
-        self._tried: list[Node] = []  # that have passed their trial
-        self._untried: Entries = {}
         self._lists_until = 0
         self._watch([])
 
     def look(self) -> None:
         """Call this when the graph has got other objects."""
         nodes = self._graph.section(GraphPart.OBJECTS).nodes.values()
-        held = {id(part) for it in nodes if self.places and not it.is_long for _, part in it.pairs()}
-        for it in (it for it in self.places if id(it) not in held):
-            self._graph.release(it)
-        self._tried = [it for it in self._tried if id(it.place) in held]
+        held = {id(part) for it in nodes if self._found and not it.is_long for _, part in it.pairs()}
+        for it in (it for it in self._found if id(it.place) not in held):
+            self._graph.release(it.place)
         self._found = [it for it in self._found if id(it.place) in held]
         found = (it for it in nodes if it.place is self._graph.named[it.name] and not it.name.endswith("]"))  # no rows
         self._watch([it for it in found if isinstance(it.place, dict) or self._has_gaps_for_samples(it)])
@@ -87,7 +78,7 @@ class Caches:
 
     @property
     def places(self) -> list[object]:
-        return [it.place for it in self._found] + [it.place for it in self._tried]
+        return [it.place for it in self._found]
 
     @property
     def may_have_any(self) -> bool:
@@ -115,27 +106,16 @@ class Caches:
     def put_off(self, bytes_max: int) -> None:
         """Call this after loads that were not followed. A large dictionary gets its chance with its next entry."""
         for it in self._nodes:
-            if it.is_mapping and self._outgrows(it, [(key, it.place.get(key)) for key in it.changed()], bytes_max):
+            if it.is_mapping and self._outgrows(it, bytes_max):
                 it.begin_anew()
         self._watch(self._nodes)
 
-    def try_out(self, bytes_max: int, loads: int, trial: Callable[[Entries], bool]) -> None:
-        """Call this after each load. `trial` returns whether its samples are the same without these containers."""
-        new, self._untried = {it: own for it, own in self._untried.items() if self._outgrows(it, own, bytes_max)}, {}
-        if new and trial(new):
-            self._tried += new
-            self._graph.hide(it.place for it in new)
-        if self._tried and loads >= RETRIAL_LOADS and is_audit(loads) and not trial({it: [] for it in self._tried}):
-            self.misused = self._tried[0].name
-
-    def _outgrows(self, node: Node, new: list[tuple[Any, object]], bytes_max: int) -> bool:
-        """Return whether a container exceeds this size once it has an entry like these for each sample."""
-        with suppress(Exception):  # its owner may have no length
-            return bool(new) and len(pickle.dumps(new[0])) * len(self._owner_of(node)) > bytes_max
+    def _outgrows(self, node: Node, bytes_max: int) -> bool:
+        """Return whether a dictionary exceeds this size once it has an entry like its new ones for each sample."""
+        with suppress(Exception):  # it may have no new entry, and its owner no length
+            value, owner = node.place[next(iter(node.changed()))], self._graph.named[node.name.rpartition(".")[0]]
+            return type(value) not in _NUMBERS and len(pickle.dumps(value)) * len(owner) > bytes_max
         return False
-
-    def _owner_of(self, node: Node) -> Any:
-        return self._graph.named[node.name.rpartition(".")[0]]
 
     def _find(self, grown: set[Node], returned: set[int]) -> None:
         """A container gets one chance, when it first gains an entry."""
@@ -148,43 +128,19 @@ class Caches:
             if new is not None and _can_be_made_again(new, returned):
                 self._found.append(_Cache(it.name, it.place, first, sum(at is None for at in first)))
                 self._graph.hide([it.place])
-            elif new and type(it.place) in (dict, list):
-                self._untried[it] = new
         self._watch([it for it in self._nodes if it not in grown])
 
     def _has_gaps_for_samples(self, node: Node) -> bool:
         """A list of another length may be a buffer of the last samples."""
         if type(node.place) is list and any(it is None for it in node.place[-LONG:]):
             with suppress(Exception):  # its owner may have no length
-                owner = self._owner_of(node)
+                owner = self._graph.named[node.name.rpartition(".")[0]]
                 return not isinstance(owner, IterableDataset) and len(owner) == len(node.place)
         return False
 
     def _watch(self, nodes: list[Node]) -> None:
         self._nodes, self._places = nodes, [it.place for it in nodes]
         self._sizes, self._lists = list(map(len, self._places)), [it for it in nodes if not it.is_mapping]
-
-
-@contextmanager
-def on_trial(added: Entries, *, keeps_entries: bool = False) -> Iterator[None]:
-    """Give these containers their first members during the block. `keeps_entries`: their present ones instead, with
-    copies of the added ones, into which a load may write."""
-
-    def fill(place: Any, members: Any) -> None:
-        place.clear()
-        (place.update if type(place) is dict else place.extend)(members)
-
-    present = {it: it.place.copy() for it in added}
-    try:
-        for it, entries in added.items():
-            if not keeps_entries:
-                fill(it.place, it.first)
-            for key, value in entries if keeps_entries else ():
-                it.place[key] = copy.deepcopy(value)
-        yield
-    finally:
-        for it, members in present.items():
-            fill(it.place, members)
 
 
 def is_handle(value: object) -> bool:

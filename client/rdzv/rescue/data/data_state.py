@@ -9,8 +9,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from itertools import islice
 from types import MethodType
 from typing import Any
@@ -20,7 +19,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import IterableDataset
 
-from rdzv.rescue.data.caches import Caches, Entries, is_handle, on_trial
+from rdzv.rescue.data.caches import Caches, is_handle
 from rdzv.state import generators, tensors, values
 from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
@@ -29,7 +28,6 @@ from rdzv.state.objects import codec, decoding, reach, setups, statics, uses
 from rdzv.state.objects.codec import path_of
 from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
 from rdzv.state.objects.nodes import SAMPLED, Node, entries_and_table
-from rdzv.state.objects.rows import ContentDigests
 from rendezvousd.common.text import size_text
 
 BYTES_MAX = 16_000_000  # of the changes, such as the order of an epoch
@@ -179,7 +177,6 @@ class DataState:
             if name := next((name for name, old, new in found if old != new), ""):
                 self._note_race(name)
             self._caches.after_load([], bool)  # a collator may have one too
-            self._caches.try_out(self._bytes_max, self.loads, partial(self._is_same_without, load, indexes))
         return batch
 
     def after_other_loads(self) -> None:
@@ -265,35 +262,6 @@ class DataState:
             yield
         except Exception as error:  # noqa: BLE001  a data set may have any kind of object
             self._problem = f"its data set cannot be read ({reason(error)})"
-
-    def _is_same_without(self, load: Load, indexes: object, added: Entries) -> bool:
-        """Load samples again with and without the entries of some containers, and undo the changes of both loads."""
-
-        def read() -> bytes:
-            with on_trial(added):  # the graph must not take them for changed
-                return self.read_whole()
-
-        if load.is_stream or self._graph.followed:
-            return False
-        random, found = generators.of_host(), []
-        with suppress(Refused):  # the next `read` names it
-            before = read()
-            for keeps_entries in (False, True):
-                with suppress(Exception), on_trial(added, keeps_entries=keeps_entries):  # it may need them
-                    samples = load.samples(indexes)
-                    made = [node.place[key] for node, entries in added.items() for key, _ in entries]
-                    found.append((ContentDigests({}).of([samples, made]), generators.of_host(), self._digest(read())))
-                generators.put(random)
-                if self._digest(read()) != self._digest(before):
-                    with on_trial(added):
-                        self.put(before)
-        return len(found) == 2 and found[0] == found[1]
-
-    def _digest(self, saved: bytes) -> bytes:
-        """Equal states may have other bytes, because a capture packs the nodes that were calm."""
-        capture, elements = decoding.unpacked(saved or self._first)
-        parts = *entries_and_table([capture]), capture["states"], elements
-        return ContentDigests({}).of([sorted(it.items()) for it in parts])
 
     def _note_race(self, name: str) -> None:
         if self.loads <= self._races_until:

@@ -2,7 +2,7 @@
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
 the flag or the path that the set-up has assigned. Both are guesses, so round 1 names what is left out for them.
-A set-up that certainly changes the training turns the rescue off. Any other one that does more than assign its handle
+A set-up that is likely to change the training turns the rescue off. Any other one that does more than assign its handle
 is named, because only a rehearsal shows whether it may run twice.
 """
 
