@@ -63,7 +63,7 @@ def test_a_cancelled_loop_names_its_files_and_the_option_that_goes_on(jobs, numb
     option = re.search(r"MB stay in \S+\.out\.rescue;.*(--rescue-from=\S+)", first.text(), re.DOTALL)[1]
     second = run(jobs, "loop", "quick", out, option)
     assert second.ends() == 0
-    assert "forward 38" not in second.text()
+    assert second.text().count("] forward ") <= 2 * 37
     assert not list(jobs.directory.glob(".*.rescue"))
 
 
