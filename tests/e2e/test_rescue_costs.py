@@ -18,11 +18,10 @@ kind, fate, out = sys.argv[1:]
 torch.distributed.init_process_group("gloo")
 assert fate != "guard" or not os.listdir(out)
 torch.distributed.barrier()
-steps = []
 
 class Model(torch.nn.Linear):
     def forward(self, inputs):
-        steps.append(1)
+        os.environ["STEPS"] = steps = os.environ.get("STEPS", "") + "."  # no rescue carries this count
         print(f"forward {len(steps)}\\n", end="")
         if (fate, os.environ["RENDEZVOUSD_ROUND"], os.environ["RANK"], len(steps)) == ("guard", "1", "1", 6):
             os.kill(os.getpid(), 9)
@@ -63,7 +62,7 @@ def test_a_cancelled_loop_names_its_files_and_the_option_that_goes_on(jobs, numb
     option = re.search(r"MB stay in \S+\.out\.rescue;.*(--rescue-from=\S+)", first.text(), re.DOTALL)[1]
     second = run(jobs, "loop", "quick", out, option)
     assert second.ends() == 0
-    assert second.text().count("] forward ") <= 2 * 37
+    assert "forward 38" not in second.text()
     assert not list(jobs.directory.glob(".*.rescue"))
 
 
