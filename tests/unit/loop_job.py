@@ -114,8 +114,8 @@ class Job:
 
     def fail(self, run, script):
         """Run a script until it breaks, and rescue it."""
-        with pytest.raises(Broken):
-            run(script)
+        with pytest.raises(Broken):  # as a module, or a test's `for` over rounds would count as one of the script
+            exec("run(script)", {"run": run, "script": script})
         if (holder := launcher._worker.holder) is not None:
             holder.arrive()
             holder.answer("hold")

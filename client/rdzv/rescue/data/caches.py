@@ -7,7 +7,6 @@ replace None. The next round adds the same values, so no rescue needs them.
 
 from __future__ import annotations
 
-import pickle
 import re
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
@@ -103,19 +102,13 @@ class Caches:
                 if parts := _returned_parts(value, returned):
                     it.entries |= dict.fromkeys(parts, (key, value, _sum_of(value)))
 
-    def put_off(self, bytes_max: int) -> None:
-        """Call this after loads that were not followed. A large dictionary gets its chance with its next entry."""
+    def put_off(self) -> None:
+        """Call this after loads that were not followed. A dictionary that has gained arrays gets its chance with its
+        next entry."""
         for it in self._nodes:
-            if it.is_mapping and self._outgrows(it, bytes_max):
+            if it.is_mapping and any(_has_array(it.place.get(key)) for key in it.changed() if key not in it.first):
                 it.begin_anew()
         self._watch(self._nodes)
-
-    def _outgrows(self, node: Node, bytes_max: int) -> bool:
-        """Return whether a dictionary exceeds this size once it has an entry like its new ones for each sample."""
-        with suppress(Exception):  # it may have no new entry, and its owner no length
-            value, owner = node.place[next(iter(node.changed()))], self._graph.named[node.name.rpartition(".")[0]]
-            return type(value) not in _NUMBERS and len(pickle.dumps(value)) * len(owner) > bytes_max
-        return False
 
     def _find(self, grown: set[Node], returned: set[int]) -> None:
         """A container gets one chance, when it first gains an entry."""
@@ -141,6 +134,11 @@ class Caches:
     def _watch(self, nodes: list[Node]) -> None:
         self._nodes, self._places = nodes, [it.place for it in nodes]
         self._sizes, self._lists = list(map(len, self._places)), [it for it in nodes if not it.is_mapping]
+
+
+def _has_array(value: object) -> bool:
+    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else [value]
+    return any(getattr(it, "ndim", 0) for it in parts)
 
 
 def is_handle(value: object) -> bool:

@@ -181,7 +181,7 @@ class DataState:
 
     def after_other_loads(self) -> None:
         """Call this if batches were made without `load`."""
-        self._caches.put_off(self._bytes_max)
+        self._caches.put_off()
 
     def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
         """Empty: nothing has changed. `may_be_late`: no earlier result is used. Raises Refused."""
