@@ -459,7 +459,7 @@ def drop_not_recorded(why: str) -> str:
 
 
 def torn_save(path: str) -> str:
-    return f"removed {path}, because a worker ended inside torch.save and left it incomplete"
+    return f"removed {path}; a worker ended inside torch.save and left it incomplete"
 
 
 def rescue_dropped(path: str) -> str:
