@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import codecs
 import contextlib
-import os
 from collections.abc import Iterator
+
+from rendezvousd.common.memory_file import memory_file
 
 
 def read_text(path: str) -> str:
@@ -24,10 +25,10 @@ def read_ascii(path: str) -> str:
 @contextlib.contextmanager
 def plain_pem(path: str) -> Iterator[str]:
     """Yield the path of a file with the same text that OpenSSL can read. An empty path stays. Raises OSError."""
-    if not path or not hasattr(os, "memfd_create"):  # some builds of Python lack it
+    if not path:
         yield path
         return
-    with open(os.memfd_create("pem"), "wb", buffering=0) as copy:
+    with open(memory_file("pem"), "wb", buffering=0) as copy:
         copy.write(read_ascii(path).encode())
         yield f"/proc/self/fd/{copy.fileno()}"
 

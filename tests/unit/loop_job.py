@@ -13,6 +13,7 @@ import rdzv
 from rdzv.loops import calls
 from rdzv.rescue import launcher, resuming, run
 from rdzv.rescue.shards import pace, slots
+from rendezvousd.common.memory_file import memory_file
 
 BATCHES = 6
 
@@ -96,7 +97,7 @@ class Job:
     def __init__(self, messages, monkeypatch, caplog):
         self._messages, self._monkeypatch, self._caplog = messages, monkeypatch, caplog
         self.answer = None
-        self.slots = [slots.Slot(os.memfd_create("slot")) for _ in range(3)]
+        self.slots = [slots.Slot(memory_file("slot")) for _ in range(3)]
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
 
     def restart(self):

@@ -100,3 +100,8 @@ def test_a_slot_is_freed_also_if_the_kernel_refuses_madv_remove(tmp_path, monkey
     with mmap.mmap(slot.fd, 0) as mapped:
         slot.free()
         assert (slot.allocated_bytes, slot.label(), mapped[-1]) == (0, None, 0)
+
+
+def test_a_python_without_memfd_create_has_slots(tmp_path, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    assert Node(tmp_path).state() == ([], 4)

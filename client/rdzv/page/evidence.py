@@ -19,6 +19,7 @@ from typing import Any
 
 from rdzv.page.layout import SOCKET, STACK, Word
 from rdzv.page.mine import Page
+from rendezvousd.common.memory_file import memory_file
 
 # No scheduler sends a real-time signal. The workers' SIGUSR1 and SIGUSR2 belong to their scripts.
 STACK_SIGNAL = signal.SIGRTMIN + 9
@@ -73,10 +74,7 @@ def _serve_recorder(path: str) -> None:
 @contextlib.contextmanager
 def _without_lines(text: str) -> Iterator[None]:
     """Leave out lines with this text from what the process writes to stderr in this block."""
-    if not hasattr(os, "memfd_create"):  # conda's Python lacks it, and shows the lines
-        yield
-        return
-    written, saved = os.memfd_create("stderr"), os.dup(2)
+    written, saved = memory_file("stderr"), os.dup(2)
     os.dup2(written, 2)
     try:
         yield

@@ -1,7 +1,6 @@
 """Copy tensors of several shapes into a slot, and print how much of them an `.item()` could have waited for."""
 
 import ctypes
-import os
 
 import torch
 
@@ -10,12 +9,13 @@ from rdzv.rescue.shards.image import Image
 from rdzv.rescue.shards.label import Label, Name
 from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.slots import Slot
+from rendezvousd.common.memory_file import memory_file
 from tests.cuda import kernels
 
 kernels.install()
 tensors = [torch.randn(it, device="cuda") for it in ((), (7,), (2, 300_000), (500, 700))]
 parts = ShardTensors(found={(str(at), ""): it for at, it in enumerate([*tensors, tensors[-1].t()])})
-copier, slot, name = Copier(parts), Slot(os.memfd_create("slot")), Name(generation=1, number=1, step=1, token="")
+copier, slot, name = Copier(parts), Slot(memory_file("slot")), Name(generation=1, number=1, step=1, token="")
 label = copier.copy(copier.mark(), b"", slot, Label(name=name, training="", ranks=(0,), world_size=1, is_portable=True))
 assert all(torch.equal(Image(slot.fd, label).tensor(key), it.cpu()) for key, it in parts.found.items())
 print(f"it is copied, with at most {100 * ctypes.CDLL(None).stand_in_most_queued_bytes() // label.end} % of it queued")

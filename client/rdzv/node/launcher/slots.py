@@ -24,6 +24,7 @@ from rdzv.rescue.shards import choice, memory, pace
 from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.label import Label
 from rdzv.rescue.shards.slots import Slot
+from rendezvousd.common.memory_file import memory_file
 
 FILES_S = 5.0  # the file system may hang
 STALL_S = 60.0  # without progress of a write
@@ -88,9 +89,9 @@ class Slots:
         """Add the variable to a new worker's `env`, and return the descriptors to pass. `after`: how many come first.
         Without slots, the worker names that as its obstacle."""
         self._is_promised, self._agreed_step, self._began_with = False, None, self._allocated_bytes()
-        with suppress(OSError, AttributeError):  # a Python that was built for an old C library has no memfd_create
+        with suppress(OSError):
             if local_rank not in self._slots:
-                self._slots[local_rank] = [Slot(os.memfd_create("rdzv-slot")) for _ in range(pace.SLOTS)]
+                self._slots[local_rank] = [Slot(memory_file("rdzv-slot")) for _ in range(pace.SLOTS)]
         fds = tuple(it.fd for it in self._slots.get(local_rank, ()))
         env[RESCUE_SLOTS] = ",".join(f"{at}:{os.fstat(fd).st_ino}" for at, fd in enumerate(fds, PLACE + after))
         return fds

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from rdzv.rescue.shards.label import Label, Name
 from rdzv.rescue.shards.parts import ShardTensors
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state.errors import Refused
+from rendezvousd.common.memory_file import memory_file
 
 SHARD_BYTES = 32 << 20
 _LABEL = Label(
@@ -36,7 +36,7 @@ def measure(device: torch.device, all_reduce: Callable[[], None]) -> Times:
     """All ranks call this. Raises Refused if the copy is wrong, and OSError."""
     state = torch.arange(SHARD_BYTES // 4, dtype=torch.int32)
     copier = Copier(ShardTensors(found={("weight", "state"): state.to(device, copy=True)}))
-    slot = Slot(os.memfd_create("rdzv-slot"))
+    slot = Slot(memory_file("rdzv-slot"))
 
     def timed(*, copies: bool, reduces: bool) -> float:
         all_reduce()  # the ranks begin together
