@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from rdzv.loops.variables import live_at
+from rdzv.loops.variables import Variables, live_at
 
 
 def points(found):
@@ -62,6 +62,13 @@ def in_an_older_closure(batches):
         last = read() + batch
 
 
+def hidden_by_a_comprehension(batches):
+    seen = []
+    for batch in batches:
+        rows = [abs(seen) for seen in (batch, 1)]
+        seen.append(rows)
+
+
 @pytest.mark.parametrize(
     ("loop", "live"),
     [
@@ -70,8 +77,24 @@ def in_an_older_closure(batches):
         (suppressed, {"total", "last"}),
         (in_a_new_closure, {"total"}),
         (in_an_older_closure, {"read", "last"}),
+        (hidden_by_a_comprehension, {"seen"}),
     ],
 )
 def test_the_variables_that_are_live_at_a_point(loop, live):
     loop(points(found := set()))
     assert found == live
+
+
+def test_small_values_are_carried_although_no_line_seems_to_read_them():
+    def train(count, name, output):
+        found = Variables([sys._getframe()])
+        assert (found.values["count"], found.values["name"], found.values["output"]) == (1, "a", None)
+        output = [0.5]
+        found.read()
+        assert "output" not in found.values
+        found.values |= {"count": 7, "later": 8}
+        found.write()
+        assert (locals()["count"], locals()["later"]) == (7, 8)
+        later = 0
+
+    train(1, "a", None)

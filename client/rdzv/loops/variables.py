@@ -1,6 +1,7 @@
 """The variables of the functions around a loop, as far as a later line can read their present values.
 
-The bytecode shows which ones these are. So a counter is carried, and the outputs of the last forward pass are not.
+The bytecode shows which ones these are. So a list of losses is carried, and the outputs of the last forward pass are
+not. Numbers and short texts are carried in any case, so that no error of this analysis can lose a counter.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import gc
 import inspect
 import sys
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
@@ -24,6 +25,7 @@ from rdzv.state.objects.uses import globals_in
 from rdzv.state.tensors import CONSTANT
 
 WRAPPERS = 8  # around an iterable
+TEXT_MAX = 256  # characters of a text that is carried although no later line seems to read it
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
@@ -49,22 +51,20 @@ class Variables:
 
     def read(self, *, may_end: bool = False) -> None:
         """`may_end`: the loop that is fetching its next item need not get one."""
-        modules: dict[int, tuple[dict[str, Any], Any]] = {}
+        modules: dict[int, tuple[dict[str, Any], Collection[str]]] = {}
         for at, frame in enumerate(self.frames):
             code, place = frame.f_code, frame.f_globals
             live = live_at(code, frame.f_lasti, may_end or at > 0)
             if code.co_name == "<module>":
                 modules[id(place)] = place, live
                 continue
-            modules.setdefault(id(place), (place, None))
-            found = frame.f_locals
-            self._take(frame, found, live, f"{code.co_name}." * (at > 0))
+            modules.setdefault(id(place), (place, place))
+            found, names = frame.f_locals, (*code.co_varnames, *code.co_cellvars, *code.co_freevars)
+            self._take(frame, found, names, live, f"{code.co_name}." * (at > 0))
             release_locals(found)
-        for place, names in modules.values():
+        for place, read in modules.values():
             is_innermost = self.frames[0].f_code.co_name == "<module>" and place is self.frames[0].f_globals
-            if names is None:
-                names = list(place)
-            self._take(place, place, names, "" if is_innermost else f"{place.get('__name__')}.")
+            self._take(place, place, list(place), read, "" if is_innermost else f"{place.get('__name__')}.")
 
     def assigned_since(self, earlier: Variables) -> dict[str, Any]:
         """Return the variables that have been assigned since the other ones were read: their value then, or KEPT."""
@@ -85,13 +85,16 @@ class Variables:
             else:
                 _assign(owner, name, value)
 
-    def _take(self, owner: FrameType | dict[str, Any], found: Any, names: Any, prefix: str) -> None:
-        for name in names:
+    def _take(
+        self, owner: FrameType | dict[str, Any], found: Any, names: Iterable[str], live: Collection[str], prefix: str
+    ) -> None:
+        """The `live` ones come first and in their order, which decides the name of an object that several have."""
+        for name, is_live in (dict.fromkeys(live, True) | {it: False for it in names if it not in live}).items():
             if not name.startswith(("__", "@", ".")):
                 self._places[key := prefix + name] = owner, name
-                if name in found:
+                if name in found and (is_live or _is_small(found[name])):
                     self.values[key] = found[name]
-                else:
+                elif name not in found or _is_small(self.values.get(key)):
                     self.values.pop(key, None)
 
 
@@ -137,6 +140,10 @@ class Arguments:
             key = name + "'" * sum(it[1] == name for it in self._places.values())
             self.values[key], self._places[key] = value, (frame, name, value, is_iterated)
         return not _is_wrapper(value)
+
+
+def _is_small(value: Any) -> bool:
+    return type(value) in CONSTANT and (type(value) not in (str, bytes) or len(value) <= TEXT_MAX)
 
 
 def _is_wrapper(value: object) -> bool:
@@ -209,8 +216,9 @@ def live_at(code: CodeType, offset: int, may_end: bool) -> tuple[str, ...]:
 
 
 def _before(instruction: dis.Instruction, live: frozenset[str]) -> frozenset[str]:
-    """Since Python 3.13, an instruction can stand for two."""
-    if instruction.opname.startswith(_OF_VARIABLES + _OF_CELLS) and instruction.opname != "LOAD_FAST_AND_CLEAR":
+    """Since Python 3.12, a comprehension reads the variables that it hides, to assign them again at its end. Since
+    3.13, an instruction can stand for two."""
+    if instruction.opname.startswith(_OF_VARIABLES + _OF_CELLS):
         names = instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
         verbs = [it for it in instruction.opname.split("_") if it in ("LOAD", "STORE", "DELETE")]
         for verb, name in reversed(list(zip(verbs, names, strict=False))):
