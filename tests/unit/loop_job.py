@@ -152,7 +152,7 @@ def job(worker, monkeypatch, caplog):
     yield made
     torch.set_num_threads(threads)
     made.restart()
-    for thread in threading.enumerate():
+    for thread in threading._enumerate():
         if thread.name == "rdzv-shard-write":
             thread.join()
     for it in opened:

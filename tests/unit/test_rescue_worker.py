@@ -88,7 +88,7 @@ def worker(tmp_path, monkeypatch):
     while driver._drivers:
         driver._drivers.pop().close()
     ours.close()
-    for thread in threading.enumerate():
+    for thread in threading._enumerate():
         if thread.name == "rdzv-rescue":
             thread.join()
     launcher._worker.link and launcher._worker.link.close()

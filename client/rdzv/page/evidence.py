@@ -7,7 +7,6 @@ returns the collectives that its Flight Recorder has recorded.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import ctypes
 import faulthandler
@@ -59,16 +58,8 @@ def _serve_recorder(path: str) -> None:
     torch_c = sys.modules["torch._C"]
     with _without_lines("WorkerServer.cpp"):
         server = torch_c._distributed_c10d._WorkerServer(path)
-    # A forked child does not have the server's thread, and would wait for it for ever in the destructor.
+    # It ends with the process. A shutdown waits for its thread without a limit, and may have missed it.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(server))
-    owner = os.getpid()
-
-    def shut_down() -> None:
-        if os.getpid() == owner:
-            with _without_lines("WorkerServer.cpp"):
-                server.shutdown()
-
-    atexit.register(shut_down)
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@ import mmap
 import os
 from collections.abc import Mapping
 
+from rdzv.page import threads
 from rdzv.page.layout import BYTES, PATH, VERSION, Word
 
 
@@ -38,6 +39,8 @@ def page() -> Page | None:
     """Return this worker's page, which is opened at the first call. None as in `open_page`."""
     if not _opened:
         _opened.append(open_page())
+        if _opened[0] is not None:
+            threads.hide()
     return _opened[0]
 
 
