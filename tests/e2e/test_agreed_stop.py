@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+import psutil
 import pytest
 
 from rendezvousd.common.exit_codes import DRAINED
@@ -111,12 +112,23 @@ def test_the_sigterm_that_follows_a_notice_lets_the_workers_save(jobs: JobHarnes
 
 @pytest.mark.slow
 @pytest.mark.torch(True)
-@pytest.mark.parametrize("method", ["exec", "zygote"])
-def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(jobs: JobHarness, method: str) -> None:
-    a = jobs.run("a", "--drain-grace=60", f"--start-method={method}", *SAVER, "--loader")
+@pytest.mark.parametrize(
+    ("method", "of_loader"), [("exec", "fork"), ("zygote", "fork"), ("zygote", "forkserver"), ("exec", "spawn")]
+)
+def test_workers_and_their_loaders_survive_a_sigterm_to_all_processes(
+    jobs: JobHarness, method: str, of_loader: str
+) -> None:
+    a = jobs.run("a", "--drain-grace=60", f"--start-method={method}", *SAVER, "--loader", of_loader)
     jobs.world(1)
-    for process in sorted(jobs.alive(), key=lambda it: it.pid == a.process.pid):
+    others = [it for it in jobs.alive() if it.pid != a.process.pid]
+    loaders = [it for pid in jobs.world(1).pids for it in psutil.Process(pid).children(recursive=True)]
+    for process in loaders:
         process.terminate()
+    steps = len(jobs.progress(event="step"))
+    jobs.until(lambda: len(jobs.progress(event="step")) > steps + 20, "the loader goes on")
+    for process in others:
+        process.terminate()
+    a.send(signal.SIGTERM)
     assert a.ends() == DRAINED
     assert a.printed("^job drained: node .* is drained: got SIGTERM$")
     assert (jobs.directory / "saved").exists()

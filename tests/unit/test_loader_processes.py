@@ -151,6 +151,12 @@ def test_a_persistent_stream_begins_each_epoch_as_it_did(job, caplog, kind, loop
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+def test_a_persistent_stream_goes_on_in_processes_that_are_not_forked(job, method):
+    job.resume(keeping("eager", True, drop_last=True, multiprocessing_context=method), ("backward", 11))
+
+
+@pytest.mark.slow
 def test_too_many_processes_keep_their_changes(job, caplog, monkeypatch):
     monkeypatch.setattr(processes, "PROCESSES_MAX", 1)
     job.resume(keeping("schedule", is_persistent=False), ("backward", 12))

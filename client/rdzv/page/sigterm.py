@@ -57,8 +57,14 @@ def after_fork() -> None:
     if _is_protected():
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
     if os.environ.get(PATH) and _is_loader() and (page := mine.open_page()) is not None and page.words[Word.SIGTERM]:
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # torch would replace a handler
-        _thread.start_new_thread(_obey_parent, ())
+        protect_loader(None)
+
+
+def protect_loader(worker: Any) -> None:
+    """Let this process of a DataLoader end only at the SIGTERM of its parent, or of the `worker` that has started it
+    through multiprocessing. After the death of that worker, any SIGTERM ends it."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # torch would replace a handler
+    _thread.start_new_thread(_obey_parent, (worker,))
 
 
 def _is_protected() -> bool:
@@ -106,7 +112,8 @@ def _is_loader() -> bool:
     return False
 
 
-def _obey_parent() -> None:
-    while signal.sigwaitinfo({signal.SIGTERM}).si_pid != os.getppid():
-        pass
+def _obey_parent(worker: Any) -> None:
+    while (sender := signal.sigwaitinfo({signal.SIGTERM}).si_pid) != os.getppid():
+        if worker is not None and (sender == worker.pid or not worker.is_alive()):
+            break
     os._exit(0)  # as torch's handler does

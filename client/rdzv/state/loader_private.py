@@ -109,15 +109,25 @@ def other_sampler(loader: Any, sampler: Any) -> Iterator[None]:
 
 
 @contextmanager
-def without_first_iterator() -> Iterator[None]:
-    """Keep the processes that are forked in the block from calling `iter()` on their stream until their next epoch."""
-    kind = torch.utils.data._utils.fetch._IterableDatasetFetcher
-    stock = kind.__init__
-    kind.__init__ = lambda *_: setattr(kind, "__init__", stock)
+def without_first_iterator(loader: Any) -> Iterator[None]:
+    """Keep the processes that start in the block from calling `iter()` on their stream until their next epoch."""
+    own = loader.worker_init_fn  # unlike a patch, it reaches processes that are not forked
+    loader.worker_init_fn = partial(_skip_first_iterator, own)
     try:
         yield
     finally:
-        kind.__init__ = stock
+        loader.worker_init_fn = own
+        if loader._iterator is not None:
+            loader._iterator._worker_init_fn = own
+
+
+def _skip_first_iterator(own: Callable[[int], None] | None, number: int) -> None:
+    if own is not None:
+        own(number)
+    if isinstance(torch.utils.data.get_worker_info().dataset, IterableDataset):
+        kind = torch.utils.data._utils.fetch._IterableDatasetFetcher
+        stock = kind.__init__
+        kind.__init__ = lambda *_: setattr(kind, "__init__", stock)
 
 
 def end_processes(loader: Any) -> None:

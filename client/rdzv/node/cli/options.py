@@ -99,6 +99,11 @@ class Options(NodeOptions):
     replaces: Literal["", "torch", "deepspeed"] = ""  # under --wrap, whose launcher the command wanted to start
 
     @property
+    def drains(self) -> bool:
+        """Return whether a SIGTERM may belong to a drain."""
+        return bool(self.drain_signals or self.drain_file or self.drain_notices or self.rescue)
+
+    @property
     def enforced_checks(self) -> frozenset[str]:
         """Return the checks that make a node unfit. The site's own was asked for, so it counts in each mode. In a
         self-test no check costs the seat, because the test reports them."""

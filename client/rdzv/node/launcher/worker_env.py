@@ -89,6 +89,7 @@ def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -
 _SIGNALS_OF_LIGHTNING = "trainer.connectors.signal_connector:_SignalConnector.register_signal_handlers"
 # See rdzv.bare.hooks.
 STEP_HOOKS = ("step=rdzv.reporting:report_optimizer_step",)
+DRAIN_HOOKS = ("multiprocessing.process:BaseProcess.start=rdzv.page.loaders:start_process",)
 RESCUE_HOOKS = (
     f"socket={RESCUE_SOCKET}",
     "before=rdzv.rescue.launcher:note_first_update",
@@ -123,6 +124,7 @@ def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return what is added to the script."""
     steps = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
+    steps += DRAIN_HOOKS if options.drains and has_rdzv(environ) and is_recent(environ) else ()
     return steps + (RESCUE_HOOKS + REHEARSAL_HOOKS * options.rehearse if can_rescue(options, environ) else ())
 
 

@@ -82,8 +82,7 @@ class Workers:
         self._warn = warn
         self._stdio = Stdio(options, environ, stderr)
         self.torch_events = TorchEvents(options, warn)
-        drains = bool(options.drain_signals or options.drain_file or options.drain_notices or options.rescue)
-        self.pages = Pages(evidence=options.hang_limits.exist, drains=drains, bad_numbers=options.bad_numbers)
+        self.pages = Pages(evidence=options.hang_limits.exist, drains=options.drains, bad_numbers=options.bad_numbers)
         self.survivors, self.rescues = survivors, rescues
         self._continued: dict[int, dict[str, str]] = {}  # the environments of survivors in the next round
         self._pages_failed = False

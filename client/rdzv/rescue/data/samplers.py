@@ -101,7 +101,7 @@ class Processes:
 def start_processes(loader: Any, begin: Callable[[], object]) -> None:
     """Start the persistent processes of a loader as if they had been running: this draws nothing and loads nothing."""
     random, own = generators.read(), read(loader)
-    with loader_private.other_sampler(loader, ()), loader_private.without_first_iterator():
+    with loader_private.other_sampler(loader, ()), loader_private.without_first_iterator(loader):
         begin()
     with loader_private.other_sampler(loader, loader_private.index_sampler(loader)):
         generators.put(random)
