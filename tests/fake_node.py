@@ -89,6 +89,8 @@ class FakeNode:
     rescue_wire: int = 0
     reached: Map[str, bool] | None = None
     work: Work | None = None
+    description: frozenset[tuple[str, str]] = frozenset()
+    paths: bytes = b""
     health: Health | None = None
     host: str = ""
     does: dict[str, Any] = field(default_factory=dict)  # what its workers do: fields of WorkerEvidence
@@ -302,6 +304,8 @@ class FakeNode:
             reached=self.reached,
             health=self.health,
             work=self.work,
+            description=self.description,
+            paths=self.paths,
             host=self.host,
             uptime_s=now - self.started_at,
             watermark=self.watermark,

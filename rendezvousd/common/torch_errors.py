@@ -11,4 +11,6 @@ NCCL2_TIMEOUT = (
 )
 NCCL2_PEER_FAILED = r"nccl hit async error"  # a peer has timed out first, and has closed its connections
 GLOO_TIMEOUT = r"Timed out waiting \d+ms for (?:recv|send) operation"
+# The kernel's texts for a connection whose packets do not arrive.
+NO_CONNECTION = r"Connection timed out|No route to host|Network is unreachable"
 STORE_TIMEOUT = r"wait timeout after"

@@ -6,6 +6,8 @@ with the name and the fields of each class.
 
 from __future__ import annotations
 
+from typing import TypeAlias
+
 from msgspec import Struct
 
 # Kinds of an Alert, as the protocol and the metric spell them.
@@ -21,12 +23,18 @@ WEIGHTS = "weights"
 REPLICA = "replica"
 SLOW_RANK = "slow-rank"
 BAD_NODE = "bad-node"
+NETWORK = "network"
+NODES_DIFFER = "nodes-differ"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE),
-    *(GRADIENTS, HEALED, WEIGHTS, REPLICA, SLOW_RANK, BAD_NODE),
+    *(GRADIENTS, HEALED, WEIGHTS, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024
+
+# The names and values of what should be the same on all nodes. A frozenset keeps its hash, which each node of a large
+# job needs.
+Description: TypeAlias = frozenset[tuple[str, str]]
 
 
 class Alert(Struct, frozen=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
+from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.common.text import NAMES_MAX, listed
 from rendezvousd.core.model import Job, Node
 
@@ -66,9 +67,16 @@ def _addresses(nodes: Sequence[Node]) -> str:
         if len(hosts) > 1 and len({node.name for node in those}) > 1:
             warnings.append(
                 f"{_names(those)} announce the same address: {address}; "
-                f"they connect from {', '.join(list(hosts)[:NAMES_MAX])}; give each its own --local-addr, or none"
+                f"they connect from {', '.join(list(hosts)[:NAMES_MAX])}; {cure_for_shared(address)}"
             )
     return "; ".join(warnings[:NAMES_MAX])
+
+
+def cure_for_shared(address: str) -> str:
+    """Return what to do if nodes on several hosts have this address."""
+    if may_be_docker(address):
+        return f"this may be Docker's bridge, so {HOST_NETWORK}"
+    return "give each its own --local-addr, or none"
 
 
 def _host(node: Node) -> str:

@@ -16,7 +16,7 @@ from rendezvousd.common.model import (
     SPAWN,
     WENT_BACK,
 )
-from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_TIMEOUT, NCCL_TIMEOUT, STORE_TIMEOUT
+from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_TIMEOUT, NCCL_TIMEOUT, NO_CONNECTION, STORE_TIMEOUT
 from rendezvousd.core.model import Failure
 
 # Linux numbers, as in signal(7). The core cannot ask the operating system, and nodes may run on another one.
@@ -75,6 +75,8 @@ def describe_end(failure: Failure) -> str:
         return "could not finish a collective"
     if failure.kind == ALONE:
         why = ": a peer had finished"
+    elif failure.likely_secondary and not why and (found := re.search(NO_CONNECTION, failure.text)):
+        why = f" after an error of the network ({found[0]})"
     if not failure.signal:
         return f"exited with code {failure.exit_code}{why}"
     if failure.kind == OOM:

@@ -27,8 +27,10 @@ from rendezvousd.common.model import (
     StopPromise,
     WorkerGroupPhase,
 )
+from rendezvousd.common.vitals import Description
 from rendezvousd.core.command import Command
 from rendezvousd.core.excuses import Seen
+from rendezvousd.core.ring import Ring
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.vitals import JobVitals
 from rendezvousd.core.work import JobWork, Work
@@ -178,6 +180,8 @@ class NodeReport(Struct, frozen=True, kw_only=True, gc=False):
     reached: Map[str, bool] | None = None  # replies to a PeerCheck, by offer id; None: it gives none
     work: Work | None = None  # None: it reports none
     health: Health | None = None  # None: it checks nothing
+    description: Description = frozenset()  # empty: as before, or unknown
+    paths: bytes = b""  # for other nodes, as the protocol has them; empty: as before, or unknown
     outcome_seen: str = ""  # uid of the ended job whose outcome it has read
     hosts_daemon: bool = False  # its launcher has started this daemon
     unfit: str = ""  # why no job with these options may begin on this daemon; a job that already exists may continue
@@ -255,6 +259,8 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
     inherited: bool = False  # it is known only from the record of an earlier leader, and may have died long ago
     reached: Map[str, bool] | None = None  # as in NodeReport; not stored
     work: Work | None = None  # the same
+    description: Description = frozenset()  # the same
+    paths: bytes = b""  # the same
     health: Health | None = None  # only its domain is stored: a node without a new report has no offer either
     cooling_until_at: float | None = None  # the end of its pause
     sits_out: SitOut = SitOut.UNREACHABLE  # the reason for the pause
@@ -363,6 +369,7 @@ class PeerCheck(Struct, frozen=True, kw_only=True):
     members: tuple[NodeUid, ...] = ()  # they connect to each other; empty: no check is open
     due_at: float | None = None  # when it ends without the missing replies
     apart: Map[NodeUid, tuple[NodeUid, ...]] = Map()  # nodes that sit out until these others reach them
+    library: str = ""  # whose path must work too; empty: none
 
 
 class StopPlan(Struct, frozen=True, kw_only=True):
@@ -398,6 +405,7 @@ class Round(Struct, frozen=True, kw_only=True):
     # nothing.
     host_seat: int = 0
     oldest_node: str = ""  # see Assigned in rendezvous.proto. Not stored: workers read it only at their start
+    ring: Ring = Ring()  # not stored: nodes check their paths when the round begins
     hang_check: HangCheck = HangCheck()  # not stored: nodes report a hang again
     outlived: NodeUid = NodeUid("")  # the host of an earlier leader, if it has reported after the break. Not stored
 

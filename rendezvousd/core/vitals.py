@@ -27,6 +27,7 @@ class RoundVitals(Struct, frozen=True, kw_only=True):
     slow_devices: Map[int, int] = Map()  # the same, for the ranks whose probe is slow
     sums: Map[str, tuple[ReplicaSum, ...]] = Map()
     were_equal: bool | None = None  # all replicas, at the last comparison; None: there was none
+    odd_replicas: tuple[int, ...] = ()  # their ranks, at that comparison
     repair: Repair | None = None
 
 
@@ -50,5 +51,6 @@ class JobVitals(Struct, frozen=True, kw_only=True):
     retry: Retry | None = None
     faults: tuple[str, ...] = ()  # the name of a node for each time that it has computed wrong numbers
     avoided: frozenset[str] = frozenset()  # names of nodes that count as degraded
+    odd: Map[str, str] = Map()  # by node uid: how its description differs, for people
     round: int = 0  # that `of_round` belongs to
     of_round: RoundVitals = RoundVitals()

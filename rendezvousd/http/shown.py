@@ -7,12 +7,13 @@ from typing import Any
 
 import msgspec
 
-from rendezvousd.common.text import snapshots
+from rendezvousd.common.text import listed, snapshots
 from rendezvousd.core.goodput import Spent
 from rendezvousd.engine.history import Recorded
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import OUTCOME_NAMES
 
+DESCRIPTIONS_MAX = 6
 PHASES = {pb.JOB_GATHERING: "waiting", pb.JOB_RUNNING: "running", pb.JOB_ENDED: "ended"}
 
 
@@ -46,6 +47,8 @@ def job_with_nodes(data: bytes, time_spent: Spent, recorded: Iterable[Recorded],
             "progress": progress(view),
             "nodes": nodes(view),
             "health": health(view),
+            "odd": oddities(view),
+            "descriptions": descriptions(view),
             "spent": spent(time_spent),
             "events": events(recorded),
             **more,
@@ -73,6 +76,23 @@ def health(view: pb.JobView) -> dict[str, dict[str, str]]:
         for node in view.nodes
         if node.unfit or node.health_warning
     }
+
+
+def oddities(view: pb.JobView) -> dict[str, str]:
+    """Return what is wrong with each slow or odd node, by its name."""
+    slow = view.straggler
+    found = {slow.node_name: f"rank {slow.rank} is the slowest"} if slow.ratio else {}
+    return found | {node.node_name: node.oddity for node in view.nodes if node.oddity}
+
+
+def descriptions(view: pb.JobView) -> list[list[Any]]:
+    """Return a row for each of the largest groups of equal nodes: their names, and the pairs of their description."""
+    names: dict[int, list[str]] = {}
+    for node in view.nodes:
+        if node.description:
+            names.setdefault(node.description, []).append(node.node_name)
+    largest = sorted(names, key=lambda it: -len(names[it]))[:DESCRIPTIONS_MAX]
+    return [[listed(names[at]), [[it.name, it.value] for it in view.descriptions[at - 1].traits]] for at in largest]
 
 
 def _training(node: pb.NodeView) -> str:

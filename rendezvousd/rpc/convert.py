@@ -28,10 +28,12 @@ from rendezvousd.common.model import (
     Tally,
     WorkerEvidence,
 )
+from rendezvousd.common.paths import PATHS_BYTES
 from rendezvousd.common.vitals import (
     ALERT_BYTES,
     ALERTS_MAX,
     Alert,
+    Description,
     Quiet,
     RankSpeed,
     RefusedUpdate,
@@ -90,6 +92,11 @@ PROGRESS_BYTES = 8192
 FACTS_MAX = 64
 FACT_BYTES = 256  # of a name, and of a value
 
+TRAITS_MAX = 64
+TRAIT_BYTES = 128  # of a name, and of a value
+DESCRIPTION_BYTES = 4096  # a longer one is not cached
+
+_UNKNOWN: Description = frozenset()
 _FOR_PEOPLE = frozenset(("startup", "progress"))
 _IDLE = Work()
 
@@ -123,6 +130,8 @@ def read_report(state: pb.NodeReport, specs: Specs, limits: Limits, host: str = 
         reached=_peer_replies(state.peers) if state.HasField("peers") else None,
         work=_work(state.work) if state.HasField("work") else None,
         health=_health(state.health) if state.HasField("health") else None,
+        description=_description(state.description) if state.HasField("description") else _UNKNOWN,
+        paths=_paths(state.paths) if state.HasField("paths") else b"",
         outcome_seen=outcome_seen,
         unfit=specs.unfit,
     )
@@ -146,6 +155,27 @@ def _check_report(state: pb.NodeReport, limits: Limits, texts: str) -> None:
     check_number("stream_no", state.stream_no, NUMBER_MAX)
     check_number("uptime_ms", state.uptime_ms, NUMBER_MAX)
     check_number("lease_ms", state.lease_ms, int(LEASE_MAX_S * 1000))
+
+
+def _description(it: pb.Description) -> Description:
+    """Return a description. Most nodes of a job report the same one, so it is read once and shared."""
+    data = it.SerializeToString()
+    return (_cached_description if len(data) <= DESCRIPTION_BYTES else _cached_description.__wrapped__)(data)
+
+
+@functools.lru_cache(maxsize=256)
+def _cached_description(data: bytes) -> Description:
+    bounded = functools.partial(cut, limit=TRAIT_BYTES, one_line=True)
+    traits = pb.Description.FromString(data).traits[:TRAITS_MAX]
+    return frozenset({bounded(it.name): bounded(it.value) for it in traits}.items())
+
+
+def _paths(it: pb.Paths) -> bytes:
+    """Return the message as bytes. Only other nodes read it. Raises BadRequest."""
+    data: bytes = it.SerializeToString()
+    if len(data) > PATHS_BYTES:
+        raise BadRequest(f"paths has {len(data)} bytes, more than {PATHS_BYTES}")
+    return data
 
 
 def _drain(drain: pb.Drain, limits: Limits) -> model.Drain:

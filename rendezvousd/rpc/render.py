@@ -15,6 +15,7 @@ from rendezvousd.core.command import OTHER_COMMAND
 from rendezvousd.core.explain import explain_spare
 from rendezvousd.core.hosting import STANDING, Hosting
 from rendezvousd.core.model import Job, NodeUid
+from rendezvousd.core.ring import neighbours
 from rendezvousd.core.rules import agreed_stop
 from rendezvousd.core.rules.admit import why_it_waits
 from rendezvousd.engine.actor import Engine
@@ -26,6 +27,8 @@ from rendezvousd.v1 import rendezvous_pb2 as pb
 # `seq` (field 31, fixed64) comes last.
 SEQ_BYTES = 8
 SEQ_TAG = bytes([31 << 3 & 0x7F | 0x80 | 1, 31 >> 4])
+# The tag of `neighbours` (field 26), and a length of two bytes, which protobuf also accepts for a small number.
+_NEIGHBOUR = b"\xd2\x01%c%c%b"
 # How long the common part of a job's answers, which has a countdown, is used again (s).
 COMMON_FRESH_S = 0.5
 
@@ -182,6 +185,8 @@ class Renderer:
             message.drain.CopyFrom(pb.Drain(reason=node.drain.reason, grace_ms=max(1, int(grace_s * 1000))))
         data: bytes = message.SerializeToString()
         if isinstance(it, Assigned):  # an assignment never changes while its round runs
+            for paths in neighbours(it.round.ring, uid):
+                data += _NEIGHBOUR % (len(paths) & 0x7F | 0x80, len(paths) >> 7, paths)
             self._own[job.run_id, uid] = (running, data)
         elif is_alike:
             common.waiting = data

@@ -145,3 +145,8 @@ def add_check(message: pb.DesiredState, job: model.Job) -> None:
         message.peer_check.node_uids.extend(nodes)
         for offer in offers:
             message.peer_check.offers.add(offer_id=offer.offer_id, address=offer.address, port=offer.port)
+        if job.peer_check.library:
+            message.peer_check.library = job.peer_check.library
+            for node in filter(None, map(job.nodes.get, {*job.peer_check.members, *job.peer_check.apart})):
+                if node.offer is not None and node.paths:
+                    message.peer_check.paths[node.offer.offer_id].MergeFromString(node.paths)

@@ -17,10 +17,12 @@ from weakref import WeakKeyDictionary
 from immutables import Map
 
 from rendezvousd.common.model import Progress
+from rendezvousd.common.vitals import Description
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import next_decision
 from rendezvousd.core.explain import WaitsFor, busy_worker, explain_spare, waits_for
 from rendezvousd.core.model import Job, Node, NodeUid, OfferState, Seat
+from rendezvousd.core.oddities import oddities
 from rendezvousd.core.progress import Straggler, straggler
 from rendezvousd.core.rules import alerts, growth
 from rendezvousd.engine.actor import Engine
@@ -29,7 +31,7 @@ from rendezvousd.engine.delivery import JobEntry
 from rendezvousd.rpc.events import ACTIVITY_NUMBERS
 from rendezvousd.rpc.replies import CAUSES, ended_pb, last_cause_pb, waiting_pb, watermark_pb
 from rendezvousd.v1 import rendezvous_pb2 as pb
-from rendezvousd.v1.values import PHASE_NUMBERS, alerts_pb, progress_pb
+from rendezvousd.v1.values import PHASE_NUMBERS, alerts_pb, description_pb, progress_pb
 
 T = TypeVar("T")
 
@@ -137,12 +139,16 @@ class Views:
             progress: dict[int, Progress] = {}  # by group rank
             index = job.running.index if job.running is not None else Map[NodeUid, int]()
             order = sorted(job.nodes.values(), key=lambda n: (n.uid not in index, index.get(n.uid, n.arrival)))
+            described: dict[Description, int] = {}
+            odd = oddities(job)
             for slice_ in _slices(order):
                 if len(pieces) > 1:
                     took_s += time.perf_counter()
                     await asyncio.sleep(0)
                     took_s -= time.perf_counter()
-                pieces.append(_nodes_view(self.engine, job, index, slice_, progress).SerializeToString())
+                view = _nodes_view(self.engine, job, index, slice_, progress)
+                _describe(view, slice_, odd, described)
+                pieces.append(view.SerializeToString())
             if job.running is not None and (slow := straggler(progress)) is not None:
                 pieces.append(_straggler_view(job.running.seats[slow.node], slow).SerializeToString())
             took_s += time.perf_counter()
@@ -229,6 +235,19 @@ def _nodes_view(
                 found[rank] = progress
                 shown.progress.CopyFrom(progress_pb(progress, silent_s))
     return view
+
+
+def _describe(view: pb.JobView, nodes: list[Node], odd: Mapping[str, str], known: dict[Description, int]) -> None:
+    """Add what distinguishes these nodes to their view. `known` has the descriptions in earlier pieces, and gets the
+    new ones."""
+    for node, shown in zip(nodes, view.nodes, strict=True):
+        if node.description:
+            if node.description not in known:
+                known[node.description] = len(known) + 1
+                view.descriptions.append(description_pb(node.description))
+            shown.description = known[node.description]
+        if node.uid in odd:
+            shown.oddity = odd[node.uid]
 
 
 def _straggler_view(seat: Seat, slow: Straggler) -> pb.JobView:

@@ -456,6 +456,8 @@ class NodeReport(google.protobuf.message.Message):
     OUTCOME_SEEN_FIELD_NUMBER: builtins.int
     SUBMISSION_EXCLUSIVE_FIELD_NUMBER: builtins.int
     DRAIN_FIELD_NUMBER: builtins.int
+    DESCRIPTION_FIELD_NUMBER: builtins.int
+    PATHS_FIELD_NUMBER: builtins.int
     STOP_PROMISE_FIELD_NUMBER: builtins.int
     PEERS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
@@ -522,6 +524,14 @@ class NodeReport(google.protobuf.message.Message):
         """present: the node leaves after an agreed stop; also when it has stopped"""
 
     @property
+    def description(self) -> global___Description:
+        """These two are in the first message of a stream and in each one with an offer. Absent: as before, or unknown."""
+
+    @property
+    def paths(self) -> global___Paths:
+        """at most 2,048 bytes"""
+
+    @property
     def stop_promise(self) -> global___StopPromise:
         """after DesiredState.agreed_stop, about the round of `worker_group`"""
 
@@ -569,6 +579,8 @@ class NodeReport(google.protobuf.message.Message):
         outcome_seen: builtins.str = ...,
         submission_exclusive: builtins.bool = ...,
         drain: global___Drain | None = ...,
+        description: global___Description | None = ...,
+        paths: global___Paths | None = ...,
         stop_promise: global___StopPromise | None = ...,
         peers: global___PeerReplies | None = ...,
         work: global___Work | None = ...,
@@ -578,10 +590,113 @@ class NodeReport(google.protobuf.message.Message):
         progress: global___Progress | None = ...,
         seq: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "tally", b"tally", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "tally", b"tally", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["description", b"description", "drain", b"drain", "health", b"health", "leaving", b"leaving", "observed", b"observed", "offer", b"offer", "paths", b"paths", "peers", b"peers", "progress", b"progress", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "tally", b"tally", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["description", b"description", "drain", b"drain", "health", b"health", "lease_ms", b"lease_ms", "leaving", b"leaving", "node_name", b"node_name", "node_uid", b"node_uid", "observed", b"observed", "offer", b"offer", "outcome_seen", b"outcome_seen", "paths", b"paths", "peers", b"peers", "progress", b"progress", "resumed", b"resumed", "run_id", b"run_id", "seq", b"seq", "spec", b"spec", "startup", b"startup", "stop_promise", b"stop_promise", "stream_no", b"stream_no", "submission", b"submission", "submission_exclusive", b"submission_exclusive", "tally", b"tally", "uptime_ms", b"uptime_ms", "watermark", b"watermark", "work", b"work", "worker_group", b"worker_group"]) -> None: ...
 
 global___NodeReport = NodeReport
+
+@typing.final
+class Description(google.protobuf.message.Message):
+    """What should be the same on all nodes of a job. The daemon names the nodes that differ, and refuses none."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    TRAITS_FIELD_NUMBER: builtins.int
+    @property
+    def traits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Trait]:
+        """at most 64"""
+
+    def __init__(
+        self,
+        *,
+        traits: collections.abc.Iterable[global___Trait] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["traits", b"traits"]) -> None: ...
+
+global___Description = Description
+
+@typing.final
+class Trait(google.protobuf.message.Message):
+    """One part of a description. Operators can read it, so it has no secret."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    """such as "script", "torch" or "NCCL_ALGO" """
+    value: builtins.str
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        value: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["name", b"name", "value", b"value"]) -> None: ...
+
+global___Trait = Trait
+
+@typing.final
+class Paths(google.protobuf.message.Message):
+    """Where the workers of a node will listen. The daemon passes this on unchanged, to a few other nodes.
+
+    A check connects to a path, and sends one line: `key`, its own key, and the libraries for which it checks, separated
+    by spaces. It receives one byte, sends 65,536 bytes, receives as many, and sends one byte.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NODE_NAME_FIELD_NUMBER: builtins.int
+    KEY_FIELD_NUMBER: builtins.int
+    PATHS_FIELD_NUMBER: builtins.int
+    node_name: builtins.str
+    key: builtins.str
+    """random"""
+    @property
+    def paths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Path]: ...
+    def __init__(
+        self,
+        *,
+        node_name: builtins.str = ...,
+        key: builtins.str = ...,
+        paths: collections.abc.Iterable[global___Path] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "node_name", b"node_name", "paths", b"paths"]) -> None: ...
+
+global___Paths = Paths
+
+@typing.final
+class Path(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    LIBRARY_FIELD_NUMBER: builtins.int
+    INTERFACE_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    IS_CHOSEN_FIELD_NUMBER: builtins.int
+    library: builtins.str
+    """"gloo" or "nccl". Empty: the interface towards the daemon. It is checked only for a library whose own path fails. If
+    the user has not chosen that path, the node then gives this interface to its workers.
+    """
+    interface: builtins.str
+    address: builtins.str
+    """a literal IP"""
+    port: builtins.int
+    """at which the launcher answers checks; the kernel has chosen it, as it will for the workers"""
+    is_chosen: builtins.bool
+    """the user has named the interface"""
+    def __init__(
+        self,
+        *,
+        library: builtins.str = ...,
+        interface: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+        is_chosen: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "interface", b"interface", "is_chosen", b"is_chosen", "library", b"library", "port", b"port"]) -> None: ...
+
+global___Path = Path
 
 @typing.final
 class Health(google.protobuf.message.Message):
@@ -1388,19 +1503,47 @@ class PeerCheck(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class PathsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.str
+        @property
+        def value(self) -> global___Paths: ...
+        def __init__(
+            self,
+            *,
+            key: builtins.str = ...,
+            value: global___Paths | None = ...,
+        ) -> None: ...
+        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NODE_UIDS_FIELD_NUMBER: builtins.int
     OFFERS_FIELD_NUMBER: builtins.int
+    LIBRARY_FIELD_NUMBER: builtins.int
+    PATHS_FIELD_NUMBER: builtins.int
+    library: builtins.str
+    """as in Path, if workers have failed in it. A node is then reached only if that path works too"""
     @property
     def node_uids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
     def offers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Offer]: ...
+    @property
+    def paths(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, global___Paths]:
+        """by offer_id; only with `library`"""
+
     def __init__(
         self,
         *,
         node_uids: collections.abc.Iterable[builtins.str] | None = ...,
         offers: collections.abc.Iterable[global___Offer] | None = ...,
+        library: builtins.str = ...,
+        paths: collections.abc.Mapping[builtins.str, global___Paths] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_uids", b"node_uids", "offers", b"offers"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["library", b"library", "node_uids", b"node_uids", "offers", b"offers", "paths", b"paths"]) -> None: ...
 
 global___PeerCheck = PeerCheck
 
@@ -2012,6 +2155,7 @@ class DesiredState(google.protobuf.message.Message):
     PEER_CHECK_FIELD_NUMBER: builtins.int
     SUCCESSORS_FIELD_NUMBER: builtins.int
     WORK_FIELD_NUMBER: builtins.int
+    NEIGHBOURS_FIELD_NUMBER: builtins.int
     WRITE_TROUBLE_FIELD_NUMBER: builtins.int
     ACK_SEQ_FIELD_NUMBER: builtins.int
     term: builtins.str
@@ -2083,6 +2227,10 @@ class DesiredState(google.protobuf.message.Message):
 
     @property
     def work(self) -> global___JobWork: ...
+    @property
+    def neighbours(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Paths]:
+        """with `assigned`: check the paths of these members. Each of them checks this node's"""
+
     def __init__(
         self,
         *,
@@ -2110,11 +2258,12 @@ class DesiredState(google.protobuf.message.Message):
         peer_check: global___PeerCheck | None = ...,
         successors: collections.abc.Iterable[builtins.str] | None = ...,
         work: global___JobWork | None = ...,
+        neighbours: collections.abc.Iterable[global___Paths] | None = ...,
         write_trouble: builtins.str = ...,
         ack_seq: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "drain", b"drain", "ended", b"ended", "peer_check", b"peer_check", "removed", b"removed", "status", b"status", "waiting", b"waiting", "watermark", b"watermark", "work", b"work"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ack_seq", b"ack_seq", "active_round_uid", b"active_round_uid", "agreed_stop", b"agreed_stop", "assigned", b"assigned", "break_cause", b"break_cause", "daemon_id", b"daemon_id", "drain", b"drain", "ended", b"ended", "explain", b"explain", "hang_check", b"hang_check", "heartbeat_ms", b"heartbeat_ms", "hosted_by", b"hosted_by", "job_uid", b"job_uid", "lease_ms", b"lease_ms", "neighbours", b"neighbours", "peer_check", b"peer_check", "removed", b"removed", "retry_max_ms", b"retry_max_ms", "revision", b"revision", "run_id", b"run_id", "status", b"status", "successors", b"successors", "term", b"term", "up_ms", b"up_ms", "waiting", b"waiting", "watermark", b"watermark", "work", b"work", "write_trouble", b"write_trouble"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["status", b"status"]) -> typing.Literal["assigned", "waiting", "ended", "removed"] | None: ...
 
 global___DesiredState = DesiredState
@@ -2998,6 +3147,7 @@ class JobView(google.protobuf.message.Message):
     LEFT_OVER_FIELD_NUMBER: builtins.int
     STEPS_MEASURED_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
+    DESCRIPTIONS_FIELD_NUMBER: builtins.int
     run_id: builtins.str
     job_uid: builtins.str
     phase: global___JobPhase.ValueType
@@ -3067,6 +3217,10 @@ class JobView(google.protobuf.message.Message):
     def alerts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Alert]:
         """the last one of each kind, if it still applies"""
 
+    @property
+    def descriptions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Description]:
+        """those of `nodes`, each once"""
+
     def __init__(
         self,
         *,
@@ -3100,9 +3254,10 @@ class JobView(google.protobuf.message.Message):
         left_over: builtins.int = ...,
         steps_measured: builtins.bool = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
+        descriptions: collections.abc.Iterable[global___Description] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["break_cause", b"break_cause", "ended", b"ended", "straggler", b"straggler", "watermark", b"watermark"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "alerts", b"alerts", "break_cause", b"break_cause", "busy", b"busy", "cordoned_hosts", b"cordoned_hosts", "descriptions", b"descriptions", "ended", b"ended", "explain", b"explain", "job_uid", b"job_uid", "kept_out", b"kept_out", "left_ms", b"left_ms", "left_over", b"left_over", "master_addr", b"master_addr", "master_port", b"master_port", "max_nodes", b"max_nodes", "max_restarts", b"max_restarts", "min_nodes", b"min_nodes", "node_count", b"node_count", "nodes", b"nodes", "phase", b"phase", "round_age_ms", b"round_age_ms", "run_id", b"run_id", "spares_explain", b"spares_explain", "steps_measured", b"steps_measured", "straggler", b"straggler", "target_nodes", b"target_nodes", "time_spent", b"time_spent", "waits_for", b"waits_for", "watermark", b"watermark", "went_back", b"went_back", "world_size", b"world_size"]) -> None: ...
 
 global___JobView = JobView
 
@@ -3256,6 +3411,8 @@ class NodeView(google.protobuf.message.Message):
     UNFIT_FIELD_NUMBER: builtins.int
     HEALTH_WARNING_FIELD_NUMBER: builtins.int
     DOMAIN_FIELD_NUMBER: builtins.int
+    DESCRIPTION_FIELD_NUMBER: builtins.int
+    ODDITY_FIELD_NUMBER: builtins.int
     node_uid: builtins.str
     node_name: builtins.str
     group_rank: builtins.int
@@ -3278,6 +3435,10 @@ class NodeView(google.protobuf.message.Message):
     """what else its checks have found"""
     domain: builtins.str
     """its label or its NVLink domain; empty: none"""
+    description: builtins.int
+    """its position in JobView.descriptions, from 1; 0: unknown"""
+    oddity: builtins.str
+    """it is slow, has computed bad numbers, or differs from the others; for people; empty: no"""
     @property
     def progress(self) -> global___Progress:
         """with `idle_ms` counted to now"""
@@ -3300,9 +3461,11 @@ class NodeView(google.protobuf.message.Message):
         unfit: builtins.str = ...,
         health_warning: builtins.str = ...,
         domain: builtins.str = ...,
+        description: builtins.int = ...,
+        oddity: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "group_rank", b"group_rank", "progress", b"progress"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "address", b"address", "alive", b"alive", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "progress", b"progress", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_group_rank", b"_group_rank", "address", b"address", "alive", b"alive", "description", b"description", "domain", b"domain", "first_rank", b"first_rank", "group_rank", b"group_rank", "health_warning", b"health_warning", "node_name", b"node_name", "node_uid", b"node_uid", "oddity", b"oddity", "progress", b"progress", "silent_ms", b"silent_ms", "slots", b"slots", "state", b"state", "state_ms", b"state_ms", "unfit", b"unfit", "worker_group_phase", b"worker_group_phase"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_group_rank", b"_group_rank"]) -> typing.Literal["group_rank"] | None: ...
 
 global___NodeView = NodeView

@@ -20,7 +20,8 @@ from rendezvousd.common.model import (
     WorkerEvidence,
     WorkerGroupPhase,
 )
-from rendezvousd.common.vitals import Alert, Vitals
+from rendezvousd.common.paths import Paths
+from rendezvousd.common.vitals import Alert, Description, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
 
 # A member has its name in the protocol too, so a member that the protocol lacks fails at import.
@@ -97,6 +98,14 @@ def evidence_pb(it: WorkerEvidence) -> pb.WorkerEvidence:
 
 def alerts_pb(alerts: Iterable[Alert]) -> list[pb.Alert]:
     return [pb.Alert(**asdict(it)) for it in alerts]
+
+
+def description_pb(it: Description) -> pb.Description:
+    return pb.Description(traits=[pb.Trait(name=name, value=value) for name, value in sorted(it)])
+
+
+def paths_pb(it: Paths) -> pb.Paths:
+    return pb.Paths(node_name=it.node_name, key=it.key, paths=[pb.Path(**asdict(path)) for path in it.paths])
 
 
 def vitals_pb(vitals: Vitals) -> pb.Vitals:

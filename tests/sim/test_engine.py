@@ -19,6 +19,7 @@ from rendezvousd.core.errors import NoSuchJob, NotLeader, RoundOver, StillLearni
 from rendezvousd.core.events import CloseRequested, RestartRequested
 from rendezvousd.core.model import Job, JobSpec, NodeReport, NodeSpec, NodeUid, Offer, WorkerGroupStatus
 from rendezvousd.core.settings import Limits, Timing
+from rendezvousd.core.work import Work
 from rendezvousd.engine.actor import Engine
 from rendezvousd.engine.node_leases import NodeLease
 from rendezvousd.rpc.admission import Shares
@@ -67,6 +68,9 @@ class SimNode:
         self.failed = ""
         self.passing = False
         self.unfit = ""
+        self.paths = b""
+        self.description: frozenset[tuple[str, str]] = frozenset()
+        self.work: Work | None = None
 
     @property
     def uid(self) -> NodeUid:
@@ -96,6 +100,9 @@ class SimNode:
             outcome_seen=self.outcome_seen,
             leaving=self.leaving,
             unfit=self.unfit,
+            paths=self.paths,
+            description=self.description,
+            work=self.work,
         )
         job_entry = self.engine.job_entries.get(self.run_id)
         revision = seen if seen >= 0 else job_entry.revision if job_entry is not None else 0

@@ -63,6 +63,7 @@ from rendezvousd.core.model import (
 from rendezvousd.core.record_reader import LATER_S, load
 from rendezvousd.core.record_writer import PART_BYTES, PER_PART, Record, dump
 from rendezvousd.core.records import RecordError, find_unknown
+from rendezvousd.core.ring import Ring
 from rendezvousd.core.rules.admit import found
 from rendezvousd.core.settings import Timing
 from rendezvousd.core.vitals import JobVitals
@@ -85,6 +86,9 @@ BY_TYPE: dict[Any, st.SearchStrategy[Any]] = {
     "frozenset[str]": st.just(frozenset()),
     "Work | None": st.none(),
     "JobVitals": st.just(JobVitals()),
+    "Description": st.just(frozenset()),
+    "bytes": st.just(b""),
+    "Ring": st.just(Ring()),
     "JobWork": st.just(JobWork()),
     "PeerCheck": st.just(PeerCheck()),
     "tuple[Command, ...]": st.just(()),

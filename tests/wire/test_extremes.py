@@ -41,8 +41,10 @@ QUICK = (
 # Any value of these is a fact, or is cut.
 FREE = {"seq", "worker_group.failures.text", "worker_group.failures.kind", "leaving.reason", "spec.stop_grace_ms"}
 FREE |= {"drain.reason", "drain.grace_ms", "stop_promise.refusal", "worker_group.failures.preceding"}
+FREE |= {"paths.paths.port"}  # the nodes that receive it check it
 # People see these, and they decide no more than which worker or option is named.
 CUT = ("progress.", "tally.", "health.", "work.", "startup.", "worker_group.hang.", "spec.version", "spec.options")
+CUT += ("description.",)
 SERVICES = {
     service.full_name: service
     for file in (pb.DESCRIPTOR, store.DESCRIPTOR)
@@ -217,7 +219,7 @@ def test_no_field_of_a_report_harms_another_job(tmp_path: Path) -> None:
             put(state, path, value)
             places, refused = await join(channel, state)
             assignment[name(path)] = assignment.get(name(path), 0) + len(places)
-            field = path[0] if path[0].name == "peers" else path[-1]  # its limit is for the whole message
+            field = path[0] if path[0].name in ("peers", "paths") else path[-1]  # the whole message has a limit
             by_name = refused.startswith("INVALID_ARGUMENT") and field.name in refused
             free = name(path) in FREE or name(path).startswith(CUT)
             if value in (LONG, 2**32 - 1, 2**64 - 1) and not free and not by_name:

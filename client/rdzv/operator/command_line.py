@@ -149,6 +149,8 @@ def _add_views(add: _Add) -> None:
     _job(add("goodput", "show.goodput", "show where the time of a job has gone", formats=NO_NAMES))
     text = "show where the last restart has spent its time, and what is not preloaded"
     _job(add("startup", "startup.startup", text, formats=NO_NAMES))
+    text = "show the script, the versions and the variables of the nodes of a job"
+    _job(add("describe", "describe.describe", text, formats=NO_NAMES))
     stacks = add("stacks", "stacks.stacks", "show what the workers of a job do at this moment", formats=())
     _job(stacks, needed=True)
     stacks.add_argument("rank", metavar="RANK", nargs="?", type=int, help="only this rank")

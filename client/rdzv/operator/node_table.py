@@ -15,7 +15,7 @@ def node_table(
     """Return the names of the columns, and a row for each node."""
     steps = any(node.progress is not None for node in nodes)
     columns = ["NODE", *(["JOB"] * with_job), "RANKS", "STATE", "SINCE", *(["STEP"] * steps), "REPORT"]
-    health, domains = any(it.unfit or it.health_warning for it in nodes), wide and any(it.domain for it in nodes)
+    health, domains = any(map(_health, nodes)), wide and any(it.domain for it in nodes)
     columns += [*(["UID"] * wide), *(["DOMAIN"] * domains), "ADDRESS", *(["HEALTH"] * health)]
     rows = [
         [
@@ -29,7 +29,7 @@ def node_table(
             *([node.uid] * wide),
             *([node.domain or "-"] * domains),
             node.address,
-            *([node.unfit or node.health_warning or "-"] * health),
+            *([_health(node) or "-"] * health),
         ]
         for node in nodes
     ]
@@ -56,6 +56,10 @@ def training(job: Job) -> list[str]:
             f"rank {slow.rank} on {slow.node} is the slowest: its steps take {slow.ratio:.2f} times the median"
         )
     return lines
+
+
+def _health(node: Node) -> str:
+    return "; ".join(filter(None, (node.unfit or node.health_warning, node.oddity)))
 
 
 def _ranks(node: Node) -> str:

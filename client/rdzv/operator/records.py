@@ -60,6 +60,15 @@ class Node(Struct, kw_only=True):
     unfit: str = ""  # the health checks that keep it from a seat
     health_warning: str = ""  # what else its checks have found
     domain: str = ""  # its topology label or its NVLink domain
+    oddity: str = ""  # it is slow, has computed bad numbers, or differs from the others
+    description: dict[str, str] = {}  # its script, versions and variables; empty: unknown
+
+
+class Description(Struct, kw_only=True):
+    """Nodes with the same script, versions and variables."""
+
+    nodes: list[str]
+    traits: dict[str, str]
 
 
 class NotPreloaded(Struct, kw_only=True):
@@ -200,6 +209,7 @@ DOCUMENTS: dict[str, Any] = {
     "events": Event,  # one on each line
     "daemon": list[Daemon],
     "startup": list[Startup],
+    "describe": list[Description],
     "goodput": Job,
     "store": list[StoreKey],
 }
@@ -212,6 +222,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         if it.activity in ACTIVITIES
     ]
     cause = view.ended.root_cause if view.ended.HasField("root_cause") else view.break_cause
+    described = {at: {it.name: it.value for it in each.traits} for at, each in enumerate(view.descriptions, 1)}
     return Job(
         id=view.run_id,
         uid=view.job_uid,
@@ -238,7 +249,7 @@ def job(view: pb.JobView, *, with_nodes: bool = True) -> Job:
         exit_code=view.ended.exit_code if view.HasField("ended") else None,
         goodput=_goodput(spent),
         time_spent=spent,
-        nodes=[node(view.run_id, it) for it in view.nodes] if with_nodes else None,
+        nodes=[node(view.run_id, it, described.get(it.description)) for it in view.nodes] if with_nodes else None,
         straggler=_straggler(view.straggler) if view.HasField("straggler") else None,
         busy=view.busy,
         went_back=view.went_back,
@@ -257,7 +268,7 @@ def state(view: pb.JobView) -> str:
     return "running" if view.phase == pb.JOB_RUNNING else "waiting"
 
 
-def node(run_id: str, view: pb.NodeView) -> Node:
+def node(run_id: str, view: pb.NodeView, description: dict[str, str] | None = None) -> Node:
     seat = view.HasField("group_rank")
     return Node(
         job=run_id,
@@ -272,6 +283,8 @@ def node(run_id: str, view: pb.NodeView) -> Node:
         unfit=view.unfit,
         health_warning=view.health_warning,
         domain=view.domain,
+        oddity=view.oddity,
+        description=description or {},
         node_rank=view.group_rank if seat else None,
         first_rank=view.first_rank if seat else None,
         progress=_progress(view.progress) if view.HasField("progress") else None,

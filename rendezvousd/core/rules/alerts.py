@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import ALERTS_MAX, NO_EXIT, NO_FIRST_STEP, SLOW_RANK, Alert
+from rendezvousd.common.vitals import ALERTS_MAX, NETWORK, NO_EXIT, NO_FIRST_STEP, SLOW_RANK, Alert
 from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
@@ -52,7 +52,8 @@ def standing(job: Job) -> list[Alert]:
     """Return the last alert of each kind, if it still applies."""
     running = job.running.number if job.running is not None else None
     last = {it.kind: it for it in job.vitals.alerts if it.kind not in job.vitals.over}
-    return [it for it in last.values() if it.kind not in _OF_RUNNING_ROUND or it.round == running]
+    rounds = dict.fromkeys(_OF_RUNNING_ROUND, running) | {NETWORK: job.watermark.round}
+    return [it for it in last.values() if rounds.get(it.kind, it.round) == it.round]
 
 
 def to_print(job: Job) -> list[Alert]:

@@ -123,9 +123,11 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
         return alerts.measured(job, sums=found)
     odd, undecided = _differing(it for of_node in found.values() for it in of_node)
     job = alerts.measured(_passed(job, step), sums=Map(), were_equal=not odd and not undecided)
+    job = alerts.measured(job, odd_replicas=()) if known.odd_replicas and not (odd or undecided) else job
     heals = all(it.heals for it in sums)  # then the workers have seen that they were equal
     if not (heals if known.were_equal is None else known.were_equal) or not (odd or undecided):
         return job
+    job = alerts.measured(job, odd_replicas=tuple(undecided or odd))
     text = f"in step {step}, the weights of {alerts.named(round_, undecided or odd)} differ"
     if undecided:
         return alerts.add(job, REPLICA, f"{text} from each other, and no majority shows which are right")

@@ -4,6 +4,8 @@ Such nodes fail like victims, and so do all others. Their errors do not name the
 failures, or hangs, each node connects to the stores that the others offer for the next round. This takes milliseconds
 if all links work. A node that is left out stays out until its peers reach it again, because another attempt to train
 would cost the timeout of a collective.
+
+If gloo or NCCL has failed before a first step, the nodes also exchange a large message on the path of that library.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.model import COLLECTIVE
-from rendezvousd.common.text import first_few
+from rendezvousd.common.paths import GLOO, NCCL
+from rendezvousd.common.text import exception_at, first_few
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
 from rendezvousd.core.rules.root_cause import sit_out
@@ -70,7 +73,19 @@ def _begin(job: Job, round_: Round, now: float) -> Job:
     if len(able) < 2:
         return job
     members = tuple(sorted(able[:MEMBERS_MAX], key=round_.index.__getitem__))
-    return replace(job, peer_check=replace(job.peer_check, round_uid=round_.uid, members=members, due_at=now + CHECK_S))
+    check = replace(job.peer_check, round_uid=round_.uid, members=members, due_at=now + CHECK_S)
+    library = _library(job, round_) if only_victims else ""
+    return replace(job, peer_check=replace(check, library=library or (check.library if check.apart else "")))
+
+
+def _library(job: Job, round_: Round) -> str:
+    """Return the library whose path may be the reason for the round's failures. Empty: none. A path that the workers
+    do not use may be broken in a healthy job."""
+    if job.work.reached is not None and job.work.reached.round == round_.number:
+        return ""
+    failure = round_.causes[0].failure
+    error = "" if failure is None else failure.text[exception_at(failure.text) or 0 :].lower()
+    return next((it for it in (GLOO, NCCL) if it in error), "")
 
 
 def _reaches(job: Job, uid: NodeUid, other: NodeUid) -> bool | None:
@@ -94,11 +109,13 @@ def _finish(job: Job, round_: Round, now: float) -> Job:
     apart = job.peer_check.apart.update(
         {it: tuple(uid for uid, to in broken if to == it and uid not in out) for it in out}
     )
-    job = replace(job, peer_check=PeerCheck(round_uid=round_.uid, apart=apart))
+    library = job.peer_check.library
+    job = replace(job, peer_check=PeerCheck(round_uid=round_.uid, apart=apart, library=library))
     if not broken:
         return job
     node, at = job.nodes[out[0]], min(it.at for it in round_.causes)
-    cause = Cause(kind=CauseKind.NETWORK, at=at, text=_describe(job, broken), uid=node.uid, name=node.name)
+    text = _describe(job, broken) + (f" on the network path of {library}" if library and node.paths else "")
+    cause = Cause(kind=CauseKind.NETWORK, at=at, text=text, uid=node.uid, name=node.name)
     job = replace(job, round=replace(round_, causes=(cause,)))
     for uid in out:
         job = sit_out(job, job.nodes[uid], now + AGAIN_S, SitOut.UNREACHABLE, now)

@@ -5,7 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rendezvousd.common.model import ALONE, RoundUid, StopPromise, WorkerGroupPhase
+from rendezvousd.common.paths import HOST_NETWORK, may_be_docker
 from rendezvousd.core.counts import update_node
+from rendezvousd.core.differences import cure_for_shared
 from rendezvousd.core.exit_text import describe_end
 from rendezvousd.core.model import (
     NO_PROMISE,
@@ -69,6 +71,8 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         reached=report.reached,
         health=report.health,
         work=report.work,
+        description=report.description or node.description,
+        paths=report.paths or node.paths,
         host=report.host,
         hosts_daemon=report.hosts_daemon,
         inherited=False,
@@ -243,7 +247,9 @@ def _why_apart(job: Job, node: Node) -> str:
     master, address = job.round.master, job.round.seats[job.round.index[node.uid]].address
     other = job.nodes.get(master.uid)
     if address == master.address and other is not None and other.host != node.host:
-        return f"both have the address {address}; give each its own --local-addr, or none"
+        return f"both have the address {address}; {cure_for_shared(address)}"
+    if may_be_docker(master.address) and may_be_docker(address) and node.host not in ("", address):
+        return f"{master.address} may be behind Docker's bridge; {HOST_NETWORK}"
     return (
         f"it is at {master.address} port {master.port}; "
         f"a firewall may block it, or {master.name} needs another --local-addr"

@@ -14,7 +14,8 @@ from rendezvousd.core.counts import recompute
 from rendezvousd.core.differences import continuation, differences
 from rendezvousd.core.model import Job, Node, OfferState, Round
 from rendezvousd.core.ranks import assign_ranks, choose, order, seat_index, unmet_wishes
-from rendezvousd.core.rules import health, releases
+from rendezvousd.core.ring import ring_of
+from rendezvousd.core.rules import descriptions, health, releases
 
 
 def ready(job: Job) -> int:
@@ -118,12 +119,14 @@ def _seal(job: Job, now: float) -> Job:
         notice="\n".join(filter(None, notices)),
         host_seat=next((rank + 1 for rank, node in enumerate(ordered) if node.hosts_daemon), 0),
         oldest_node=releases.oldest(ordered),
+        ring=ring_of([(node.uid, node.paths) for node in ordered]),
     )
     watermark = replace(job.watermark, round=number, round_uid=round_.uid, group_size=len(seats))
     cause = last.cause if last is not None else None
     job = replace(
         job, round=round_, last_cause=cause, watermark=watermark, enough_at=None, short_at=None, waiting_at=None
     )
+    job = descriptions.compare(job, ordered)
     commands = to_continue(or_entry(node.command, node.entry) for node in ordered)
     return recompute(replace(job, commands=commands, lost_at=None, notice=""), now)
 

@@ -1,6 +1,6 @@
 // The nodes of a job: a square for each, and a table that shows one page of them.
 
-import { $, colour, duration, marked, row, showLegend } from "./parts.js";
+import { $, colour, duration, element, marked, row, showLegend } from "./parts.js";
 
 const PAGE_ROWS = 25;
 const FINE = new Set(["running", "succeeded", "ended"]);
@@ -13,24 +13,42 @@ export function resetNodes() {
   [chosen, page, $("search").value] = [-1, 0, ""];
 }
 
-export function showNodes(rows, events, faults) {
+export function showNodes(rows, events, faults, odd) {
   const failures = new Map();
   for (const [, , kind, , , cause, name] of events) {
     const counts = kind === "round broke" && ["worker failed", "worker hung", "node lost", "network", "hardware"].includes(cause);
     if (counts && name) failures.set(name, (failures.get(name) ?? 0) + 1);
   }
   nodes = rows.map(([name, state, first, last, stateS, silentS, address, training]) => {
-    const health = Object.hasOwn(faults, name) ? faults[name].unfit || faults[name].warning : "";
-    return { name, state, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
+    const fault = Object.hasOwn(faults, name) ? faults[name].unfit || faults[name].warning : "";
+    const oddity = Object.hasOwn(odd, name) ? odd[name] : "";
+    const health = [fault, oddity].filter(Boolean).join("; ");
+    const look = oddity && state === "running" ? "slow or odd" : state;
+    return { name, state, look, first, last, stateS, silentS, address, training, health, failures: failures.get(name) ?? 0 };
   });
   const counts = new Map();
-  for (const { state } of nodes) counts.set(state, (counts.get(state) ?? 0) + 1);
+  for (const { look } of nodes) counts.set(look, (counts.get(look) ?? 0) + 1);
   const texts = [...counts].map(([state, count]) => [state, `${count} ${state}`]);
   showLegend($("node-legend"), texts);
   $("grid").ariaLabel = `Nodes by rank: ${texts.map(([, text]) => text).join(", ")}. Arrow keys select a node.`;
   drawGrid();
   showChosen();
   showTable();
+}
+
+// `groups`: for each group of equal nodes, their names and the pairs of their description. The largest is first.
+export function showDescriptions(groups) {
+  $("described").hidden = !groups.length;
+  const columns = groups.map(([, pairs]) => new Map(pairs));
+  const names = [...new Set(columns.flatMap((it) => [...it.keys()]))].sort((a, b) => a.localeCompare(b));
+  const differs = (name) => columns.some((it) => it.get(name) !== columns[0].get(name));
+  const cell = (it, name) => element("span", it.get(name) ?? "none", it.get(name) === columns[0].get(name) ? "" : "bad");
+  const head = element("tr");
+  head.append(...["Nodes", ...groups.map(([title]) => title)].map((title) => element("th", title)));
+  $("description-table").tHead.replaceChildren(head);
+  $("description-table").tBodies[0].replaceChildren(...names.sort((a, b) => differs(b) - differs(a)).map(
+    (name) => row(differs(name) ? `${name} (differs)` : name, ...columns.map((it) => cell(it, name))),
+  ));
 }
 
 const ranks = ({ first, last }) => (first < 0 ? "" : first === last ? `${first}` : `${first}-${last}`);
@@ -53,7 +71,7 @@ function showTable() {
   page = Math.min(page, pages - 1);
   const part = found.slice(page * PAGE_ROWS, (page + 1) * PAGE_ROWS);
   $("node-table").tBodies[0].replaceChildren(...part.map((node) => row(
-    node.name, ranks(node), marked(node.state), duration(node.stateS), node.health || "no fault known",
+    node.name, ranks(node), marked(node.look, node.state), duration(node.stateS), node.health || "no fault known",
     `${node.failures}`, node.training, `${node.silentS} s ago`, node.address,
   )));
   const count = found.length ? `${page * PAGE_ROWS + 1} to ${page * PAGE_ROWS + part.length} of ${found.length}` : "No node matches.";
@@ -80,11 +98,11 @@ function drawGrid() {
   const pen = canvas.getContext("2d");
   pen.scale(scale, scale);
   const gap = size > 12 ? 2 : 1;
-  nodes.forEach(({ state }, at) => {
+  nodes.forEach(({ look }, at) => {
     const x = (at % columns) * size, y = Math.floor(at / columns) * size;
-    pen.fillStyle = pen.strokeStyle = colour(state);
-    // a node that trains is filled, so others also differ by their shape
-    if (FINE.has(state)) pen.fillRect(x, y, size - gap, size - gap);
+    pen.fillStyle = pen.strokeStyle = colour(look);
+    // a node that trains well is filled, so others also differ by their shape
+    if (FINE.has(look)) pen.fillRect(x, y, size - gap, size - gap);
     else {
       pen.lineWidth = size > 12 ? 3 : 2;
       pen.strokeRect(x + 1.5, y + 1.5, size - gap - 3, size - gap - 3);

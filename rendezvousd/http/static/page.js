@@ -1,6 +1,6 @@
 // One page for all jobs (#) and one for each job (#JOB). The daemon sends the whole state after each change.
 
-import { resetNodes, showNodes } from "./nodes.js";
+import { resetNodes, showDescriptions, showNodes } from "./nodes.js";
 import { $, clock, duration, element, fillBar, isNew, row, showLegend } from "./parts.js";
 import { showPlot } from "./plot.js";
 import { resetRounds, showRounds } from "./rounds.js";
@@ -8,6 +8,8 @@ import { resetRounds, showRounds } from "./rounds.js";
 const EVENTS_SHOWN = 200;
 const TONES = { running: "good", succeeded: "good", waiting: "wait", failed: "bad", "not served": "bad" };
 const tone = (phase) => TONES[phase] ?? "idle";
+// An open page may reach a daemon of an earlier release, which sends no alerts.
+const alertItems = (job) => (job.alerts ?? []).map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad"));
 
 // ---------------------------------------------------------------------------------------------------- connection
 
@@ -58,13 +60,16 @@ function showJobs({ jobs, daemon }) {
     const made = row(link, element("span", job.phase, `state ${tone(job.phase)}`), job.explain, job.ranks || "",
       job.round || "", `${job.restarts[0]} of ${job.restarts[1]}`, duration(job.age));
     made.cells[2].className = "why";
+    const alerts = element("ul", "", "alerts");
+    alerts.append(...alertItems(job));
+    if (alerts.children.length) made.cells[2].append(alerts);
     return made;
   }));
 }
 
 // ------------------------------------------------------------------------------------------------------- one job
 
-function showJob({ job, progress, nodes: rows, spent, events, health, timeline, now }) {
+function showJob({ job, progress, nodes: rows, spent, events, health, odd = {}, descriptions = [], timeline, now }) {
   $("jobs").hidden = true;
   $("job").hidden = false;
   document.title = `${job.phase}: ${job.id}`;
@@ -72,9 +77,8 @@ function showJob({ job, progress, nodes: rows, spent, events, health, timeline, 
   $("job-state").textContent = job.phase;
   $("job-state").className = `state ${tone(job.phase)}`;
   if ($("explain").textContent !== job.explain) $("explain").textContent = job.explain;
-  const alerts = job.alerts ?? [];  // an open page may reach a daemon of an earlier release
-  $("alerts").hidden = !alerts.length;
-  if (isNew("alerts", alerts)) $("alerts").replaceChildren(...alerts.map(([kind, text]) => element("li", text, kind === "healed" ? "" : "bad")));
+  if (isNew("alerts", job.alerts ?? [])) $("alerts").replaceChildren(...alertItems(job));
+  $("alerts").hidden = !$("alerts").children.length;
   showFacts({
     Nodes: nodeCount(job, rows), Ranks: job.ranks || "none", Round: job.round || "none",
     "Restarts used": `${job.restarts[0]} of ${job.restarts[1]}`, Age: duration(job.age),
@@ -84,7 +88,8 @@ function showJob({ job, progress, nodes: rows, spent, events, health, timeline, 
   $("upper-bound").hidden = job.stepsMeasured;
   showPlot(timeline, now);
   showRounds(job.id, job.uid, timeline.rounds);
-  showNodes(rows, events, health);
+  showNodes(rows, events, health, odd);
+  if (isNew("descriptions", descriptions)) showDescriptions(descriptions);
   if (isNew("events", [job.uid, events.at(-1)])) showEvents(events);
 }
 

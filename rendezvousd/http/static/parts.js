@@ -8,7 +8,7 @@ const COLOURS = {
   "stopping workers": "#fa4549", "repeating steps": "#1b9aaa",
   running: "#2da44e", succeeded: "#1b9aaa", starting: "#218bff", ready: "#6366f1", spare: "#a475f9", waiting: "#bf8700",
   stopping: "#e16f24", stopped: "#8c959f", "cooling down": "#e85aad", failed: "#fa4549", "lease expired": "#a0522d",
-  drained: "#7c9a1e", leaving: "#5f7fa3", ended: "#6e6a5e", unfit: "#b3206b", checking: "#4cb7e8",
+  drained: "#7c9a1e", leaving: "#5f7fa3", ended: "#6e6a5e", unfit: "#b3206b", checking: "#4cb7e8", "slow or odd": "#d4a72c",
   stop: "#fa4549", rendezvous: "#a475f9", start: "#218bff", imports: "#bf8700", "first step": "#1b9aaa",
   step: "#2da44e", "lost steps": "#fa4549", "no round runs": "#8c959f",
   "setting up": "#e16f24", "in phases": "#8c959f", stalled: "#b3206b", rescuing: "#e85aad",

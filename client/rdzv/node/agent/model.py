@@ -24,7 +24,8 @@ from rendezvousd.common.model import (
     WaitReason,
     WorkerGroupPhase,
 )
-from rendezvousd.common.vitals import Alert, ReplicaSum, Vitals
+from rendezvousd.common.paths import Paths
+from rendezvousd.common.vitals import Alert, Description, ReplicaSum, Vitals
 
 # ------------------------------------------------------------------------------------------------ daemon to node
 
@@ -170,6 +171,9 @@ class DesiredState(Struct, frozen=True, kw_only=True):
     agreed_stop: AgreedStop | None = None
     checkers: tuple[str, ...] = ()  # uids of the nodes that must connect to `peers`
     peers: tuple[Offer, ...] = ()
+    peer_library: str = ""  # whose path to `peers` must work too; empty: none
+    peer_paths: Mapping[str, Paths] = field(default_factory=dict)  # by offer id
+    neighbours: tuple[Paths, ...] = ()  # members of the active round that this node checks, and that check it
     drain: tuple[str, float] | None = None  # an operator drains this node: the reason, and the grace in seconds
     work: JobWork = JobWork()
 
@@ -310,3 +314,5 @@ class NodeReport(Struct, frozen=True, kw_only=True):
     reached: Mapping[str, bool] = field(default_factory=dict)  # whether it reaches the store of a peer, by offer id
     drain: tuple[str, float] | None = None  # it leaves after an agreed stop: the reason, and the grace in seconds
     work: Work | None = None  # None: this node cannot look at its workers
+    description: Description = frozenset()  # empty: unknown
+    paths: Paths | None = None  # None: it answers no checks

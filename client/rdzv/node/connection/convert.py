@@ -43,7 +43,9 @@ from rendezvousd.common.model import (
     RescuePlan,
     WaitReason,
 )
+from rendezvousd.common.paths import Path, Paths
 from rendezvousd.common.releases import RESCUE_WIRE
+from rendezvousd.common.text import one_line
 from rendezvousd.common.trainings import remember
 from rendezvousd.common.vitals import Alert, Vitals
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -54,11 +56,15 @@ from rendezvousd.v1.values import (
     PHASE_NUMBERS,
     WAITS,
     alerts_pb,
+    description_pb,
     evidence_pb,
+    paths_pb,
     vitals_pb,
 )
 
 STARTUP_BYTES = 4096
+NEIGHBOURS_MAX = 8
+PORT_MAX = 65535
 
 
 def _shared(
@@ -183,6 +189,7 @@ def node_state(
                 port=offer.port,
             )
         )
+        add_survey(state, report)
     if report.health is not None:
         state.health.CopyFrom(_health_pb(report.health))
     if report.leaving is not None:
@@ -195,6 +202,30 @@ def node_state(
     if report.work is not None:
         state.work.CopyFrom(_work_pb(report.work))
     return state
+
+
+def add_survey(state: pb.NodeReport, report: NodeReport) -> None:
+    """Add the node's description and its paths to a message."""
+    if report.description:
+        state.description.CopyFrom(description_pb(report.description))
+    if report.paths is not None:
+        state.paths.CopyFrom(paths_pb(report.paths))
+
+
+def _paths(it: pb.Paths) -> Paths:
+    """Return the paths of another node. The daemon has not checked them."""
+    paths = (
+        Path(
+            library=path.library,
+            interface=one_line(path.interface),
+            address=path.address,
+            port=path.port,
+            is_chosen=path.is_chosen,
+        )
+        for path in it.paths
+        if 0 < path.port <= PORT_MAX and path.address.isprintable()
+    )
+    return Paths(node_name=one_line(it.node_name), key=it.key, paths=tuple(paths))
 
 
 def _work_pb(work: Work) -> pb.Work:
@@ -276,6 +307,9 @@ def desired_state(message: pb.DesiredState, now: float, sent_at: float | None = 
         peers=tuple(
             Offer(offer_id=it.offer_id, after="", address=it.address, port=it.port) for it in message.peer_check.offers
         ),
+        peer_library=message.peer_check.library,
+        peer_paths={offer_id: _paths(it) for offer_id, it in message.peer_check.paths.items()},
+        neighbours=tuple(map(_paths, message.neighbours[:NEIGHBOURS_MAX])),
         drain=(message.drain.reason, message.drain.grace_ms / 1000) if message.HasField("drain") else None,
         agreed_stop=AgreedStop(call=message.agreed_stop.call, reason=message.agreed_stop.reason)
         if message.HasField("agreed_stop")

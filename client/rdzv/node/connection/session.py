@@ -465,6 +465,7 @@ class Session:
             state.tally.CopyFrom(tally_pb(tally))
         if first:
             state.spec.CopyFrom(self._identity.spec)
+            convert.add_survey(state, self._report)
             state.uptime_ms = max(0, round((now - self._began_at) * 1000))
         return state.SerializeToString(deterministic=True)
 

@@ -1,0 +1,43 @@
+"""The addresses at which the workers of a node will listen, and at which its launcher answers checks until then.
+
+The protocol has a message with the name and the fields of each class.
+"""
+
+from __future__ import annotations
+
+import re
+
+from msgspec import Struct
+
+GLOO, NCCL = "gloo", "nccl"
+DAEMON = ""  # in the place of a library: the interface on which the node reaches the daemon
+PATHS_BYTES = 2048  # of a Paths message
+
+HOST_NETWORK = "run the containers in the host's network (docker run --network=host)"
+_DOCKER = re.compile(r"172\.(?:1[7-9]|2\d|3[01])\.\d+\.\d+")  # the first pools of its bridges
+
+
+class Path(Struct, frozen=True, kw_only=True):
+    """Where one library will listen."""
+
+    library: str
+    interface: str = ""  # empty: unknown
+    address: str
+    port: int = 0  # of the launcher
+    is_chosen: bool = False  # the user has named the interface
+
+
+class Paths(Struct, frozen=True, kw_only=True):
+    """The paths of one node."""
+
+    node_name: str
+    key: str  # random; the launcher answers only those that send it
+    paths: tuple[Path, ...] = ()
+
+    def of(self, library: str) -> Path | None:
+        return next((it for it in self.paths if it.library == library), None)
+
+
+def may_be_docker(address: str) -> bool:
+    """Return whether this is an address that Docker gives to the containers at a bridge."""
+    return bool(_DOCKER.fullmatch(address))
