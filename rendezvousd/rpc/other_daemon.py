@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Iterator
 
 import grpc
 
@@ -34,17 +35,23 @@ def describe_listener(port: int, token: str) -> str:
 def _listeners(port: int) -> list[str]:
     """Return the addresses of this host at which a process listens on this port, as gRPC targets without the port."""
     found = []
+    for address, at, state, _ in tcp_sockets():
+        if state == LISTENING and at == port:
+            # the kernel prints each 32-bit word in the host's byte order
+            words = [bytes.fromhex(address[i : i + 8])[::-1] for i in range(0, len(address), 8)]
+            text = str(ipaddress.ip_address(b"".join(words)))
+            found.append(WILDCARDS.get(text, f"[{text}]" if ":" in text else text))
+    return found
+
+
+def tcp_sockets() -> Iterator[tuple[str, int, str, int]]:
+    """Yield the local address in hex, the local port, the state and the inode of each TCP socket of this host."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         try:
             with open(table) as rows:
                 fields = [row.split() for row in list(rows)[1:]]
         except OSError:
             continue
-        for _, local, _, state, *_ in fields:
-            address, _, at = local.partition(":")
-            if state == LISTENING and int(at, 16) == port:
-                # the kernel prints each 32-bit word in the host's byte order
-                words = [bytes.fromhex(address[i : i + 8])[::-1] for i in range(0, len(address), 8)]
-                text = str(ipaddress.ip_address(b"".join(words)))
-                found.append(WILDCARDS.get(text, f"[{text}]" if ":" in text else text))
-    return found
+        for row in fields:
+            address, _, port = row[1].partition(":")
+            yield address, int(port, 16), row[3], int(row[9])

@@ -12,11 +12,13 @@ from typing import Any, TypeAlias
 import grpc
 
 from rendezvousd import legacy
+from rendezvousd.common import presence
 from rendezvousd.common.addresses import is_ours
 from rendezvousd.common.calls import OPERATOR, RENDEZVOUS, STORE
 from rendezvousd.common.token_lines import WORKER
 from rendezvousd.core.errors import Forbidden
-from rendezvousd.rpc.shared_port import peer_host
+from rendezvousd.rpc.local_clients import is_direct_client
+from rendezvousd.rpc.shared_port import peer_host, real_peer
 from rendezvousd.rpc.status import Context
 from rendezvousd.rpc.tokens import LOOK_S, Grant, Tokens
 
@@ -35,8 +37,7 @@ class _OpenCall:
     def __init__(self, tokens: Tokens, roles: frozenset[str], context: Context) -> None:
         self._tokens = tokens
         self._roles = roles
-        given = next((value for key, value in context.invocation_metadata() or () if key == "authorization"), "")
-        scheme, _, secret = str(given).partition(" ")
+        scheme, _, secret = _header(context, "authorization").partition(" ")
         self._secret = secret if scheme.lower() == "bearer" else ""
         self._certificate: tuple[tuple[str, ...], str] | None = None
         if not self._secret and tokens.names_certificates:
@@ -207,7 +208,11 @@ class Permissions(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
 
 class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
-    """Refuses operators of other machines. For a daemon that a launcher hosts without a token."""
+    """Refuses operators of other machines, also behind a relay on this one. For a daemon that a launcher hosts without
+    a token."""
+
+    def __init__(self) -> None:
+        self._inspecting = asyncio.Lock()  # strangers must not occupy all threads
 
     async def intercept_service(
         self, continuation: Callable[[grpc.HandlerCallDetails], Awaitable[Any]], details: grpc.HandlerCallDetails
@@ -217,7 +222,7 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
             return handler
 
         async def check(request: Any, context: Context) -> None:
-            if _is_for_operators(details.method, request) and not is_ours(peer_host(context.peer())):
+            if _is_for_operators(details.method, request) and not await self._is_local(context):
                 await context.abort(grpc.StatusCode.PERMISSION_DENIED, NOT_LOCAL)
 
         async def unary(request: Any, context: Context) -> Any:
@@ -230,6 +235,19 @@ class LocalOperators(grpc.aio.ServerInterceptor):  # type: ignore[misc]
                 yield reply
 
         return _replaced(handler, stream if handler.response_streaming else unary)
+
+    async def _is_local(self, context: Context) -> bool:
+        peer = real_peer(context.peer())
+        if not is_ours(peer_host(context.peer())):
+            return False
+        if presence.is_proof(_header(context, presence.KEY)):
+            return True
+        async with self._inspecting:
+            return await asyncio.to_thread(is_direct_client, int(peer.rpartition(":")[2]))
+
+
+def _header(context: Context, name: str) -> str:
+    return str(next((value for key, value in context.invocation_metadata() or () if key == name), ""))
 
 
 def _is_for_operators(method: str, request: Any = None) -> bool:

@@ -21,6 +21,7 @@ from rdzv.net.endpoints import Endpoint, grpc_target, parse_endpoint
 from rdzv.net.resolver import Resolver
 from rdzv.net.tls_problem import tls_problem
 from rdzv.operator.failures import Denied, ExitCode, Failure
+from rendezvousd.common import presence
 from rendezvousd.common.calls import GET_DAEMON, OPERATOR, REFUSAL_KEY, plain, serialize, trailing
 from rendezvousd.common.hints import Hint
 from rendezvousd.v1 import rendezvous_pb2 as pb
@@ -65,7 +66,7 @@ class Client:
     @cached_property
     def _metadata(self) -> tuple[tuple[str, str], ...]:
         try:
-            return (self._resolver or credentials).metadata()
+            return (*(self._resolver or credentials).metadata(), *presence.proof())
         except OSError as error:
             raise Failure(ExitCode.USAGE, str(error)) from None
 
