@@ -201,3 +201,40 @@ def test_the_frames_of_an_uncaught_cpp_exception_do_not_push_its_message_out() -
     frames = "Exception raised from run at x.cpp:1 (most recent call first):\n" + "frame #0: f() + 0x9d\n" * 40
     message = "terminate called after throwing an instance of 'c10::DistBackendError'\n  what():  Watchdog caught it"
     assert last_words(f"loss 3.0\n{frames}{message}\n{frames}".encode()) == message
+
+
+LOADER = """
+import os, sys, time, rdzv
+def decode():
+    os.write(1, b"hangs")
+    time.sleep(1000)
+def _worker_loop():
+    decode()
+def _try_get_data():
+    os.wait()
+rdzv.progress(step=1)
+_try_get_data() if os.fork() else _worker_loop()
+"""
+
+
+@pytest.mark.usefixtures("patient")
+def test_a_loader_process_is_named_without_waiting_for_py_spy(page, tmp_path, monkeypatch) -> None:
+    """On a busy host, py-spy uses up the time for the evidence."""
+    asked = []
+
+    def slow_py_spy(pid: int, *_: float) -> None:
+        asked.append(pid)
+        raise evidence.NoStack
+
+    monkeypatch.setattr(evidence, "py_spy", slow_py_spy)
+    monkeypatch.setattr(evidence, "LOADERS_S", 600)
+    (script := tmp_path / "dataloader.py").write_text(LOADER)
+    command = [sys.executable, script]
+    with subprocess.Popen(command, env={PATH: page.path}, stdout=subprocess.PIPE, start_new_session=True) as process:
+        try:
+            assert process.stdout.read(5) == b"hangs"
+            until_asleep(page, process.pid)
+            found = collect(page, process.pid)
+        finally:
+            os.killpg(process.pid, 9)
+    assert (found.stack[0].partition(" ")[0], asked) == ("decode", [process.pid])

@@ -16,7 +16,8 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -30,6 +31,7 @@ WATCH_S = 0.3  # how long a worker's input and output are watched
 MOVED_BYTES = 64 << 10
 RECORDER_S = 0.5  # for torch's server to answer
 PYSPY_S = 0.8
+LOADERS_S = 2.2  # from the beginning until the last stack of a loader's process; the collector waits 2.5 s
 PYSPY_TRIES = 3  # a busy process may free a frame while py-spy reads it, which gives EFAULT
 HANDLER_S = 0.3  # for the signal handler to write the stack
 POLL_S = 0.01
@@ -59,17 +61,19 @@ def collect(
     """Return what this worker does. `about` has its ranks and the pid of the process that reports progress; `page` is
     the path of its page. `may_signal`: a signal may interrupt its system calls, because it will probably be stopped.
     `save` gets the stacks of all its threads."""
-    pid = about.pid
+    pid, began_at = about.pid, time.monotonic()
     processes = [pid, *descendants(pid)]
     before = _moved_bytes(processes)
     watched_until = time.monotonic() + WATCH_S
     states = [process_state(pid)]
     calls = collectives(page + SOCKET) if states[0] not in NO_ANSWER else None
     text, stack, no_stack = "", _NO_FRAMES, ""
+    pool = ThreadPoolExecutor(1)  # on a busy host, even starting and killing py-spy takes long
     try:
-        text, stack = py_spy(pid)
-    except NoStack as why:
-        no_stack = str(why)
+        text, stack = pool.submit(py_spy, pid).result(PYSPY_S)
+    except (NoStack, futures.TimeoutError) as why:
+        no_stack = str(why) or _too_slow(PYSPY_S)
+    pool.shutdown(wait=False)
     time.sleep(max(0.0, watched_until - time.monotonic()))
     moves = _moved_bytes(processes) - before >= MOVED_BYTES
     states.append(process_state(pid))
@@ -77,7 +81,7 @@ def collect(
         text, stack = stack_by_signal(pid, page + STACK)
     loader_pid = 0
     if any(_WAITS_FOR_LOADER.match(it) for it in stack):
-        found = _busy_loader(processes[1:], page + STACK if may_signal and not moves else "")
+        found = _busy_loader(processes[1:], page + STACK if may_signal and not moves else "", began_at + LOADERS_S)
         if found is not None:
             loader_pid, text, stack = found[0], f"{text}\n\nloader process {found[0]}\n{found[1]}", found[2]
     if text:
@@ -99,21 +103,30 @@ def collect(
     )
 
 
-def _busy_loader(pids: list[int], path: str) -> tuple[int, str, tuple[str, ...]] | None:
+def _busy_loader(pids: list[int], path: str, until: float) -> tuple[int, str, tuple[str, ...]] | None:
     """Return the process that a DataLoader waits for, with its stack as text and as frames. The others have filled
-    their queues, and wait for indexes. `path`: for `stack_by_signal`; empty: no signal may be sent."""
+    their queues, and wait for indexes. `path`: for `stack_by_signal`; empty: no signal may be sent.
+    `until`: the deadline, by time.monotonic."""
 
     def read(pid: int) -> tuple[str, tuple[str, ...]]:
         with contextlib.suppress(NoStack):
-            return py_spy(pid)
+            return py_spy(pid, until - time.monotonic())
         return "", ()
 
-    pids, until = pids[:LOADERS_MAX], time.monotonic() + PYSPY_S
-    with ThreadPoolExecutor(LOADERS_MAX) as pool:
-        stacks = list(pool.map(read, pids))
-    for pid, (text, stack) in zip(pids, stacks, strict=True):
-        if not stack and path and time.monotonic() < until:
-            text, stack = stack_by_signal(pid, path)
+    def stacks() -> Iterator[tuple[int, tuple[str, tuple[str, ...]]]]:
+        # Signals come first. A handler needs a millisecond of CPU time, and py-spy a hundred for each process.
+        silent = []
+        for pid in pids[:LOADERS_MAX]:
+            may_signal = path and time.monotonic() < until and process_state(pid) not in NO_ANSWER
+            if may_signal and (found := stack_by_signal(pid, path))[1]:
+                yield pid, found
+            else:
+                silent.append(pid)
+        with ThreadPoolExecutor(LOADERS_MAX) as pool:
+            read_stacks = list(pool.map(read, silent))
+        yield from zip(silent, read_stacks, strict=True)
+
+    for pid, (text, stack) in stacks():
         loop = next((at for at, it in enumerate(stack) if it.startswith("_worker_loop ")), len(stack))
         is_idle = loop > 0 and "/multiprocessing/queues.py" in stack[loop - 1]
         if "_worker_loop" in text and (not is_idle or process_state(pid) == "T"):
@@ -166,16 +179,17 @@ class NoStack(Exception):
     """py-spy cannot read the stack of a process. The text says why."""
 
 
-def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
+def py_spy(pid: int, within_s: float = 0.0) -> tuple[str, tuple[str, ...]]:
     """Return the stacks of all threads as text, and the frames of the main thread. The process is not stopped
-    meanwhile. Raises NoStack."""
+    meanwhile. `within_s`: 0 is PYSPY_S. Raises NoStack."""
+    within_s = within_s or PYSPY_S
     program = find_py_spy()
     if program is None:
         raise NoStack("py-spy is not installed on this node")
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     variables = {**os.environ, "RUST_LIB_BACKTRACE": "0"}  # a backtrace would follow the line with the error
     try:
-        until = time.monotonic() + PYSPY_S
+        until = time.monotonic() + within_s
         for _ in range(PYSPY_TRIES):
             left_s = until - time.monotonic()
             done = subprocess.run(command, capture_output=True, timeout=left_s, check=False, env=variables)
@@ -185,7 +199,7 @@ def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
             raise NoStack(f"py-spy: {_last_line(done.stderr)}")
         threads = json.loads(done.stdout)
     except subprocess.TimeoutExpired:
-        raise NoStack(f"py-spy takes longer than {PYSPY_S:g} s") from None
+        raise NoStack(_too_slow(within_s)) from None
     except (OSError, ValueError) as error:
         raise NoStack(f"py-spy: {error}") from None
     # the main thread has the pid of the process, also if Python's threading has given it no name
@@ -197,6 +211,10 @@ def py_spy(pid: int) -> tuple[str, tuple[str, ...]]:
     if not threads:
         raise NoStack("the process runs no Python")
     return text, _innermost(_frames(threads[0]))
+
+
+def _too_slow(limit_s: float) -> str:
+    return f"py-spy takes longer than {limit_s:g} s"
 
 
 def _innermost(frames: list[str]) -> tuple[str, ...]:
