@@ -13,6 +13,7 @@ wrapped/               what runs in the processes of a command under --wrap
 script.py              runs a script like `python -u script.py`
 hooks.py               what --progress=optimizer and --rescue add to a script
 unlisted.py            hides the folder of rescues from a script's listings
+stale_keys.py          warns a script that makes its process group again
 store_server.py        serves the bootstrap stores
 bare_torch.py          imports torch's TCPStore without the rest of torch, and serves one
 prctl.py               Linux's prctl(2)

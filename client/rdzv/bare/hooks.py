@@ -9,6 +9,7 @@ The launcher names each hook as PLACE=MODULE:FUNCTION, and rdzv.node.launcher.wo
 
 `socket=VARIABLE` marks the descriptor in this variable as that of this process. For `unlisted=NAME`, see unlisted.py.
 `reader=PID` lets the children of that process read the stacks of this one and of its forks, which Yama would forbid.
+For `stale_keys`, see stale_keys.py.
 
 The zygote calls `add_hooks` in the workers that it forks. For a new Python, the spawner puts this file in front of the
 worker's command:
@@ -37,7 +38,7 @@ if __name__ == "__main__":  # run by path: see __init__.py
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]
 
-from . import proc_title, unlisted
+from . import proc_title, stale_keys, unlisted
 from .prctl import SET_PTRACER, prctl
 from .script import Command
 
@@ -62,6 +63,10 @@ def add_hooks(wanted: Collection[str], preloaded: Callable[[str], ModuleType | N
             os.environ[target] += f":{os.getpid()}"  # its children inherit the variable
         elif place == "unlisted":
             unlisted.hide(target)
+        elif place == "stale_keys":
+            # a warning alone is no reason for a finder that the script could notice
+            is_free = len(wanted) > 1 or preloaded(stale_keys.MODULE) is not None
+            hooks += [(stale_keys.MODULE, stale_keys.watch)] * is_free
         elif place == "start":
             _function(target)()
         elif place == "reader":

@@ -42,6 +42,7 @@ from rdzv.node.output.relay import Stream, columns_variable
 from rdzv.node.output.stdio import Files, Stdio
 from rdzv.node.output.writer import Writer
 from rdzv.node.processes.facts import WorkerCommand, WorkerExited
+from rdzv.node.processes.interpreter import is_recent
 from rdzv.node.processes.scratch import Scratch, location
 from rdzv.secondary import looks_like_victim
 from rdzv.worker import RESCUE_JOB
@@ -123,6 +124,9 @@ class Workers:
         stdio = self._stdio.open(seat, files)
         self._continued, hooks = {}, worker_hooks(options, self._environ)
         hooks += self.rescues.hooks() if can_rescue(options, self._environ) else ()
+        hooks += (f"reader={os.getpid()}",) if hooks and not options.isolate else ()
+        if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
+            hooks += ("stale_keys",)  # a worker that is started by exec stays as it is, unless it has other hooks
         for local_rank in range(seat.slots):
             env = worker_environment(
                 environ,
@@ -156,7 +160,7 @@ class Workers:
                     argv=argv,
                     env={**columns_variable(stdout), **env},
                     cpus=options.worker_cpus[local_rank] if options.worker_cpus else (),
-                    hooks=(*hooks, f"reader={os.getpid()}") if hooks and not options.isolate else hooks,
+                    hooks=hooks,
                     stdout=stdout,
                     stderr=stderr,
                     pass_fds=pass_fds,
