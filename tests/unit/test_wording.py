@@ -35,6 +35,7 @@ LINES: dict[str, list[str]] = {
         messages.waiting(Waiting(reason=WaitReason.GATHERING), "31 of 32 nodes joined, 595 s left", cause_known=True)
     ],
     "stopping": [messages.stopping(30)],
+    "killed_after_grace": [WARNINGS + messages.killed_after_grace(1234, 300)],
     "formed": [messages.formed(SEAT)],
     "broke": [messages.broke(SEAT, CAUSE)],
     "no_cpu": [messages.no_cpu(messages.broke(SEAT, CAUSE), 29.4)],

@@ -32,6 +32,10 @@ def stopping(left_s: float) -> str:
     return f"waiting for the workers to stop, SIGKILL in {max(0.0, left_s):.0f} s"
 
 
+def killed_after_grace(rank: int, grace_s: float) -> str:
+    return f"rank {rank} was killed: it did not stop within {grace_s:g} s; --shutdown-timeout gives it more time"
+
+
 def formed(seat: Assignment) -> str:
     last = seat.first_rank + seat.slots - 1
     ranks = f"rank {seat.first_rank}" if seat.slots == 1 else f"ranks {seat.first_rank}-{last}"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import signal
+
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, messages, rescue, survivors, vitals, work
+from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, survivors, vitals, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -27,14 +29,14 @@ from rdzv.node.agent.facts import (
     WorkersStopped,
 )
 from rdzv.node.agent.hangs import with_hang
-from rdzv.node.agent.model import Failure, WorkerGroup
+from rdzv.node.agent.model import CHOSEN, WORKER_HUNG, Failure, WorkerGroup
 from rdzv.node.agent.no_progress import later
 from rdzv.node.agent.orders import LogLine, Topic
 from rdzv.node.agent.rules import Step
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.backports import assert_never
 from rendezvousd.common.exit_codes import BAD_NUMBERS
-from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, NOT_FINITE, PRELOAD, SPAWN, WorkerGroupPhase
+from rendezvousd.common.model import ALONE, HOPELESS, NO_PROGRESS, NOT_FINITE, OOM, PRELOAD, SPAWN, WorkerGroupPhase
 from rendezvousd.common.releases import MIXED_RELEASES
 from rendezvousd.common.text import cut, headline
 from rendezvousd.common.vitals import RefusedUpdate
@@ -95,8 +97,22 @@ def _after_worker(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         worker_group = replace(worker_group, ended=worker_group.ended | {fact.local_rank})
         return replace(agent, worker_group=worker_group, leaving=leaving), []
     orders = [] if fact.exit_code or fact.signal else survivors.peer_finished(agent)
+    if _has_used_up_grace(agent, worker_group, fact):
+        rank = worker_group.assignment.first_rank + fact.local_rank
+        orders.append(LogLine(Topic.WARN, messages.killed_after_grace(rank, agent.config.stop_grace_s)))
     agent = replace(agent, learned_imports=agent.learned_imports.after_worker(fact))
     return replace(agent, worker_group=_worker_ended(agent, worker_group, fact)), orders
+
+
+def _has_used_up_grace(agent: Agent, group: WorkerGroup, fact: WorkerEnded) -> bool:
+    """Return whether --shutdown-timeout has ended the worker. A part of it may have passed before the stop."""
+    if fact.signal != signal.SIGKILL or group.stop_at is None or fact.local_rank in group.ended:
+        return False
+    if agent.skips_grace or group.lease_expired or agent.break_kind == WORKER_HUNG or fact.kind == OOM:
+        return False
+    grace_s = agent.config.stop_grace_s
+    before_s = grace_s / 2 if agent.break_kind in CHOSEN else min(first_failure.WAIT_S, grace_s / 4)
+    return fact.at >= group.stop_at + grace_s - before_s
 
 
 def _of_live_workers(
