@@ -34,6 +34,9 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") 
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
+    from rdzv.node.cli import confines
+
+    confines.raise_file_limit()  # before the import that notes the limit for the workers
     from dataclasses import replace
 
     from rdzv.bare.wrapped import variables
@@ -58,6 +61,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") 
     except BrokenHost as error:  # the same command may work on another host
         print(f"rdzvrun: error: {error}", file=sys.stderr)
         return RUN_AGAIN
+    options = replace(options, warnings=(*options.warnings, *confines.warnings(options.nproc_per_node)))
     if outer:
         from rdzv.node.agent.messages import nested
 

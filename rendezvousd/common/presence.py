@@ -1,7 +1,7 @@
 """How a client proves that it runs on the daemon's host.
 
 A loopback address does not prove it, because a relay has one too. The client opens an abstract Unix socket with a
-random name, and sends the name with its calls. Only the processes of its network namespace can open or find that socket.
+random name, and sends the name with its calls. Only processes of its network namespace can open or find that socket.
 """
 
 from __future__ import annotations

@@ -9,17 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 from collections.abc import AsyncIterator, Callable, Sequence
 from urllib.parse import unquote
 
 from rendezvousd.common import aio
 
+log = logging.getLogger("rendezvousd.rpc.shared_port")
+
 LOOPBACK = "127.0.0.1"
 FILES = 3  # descriptors of this process for each connection to gRPC
 BEGIN_S = 10.0  # for the first byte, and for the connection to its server
 BACKLOG = 4096
 CHUNK_BYTES = 1 << 16
+STOCK_TORCHRUN = (
+    "a client expects torch's TCPStore at this port; if it is torchrun, run rdzvrun in its place, "
+    "or give it --rdzv-backend=rendezvousd"
+)
 _VALIDATE = b"\0"  # the first request of a TCPStore client; HTTP/2 begins with "P"
 
 # The clients behind the peers that gRPC sees. An entry stays until its port is used again: a call may be served after
@@ -45,12 +52,20 @@ async def forwarding(
     """Forward at most this many connections at a time, in this scope. `store` returns the address of the bootstrap
     store, or None while no round runs."""
     tasks: set[asyncio.Task[None]] = set()
+    is_explained = False
+
+    def find_store() -> tuple[str, int] | None:
+        nonlocal is_explained
+        if (found := store()) is None and not is_explained:  # after a round, a late worker may ask
+            log.warning(STOCK_TORCHRUN)
+        is_explained = True
+        return found
 
     def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(tasks) >= connections:
             writer.close()
             return
-        task = asyncio.create_task(_forward(reader, writer, grpc_port, store))
+        task = asyncio.create_task(_forward(reader, writer, grpc_port, find_store))
         tasks.add(task)
         task.add_done_callback(tasks.discard)
 

@@ -32,6 +32,8 @@ def parse_endpoint(text: str, default_port: int = DEFAULT_PORT, *, port_min: int
         raise ValueError(f"'{text}' is empty: {_EXPECTED}")
     if "/" in text:
         raise ValueError(f"'{text}' is a URL or a path: {_EXPECTED}, without scheme")
+    if "%" in text and len(text.split()) > 1:  # the scope of an IPv6 address could be any text
+        raise ValueError(f"'{text}' has several addresses: {_EXPECTED}")
     host, port = _split(text)
     _check_host(text, host)
     return Endpoint(host, default_port if port is None else _port(text, port, port_min))

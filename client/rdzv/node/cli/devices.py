@@ -60,11 +60,6 @@ def has_amd_driver() -> bool:
     return _has_node(("/dev/kfd",))
 
 
-def cpu_count() -> int:
-    """Return how many CPUs this process may use, as torchrun counts them."""
-    return len(os.sched_getaffinity(0))
-
-
 def count_devices(kind: str, environ: Mapping[str, str]) -> int:
     """Return the number of devices of `kind`: "gpu", "xpu", "auto" (any accelerator), or torch's name of a plug-in
     backend.

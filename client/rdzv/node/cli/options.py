@@ -13,11 +13,13 @@ from rdzv.node.agent.limits import Limits
 from rdzv.node.cli.arguments import CommandLine, Given, UsageError, read
 from rdzv.node.cli.chaos import Chaos
 from rdzv.node.cli.command import Entry, working_directory
-from rdzv.node.cli.devices import DeviceError, count_devices, cpu_count, has_plugin_backends
+from rdzv.node.cli.confines import cpu_count
+from rdzv.node.cli.devices import DeviceError, count_devices, has_plugin_backends
 from rdzv.node.cli.node_options import NodeOptions, complete
 from rdzv.node.cli.numa import worker_cpus
 from rdzv.node.cli.rendezvous import ETCD_BACKENDS, with_place
 from rdzv.node.cli.scheduler import scheduler_lineage
+from rdzv.node.cli.several_addresses import CURE, addresses
 from rdzv.node.cli.values import as_name, as_nnodes, as_timeout, as_timeout_or_auto
 from rendezvousd.common.values import COUNT_MAX, choice, is_whole, number, seconds, whole
 
@@ -334,6 +336,8 @@ def _check_script(script: str, directory: str) -> None:
         where, advice = f" in {directory}", "give its path, or -m for a module, or --no-python for a program"
         if os.path.isabs(script):
             where, advice = "", "give the path of a Python file"
+        elif addresses(script) or addresses(script.rpartition(":")[0]):
+            advice = f"the endpoint before it seems to have several addresses: {CURE}"
         elif re.fullmatch(r"python[0-9.]*", script):
             advice = f"leave {script} out, because rdzvrun starts Python itself"
         raise UsageError(f"training script {script}: no such file{where}; {advice}")

@@ -12,6 +12,7 @@ from rdzv.node.cli.arguments import CommandLine, Given, UsageError
 from rdzv.node.cli.node_options import Described
 from rdzv.node.cli.rdzv_conf import ETCD_FILES
 from rdzv.node.cli.scheduler import scheduler_job
+from rdzv.node.cli.several_addresses import one_address
 from rdzv.node.cli.values import quoting
 from rendezvousd.common.values import whole
 
@@ -38,7 +39,7 @@ def with_place(options: Described, line: CommandLine, environ: Mapping[str, str]
             for dest in ("master_addr", "master_port")
             if dest in line.given
         ]
-        given = line.given["rdzv_endpoint"]
+        given = one_address(line.given["rdzv_endpoint"], notes, has_port=True)
         if conf.torch_store.get("store_type") == "file" and "/" in endpoints and "://" not in endpoints:
             path = os.path.abspath(endpoints)
             # torchrun may have left its file there
@@ -95,6 +96,7 @@ def _at_master(options: Described, line: CommandLine, environ: Mapping[str, str]
             return replace(options, master=here if port else None)
         _check_one_host(environ)
         return replace(options, endpoints=(here,), is_master_addr=True, is_default_endpoint=True)
+    address = one_address(address, notes, has_port=False)
     endpoint = address.read(quoting(lambda text: parse_endpoint(text, port or DEFAULT_PORT)))
     # Scripts for one node often name this host as the master, although no daemon runs there.
     if options.max_nodes > 1 or not _is_this_host(endpoint.host):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 LINEAGE = "RENDEZVOUSD_LINEAGE"
@@ -37,6 +38,14 @@ def scheduler_place(environ: Mapping[str, str]) -> str:
     """Return the label that sorts the nodes of a first round as the scheduler does, or "". Slurm numbers neighbours in
     its network one after the other."""
     return environ.get("SLURM_NODEID", "")
+
+
+def first_host(environ: Mapping[str, str]) -> str:
+    """Return the name of the first host of a Slurm step that has one task on each of several hosts, or ""."""
+    hosts = environ.get("SLURM_STEP_NUM_NODES", "1")
+    if hosts == "1" or hosts != environ.get("SLURM_STEP_NUM_TASKS") or environ.get("SLURM_PTY_PORT"):
+        return ""
+    return re.sub(r"\[(\d+)[^]]*]", r"\1", environ.get("SLURM_STEP_NODELIST", "")).partition(",")[0]
 
 
 def _scheduler(environ: Mapping[str, str]) -> tuple[str, str]:

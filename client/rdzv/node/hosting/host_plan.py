@@ -19,7 +19,7 @@ from rdzv.node.cli.rdzv_conf import DEFAULT_JOIN_S, QUIET_BOUND_S
 from rdzv.node.cli.rendezvous import MASTER, NO_RUN_ID
 from rdzv.node.hosting.host_rule import HostRule, is_host
 from rdzv.node.hosting.hosting import SERVER_CERT, HostPlan, lacks_certificate
-from rdzv.node.hosting.loopback import opens
+from rdzv.node.hosting.loopback import at_first_host, opens
 from rdzv.node.hosting.meeting import meet
 from rdzv.node.hosting.moving import Meeting
 from rdzv.node.hosting.own_daemon import NotServing
@@ -29,6 +29,10 @@ from rendezvousd.common.folder_tree import hangs
 ETCD_START_S = 3.0  # launch scripts start etcd and the launchers together
 LOOK_UP_S = 5.0
 ASK_S = 0.2  # between two attempts; later the pause grows to five times this
+STANDING = "rendezvousd needs --secure, or --listen=0.0.0.0 --insecure"
+GATEWAY = (
+    "if no node owns this address, as behind a gateway: name the first node's own, or give it --host-daemon=always"
+)
 
 
 async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple[Described, Meeting | None]:
@@ -37,6 +41,7 @@ async def find_meeting(options: Described, warn: Callable[[str], None]) -> tuple
     if (etcd := options.maybe_etcd) is not None and await _names_etcd(options, etcd, warn):
         options = replace(options, arbiter=etcd, endpoints=())
     if (arbiter := options.arbiter) is None:
+        options = at_first_host(options, os.environ)
         if needs_host_address(options):
             with contextlib.suppress(TimeoutError):
                 options = replace(options, local_addr=await run_blocking(host_address, within_s=LOOK_UP_S) or None)
@@ -115,8 +120,13 @@ def host_hint(options: NodeOptions) -> str:
     if not options.endpoints:
         return ""
     host = options.endpoints[0].host
-    if len(options.endpoints) > 1 or (options.host_daemon == "never" and is_loopback(host)):
+    if len(options.endpoints) > 1:
+        return f"start rendezvousd on {host}; {STANDING}"
+    if options.host_daemon == "never" and is_loopback(host):
         return f"start rendezvousd on {host}"
     hint = f"{host} hosts it when rdzvrun or rendezvousd runs there"
     hint = "node 0 hosts it when rdzvrun runs there" if options.is_master_addr else hint
-    return hint if is_loopback(host) else f"{hint}; if it has localhost or no endpoint, give it --local-addr={host}"
+    if is_loopback(host):
+        return hint
+    closed = f"if rdzvrun there has localhost or no endpoint: give it --local-addr={host}"
+    return "; ".join((hint, STANDING, GATEWAY, closed))

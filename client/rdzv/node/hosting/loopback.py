@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from rdzv.net import credentials
 from rdzv.net.endpoints import Endpoint, is_loopback
+from rdzv.node.cli.node_options import Described, NodeOptions
+from rdzv.node.cli.scheduler import first_host
 
 # The number of hosts of an allocation: Slurm, Torque, Grid Engine, Flux, Cobalt, SkyPilot and AWS Batch.
 _COUNTS = (
@@ -18,6 +21,8 @@ _COUNTS = (
     *("FLUX_JOB_NNODES", "COBALT_JOBSIZE", "SKYPILOT_NUM_NODES", "AWS_BATCH_JOB_NUM_NODES"),
 )
 _HOST_FILES = ("PBS_NODEFILE", "OAR_NODEFILE")  # with one line for each slot
+_PLACES = ("SLURM_NODEID", "PBS_NODENUM", "SKYPILOT_NODE_RANK", "AWS_BATCH_JOB_NODE_INDEX")  # the first host has 0
+_HOST_NAME = "127.0.1.1"  # Debian and Ubuntu resolve a host's own name to this
 
 
 def opens(endpoints: Sequence[Endpoint], local_addr: str | None, environ: Mapping[str, str]) -> bool:
@@ -27,6 +32,32 @@ def opens(endpoints: Sequence[Endpoint], local_addr: str | None, environ: Mappin
     if local_addr is not None:
         return not is_loopback(local_addr)
     return credentials.is_given(environ) or _has_several_hosts(environ)
+
+
+def at_first_host(options: Described, environ: Mapping[str, str]) -> Described:
+    """Return the options with the step's first host as the endpoint, if a batch script has looked up that host's name
+    there. `localhost` stays, because it may mean a job on each host, or a tunnel."""
+    if [it.host for it in options.endpoints] != [_HOST_NAME] or options.max_nodes == 1 or options.host_daemon != "auto":
+        return options
+    if not (host := first_host(environ)) or environ.get("SLURM_NODEID", "0") == "0":
+        return options
+    endpoint = Endpoint(host, options.endpoints[0].port)
+    note = f"the endpoint {_HOST_NAME} is a loopback address: using {endpoint}, the first host of this Slurm step"
+    return replace(options, endpoints=(endpoint,), warnings=(*options.warnings, note))
+
+
+def hosts_alone(options: NodeOptions, environ: Mapping[str, str], *, is_late: bool) -> str:
+    """Return a warning for a node that is alone at its own daemon, if the allocation has several hosts. The first one
+    may rightly have a loopback endpoint, so it warns only if the others are late."""
+    if not is_loopback(host := options.endpoints[0].host) or not _has_several_hosts(environ):
+        return ""
+    if not (is_late or options.node_rank or any(environ.get(name, "0") != "0" for name in _PLACES)):
+        return ""
+    name = first_host(environ) or "FIRST_HOST"
+    return (
+        f"{host} is a loopback address; each host that has this endpoint waits at its own daemon; "
+        f"give all nodes --rdzv-endpoint={name}:{options.endpoints[0].port}"
+    )
 
 
 def _has_several_hosts(environ: Mapping[str, str]) -> bool:

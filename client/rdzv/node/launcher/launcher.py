@@ -36,6 +36,7 @@ from rdzv.node.hosting.daemon_log import DaemonLog
 from rdzv.node.hosting.host import Host, make_host
 from rdzv.node.hosting.host_plan import host_hint, host_plan
 from rdzv.node.hosting.host_rule import CannotHost
+from rdzv.node.hosting.loopback import hosts_alone
 from rdzv.node.hosting.moving import Meeting, watch_leader
 from rdzv.node.hosting.own_daemon import Command, NotServing, OwnDaemon, alone
 from rdzv.node.launcher import draining, file_timer
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
 
 TIDY_S = 2.0  # to remove temporary directories of killed launchers; the file system may hang
 LONELY_S = 5.0  # a node that waits this long for others may be at the wrong endpoint
+LATE_S = 20.0  # the launchers of one allocation have started by then
 LOG_S = 2.0  # to open the daemon's log; the file system may hang
 # Under --wrap, a signal to all processes of the node arrives once directly, and again from each parent.
 SAME_SIGNAL_S = 1.0
@@ -297,12 +299,18 @@ class Launcher(NodeDriver):
 
     async def _warn_of_loopback(self) -> None:
         """Warn if this node waits for others that cannot reach the daemon."""
-        await asyncio.sleep(LONELY_S)
-        desired_state = self._agent.desired_state
-        status = desired_state.status if desired_state is not None else None
-        gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
-        if gathers:
-            self._warn_if_closed()
+        for pause_s, is_late in ((LONELY_S, False), (LATE_S - LONELY_S, True)):
+            await asyncio.sleep(pause_s)
+            desired_state = self._agent.desired_state
+            status = desired_state.status if desired_state is not None else None
+            gathers = isinstance(status, model.Waiting) and status.reason is WaitReason.GATHERING
+            if gathers:
+                self._warn_if_closed()
+            is_alone = gathers or (isinstance(status, model.Assignment) and status.group_size == 1)
+            hosts = self._host is not None and self._host.hosts
+            if is_alone and hosts and (text := hosts_alone(self._options, self._environ, is_late=is_late)):
+                self._warn(text)
+                return
 
     def _apply(self, fact: facts.Fact) -> None:
         super()._apply(fact)

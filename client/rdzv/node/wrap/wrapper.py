@@ -18,6 +18,7 @@ from rdzv.bare import proc_tree
 from rdzv.bare.prctl import SET_CHILD_SUBREAPER, SET_PDEATHSIG, prctl
 from rdzv.bare.wrapped import variables
 from rdzv.node.cli.arguments import CommandLine, UsageError
+from rdzv.node.cli.confines import swallowed_sigterm
 from rdzv.node.wrap import link, others
 from rdzv.node.wrap.course import Course, after_stop, outcome, refusal
 from rdzv.node.wrap.settings import ENDING, Settings, drain_signals, settings_of
@@ -36,6 +37,8 @@ LOST_PATH = f"{FOREIGN}: the command has overwritten PYTHONPATH. Add to it inste
 def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], None]) -> int:
     """Run the command, and return the exit code. Raises UsageError."""
     settings = settings_of(line, environ)
+    if text := swallowed_sigterm():
+        warn(text)
     signals = Signals([*settings.stop_signals, *settings.other_signals])
     with link.listen(settings.address) as listener:
         environ = variables.added(environ, asdict(settings))

@@ -1,0 +1,99 @@
+"""Limits that the launcher inherits: CPUs, open files, and a shell that swallows SIGTERM."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import resource
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+FILES_WANTED = 65536  # not more, because some programs close each possible descriptor before they start a child
+FILES_LOW = 1024
+_SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh")
+_ROOT = Path("/")
+
+
+def raise_file_limit() -> None:
+    """Raise the soft limit of open files. Workers inherit it, and need a descriptor for each peer and shared tensor."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid it
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(hard, FILES_WANTED)), hard))
+
+
+def warnings(workers: int, root: Path = _ROOT) -> list[str]:
+    """Return a line for each limit that harms a node with this many workers. `root`: the folder with /proc and /sys."""
+    return [it for it in (_few_cpus(workers, root), _few_files(), swallowed_sigterm(root)) if it]
+
+
+def cpu_count(root: Path = _ROOT) -> int:
+    """Return how many CPUs this process may use, by its affinity and the quotas of its cgroups."""
+    return min([len(os.sched_getaffinity(0)), *map(math.ceil, _quotas(root))])
+
+
+def _few_cpus(workers: int, root: Path) -> str:
+    """A host that has no further CPUs gets no line, because no setting would help."""
+    usable, of_host = cpu_count(root), os.cpu_count() or 1
+    if usable >= min(workers, of_host):
+        return ""
+    share = f"{workers} workers share {usable} of this host's {of_host} CPUs"
+    if usable < len(os.sched_getaffinity(0)):
+        return f"{share}; a quota limits them: raise the container's CPU limit"
+    return f"{share}; their affinity limits them: give srun --cpus-per-task={workers}, or mpirun --bind-to none"
+
+
+def _quotas(root: Path) -> Iterator[float]:
+    """Yield the CPU quota of each cgroup above this process. In a container, only the top of the mount may exist."""
+    for line in _read(root / "proc/self/cgroup").splitlines():
+        controllers, _, path = line.partition(":")[2].partition(":")
+        is_first_version = "cpu" in controllers.split(",")
+        if controllers and not is_first_version:
+            continue
+        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_first_version else ("cpu.max",)
+        mount, own = root / "sys/fs/cgroup" / ("cpu" * is_first_version), Path(path.lstrip("/"))
+        for group in (own, *own.parents):
+            words = [word for name in names for word in _read(mount / group / name).split()]
+            if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
+                yield int(words[0]) / int(words[1])
+
+
+def _few_files() -> str:
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft > FILES_LOW:
+        return ""
+    return f"a worker may open only {soft} files: raise ulimit -Hn, or give Docker --ulimit nofile={FILES_WANTED}"
+
+
+def swallowed_sigterm(root: Path = _ROOT) -> str:
+    """Return a line if only shells are above this process, and the first is process 1 without a trap. The kernel
+    discards a SIGTERM that process 1 does not handle. An interactive shell handles or ignores it."""
+    pid = os.getppid()
+    while pid:
+        lines = _read(root / f"proc/{pid}/status").splitlines()
+        status = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        if not _is_shell(root, pid):
+            return ""
+        if pid == 1:
+            handled = int(status.get("SigCgt", "0"), 16) | int(status.get("SigIgn", "0"), 16)
+            if handled >> (signal.SIGTERM - 1) & 1:
+                return ""
+            return (
+                "a shell is process 1, and does not pass SIGTERM on; the workers cannot save before they are killed; "
+                "write exec before this command, and any script above it"
+            )
+        pid = int(status.get("PPid", "0"))
+    return ""
+
+
+def _is_shell(root: Path, pid: int) -> bool:
+    """The name of a process may be that of its script, but its first argument is the interpreter."""
+    return os.path.basename(_read(root / f"proc/{pid}/cmdline").partition("\0")[0]) in _SHELLS
+
+
+def _read(path: Path) -> str:
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""
