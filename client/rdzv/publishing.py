@@ -106,10 +106,19 @@ def publish(path: str | os.PathLike[str]) -> Iterator[Path]:
         for written in (*temporary.rglob("*"), temporary):
             flush(written)
         confirm()
+        keep_modes(target, temporary)
         temporary.replace(target)
         flush(target.parent)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def keep_modes(old: Path, new: Path) -> None:
+    """Give a file, or a folder and all in it, the modes of those that they will replace."""
+    for it in (*new.rglob("*"), new):
+        with suppress(OSError):  # it replaces none, or the file system has no modes
+            if (replaced := old / it.relative_to(new)).is_dir() == it.is_dir() and not it.is_symlink():
+                shutil.copymode(replaced, it)
 
 
 def _remove_abandoned(target: Path, now: float) -> None:

@@ -35,7 +35,7 @@ from typing import Any, TypeAlias
 
 from rdzv import worker
 from rdzv.checkpoints import placeholder
-from rdzv.publishing import flush
+from rdzv.publishing import flush, keep_modes
 from rdzv.rescue import job, privacy
 from rdzv.state.errors import Hopeless
 
@@ -120,6 +120,7 @@ class Folder:
             remove(aside)
             self.note_rescue(target, temporary, **facts, aside=aside.name)
             target.parent.mkdir(parents=True, exist_ok=True)
+            keep_modes(target, temporary)
             if target.is_dir() or not is_ours:
                 _set_aside(target, aside)
             temporary.replace(target)
