@@ -20,6 +20,7 @@ JOB_SIZE = "job-size"
 GRADIENTS = "gradients"
 HEALED = "healed"
 WEIGHTS = "weights"
+SCALER = "scaler"
 REPLICA = "replica"
 SLOW_RANK = "slow-rank"
 BAD_NODE = "bad-node"
@@ -27,7 +28,7 @@ NETWORK = "network"
 NODES_DIFFER = "nodes-differ"
 KINDS = (
     *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE),
-    *(GRADIENTS, HEALED, WEIGHTS, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
+    *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon
 ALERT_BYTES = 1024

@@ -50,6 +50,7 @@ class JobVitals(Struct, frozen=True, kw_only=True):
     over: frozenset[str] = frozenset()  # kinds whose last alert no longer applies
     retry: Retry | None = None
     faults: tuple[str, ...] = ()  # the name of a node for each time that it has computed wrong numbers
+    healed: frozenset[str] = frozenset()  # names of nodes whose odd replica has got the weights of the majority
     avoided: frozenset[str] = frozenset()  # names of nodes that count as degraded
     odd: Map[str, str] = Map()  # by node uid: how its description differs, for people
     round: int = 0  # that `of_round` belongs to

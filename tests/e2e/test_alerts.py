@@ -119,7 +119,7 @@ def test_a_nan_that_returns_ends_the_job_and_keeps_its_state(jobs, expect_alert,
     assert node.ends() == 94
     assert node.printed(r"job failed: step 7 .* not finite from rank 1 on a, in attempt 2 too; rank 1 had .*\d")
     expect_alert("gradients", "in attempt 2 too")
-    assert max(steps(jobs)) == 6
+    assert node.printed("job failed: .*--bad-numbers=warn")
     assert node.printed("step 6")
     assert [*jobs.directory.rglob("*.pt"), *jobs.directory.rglob("*.shards")]
     assert words != "trainer" or (jobs.directory / "run" / "out" / "checkpoint-4").exists()

@@ -100,7 +100,7 @@ def test_retry_that_fails_ends_the_job_with_its_own_code(spare, attempts):
     assert (sim.ending.outcome, sim.ending.exit_code) == (Outcome.FAILED, 94)
     assert sim.ending.cause.text == (
         f"step 7 has gradients that are not finite from rank 1 on {'s' if spare else 'b'}, in attempt {attempts} too; "
-        "rank 1 had the samples 1"
+        "rank 1 had the samples 1; --bad-numbers=warn lets the script go on"
     )
 
 
@@ -141,6 +141,29 @@ def test_retry_ends_also_if_each_round_repeats_a_longer_training_first():
     sums(sim, 100, 1, 1, 1)
     refuse(sim, 7)
     assert sim.ending.exit_code == 94
+
+
+@pytest.mark.parametrize("goes_on_with_it", [False, True])
+def test_retry_that_a_worker_leaves_to_its_script_blames_no_node(goes_on_with_it):
+    sim = running()
+    refuse(sim, 7, {1})
+    node = members(sim)[0]
+    node.work = Work(alerts=(Alert("gradients", "the script gets them", 2),))
+    sim.report(node)
+    sums(sim, 100, 1, 1, 1)
+    if goes_on_with_it:
+        refuse(sim, 7)
+    assert (sim.job.vitals.faults, standing(sim)) == ((), ["gradients"])
+    assert (sim.job.ending and sim.job.ending.exit_code) == (94 if goes_on_with_it else None)
+
+
+def test_odd_replica_is_healed_once_and_its_node_is_not_blamed():
+    sim = running(spare=True)
+    for _ in range(3):
+        sums(sim, 4, 5, 5, 5)
+        sums(sim, 100, 9, 6, 6)
+        let_go(sim)
+    assert (sim.job.running.number, sim.roster(), standing(sim)) == (2, list("abc"), ["replica"])
 
 
 def test_retry_numbers_that_follow_from_a_crash_are_not_the_cause():

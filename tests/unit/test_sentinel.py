@@ -7,6 +7,7 @@ import math
 import os
 import pickle
 import shutil
+from collections import defaultdict
 from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -16,9 +17,8 @@ import torch
 
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import last_weights, launcher, numbers, speed_probe
+from rdzv.rescue import divergence, last_weights, launcher, numbers, replicas, sentinel, speed_probe
 from rdzv.rescue.late_checks import LateChecks
-from rdzv.rescue.replicas import ReplicaVote
 from rdzv.rescue.sentinel import Guarded, Sentinel
 from rdzv.rescue.shards.parts import WEIGHT
 from rdzv.state import tensors
@@ -42,9 +42,13 @@ class Store:
 
 
 @pytest.fixture
-def guarded(monkeypatch, request):
+def guarded(monkeypatch):
+    monkeypatch.setattr(divergence, "of_process", divergence.Divergence())
+    stack = ExitStack()
+    stack.callback(divergence.of_process.note_good_update)
+
     def make(kind=torch.optim.Adam, mode=BadNumbers.RETRY, before=id, **options):
-        it = SimpleNamespace(step=1, sent=[], words={Word.BAD_NUMBERS: mode})
+        it = SimpleNamespace(step=1, sent=[], words=defaultdict(int, {Word.BAD_NUMBERS: mode}))
         monkeypatch.setenv("WORLD_SIZE", "2")
         monkeypatch.setattr(mine, "page", lambda: it)
         monkeypatch.setattr(launcher, "report", lambda word, _="", **fields: it.sent.append((word, fields)))
@@ -55,10 +59,11 @@ def guarded(monkeypatch, request):
         store = Store()
         parts = {"step": lambda: it.step, "store": lambda: store}
         it.sentinel = Sentinel(Guarded(model=it.model, **parts))
-        request.addfinalizer(it.sentinel.close)
+        stack.callback(it.sentinel.close)
         return it
 
-    return make
+    with stack:
+        yield make
 
 
 def train(it, steps):
@@ -152,6 +157,87 @@ def test_checksums_come_early_and_at_intervals_and_the_probe_draws_nothing(guard
     assert torch.equal(before, torch.get_rng_state())
 
 
+def spoil(it, monkeypatch):
+    """Make the retried update, whose gradients are not finite again."""
+    monkeypatch.setattr(sentinel, "_halt", Mock(side_effect=Halted))
+    train(it, 2)
+    good = {name: weight.clone() for name, weight in it.model.state_dict().items()}
+    it.words |= {Word.REFUSED: it.step, Word.IS_RETRY: 1}
+    it.loss(math.nan).backward()
+    train(it, 2)
+    assert it.sent[0] == ("alert", {"kind": "gradients"})
+    return good
+
+
+GOES_ON = {
+    "saves": lambda it, path: torch.save(it.model.state_dict(), path),
+    "overwrites": lambda _, path: path.write_text(""),
+    "removes": lambda _, path: path.unlink(),
+    "begins a checkpoint": lambda _, path: path.with_name("checkpoint-8").mkdir(),
+    "trains on": lambda it, _: train(it, 30),
+    "saves later": lambda it, path: (it.sentinel.close(), torch.save(it.model, path)),
+    "ends": lambda it, _: (it.sentinel.close(), last_weights.check_all()),
+}
+
+
+@pytest.mark.parametrize("how", GOES_ON)
+def test_own_cure_a_script_that_goes_on_with_a_nan_halts_and_keeps_its_files(guarded, monkeypatch, tmp_path, how):
+    monkeypatch.setattr(divergence, "STEPS_MAX", 20)
+    (path := tmp_path / "checkpoint").write_text("good")
+    spoil(it := guarded(), monkeypatch)
+    with pytest.raises(Halted):
+        GOES_ON[how](it, path)
+    assert sentinel._halt.call_args.args[1] == 3
+    assert (path.read_text(), os.listdir(tmp_path)) == ("good", ["checkpoint"])
+
+
+def test_own_cure_a_script_may_roll_back_again_and_again(guarded, monkeypatch, tmp_path):
+    good = spoil(it := guarded(torch.optim.SGD), monkeypatch)
+    for _ in range(2):
+        it.model.load_state_dict(good)
+        torch.save(it.model.eval().state_dict(), tmp_path / "checkpoint")
+        it.optimizer.zero_grad()
+        train(it, 1)
+        last_weights.check_all()
+        it.loss(math.nan).backward()
+        train(it, 1)
+    assert not sentinel._halt.called
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_own_cure_a_trial_of_a_sweep_may_diverge(guarded, monkeypatch, tmp_path, is_last):
+    if is_last:
+        guarded().sentinel.close()
+    spoil(it := guarded(), monkeypatch)
+    it.sentinel.close()
+    (tmp_path / "results").write_text("nan")
+    if not is_last:
+        train(other := guarded(), 1)
+        torch.save(other.model.state_dict(), tmp_path / "best")
+    last_weights.check_all()
+    assert not sentinel._halt.called
+
+
+def test_only_the_retried_step_shows_that_a_retry_has_passed(guarded):
+    it = guarded()
+    it.words |= {Word.REFUSED: 7, Word.IS_RETRY: 1}
+    for it.step, count in (125, 0), (7, 1):  # the end of an earlier training comes first
+        train(it, 4)
+        replicas.report_step(it.step, 0)
+        assert len(it.sent) == count
+
+
+@pytest.mark.parametrize(("bad", "alerts"), [(range(3, 64), 1), (range(0, 64, 2), 0)], ids=["all", "every other one"])
+def test_a_scaler_that_skips_all_updates_is_named(guarded, bad, alerts):
+    it, scaler = guarded(), torch.amp.GradScaler("cpu", growth_interval=1)
+    for step in range(64):
+        it.optimizer.zero_grad()
+        scaler.scale(it.loss(math.inf if step in bad else 1e-9)).backward()
+        scaler.step(it.optimizer)
+        scaler.update()
+    assert it.sent == [("alert", {"kind": "scaler"})] * alerts
+
+
 def test_odd_tensors_are_read():
     finite = [torch.full((9,), 6e4, dtype=torch.float16), torch.eye(2).to_sparse(), torch.ones(0), torch.ones(9)[::2]]
     assert numbers.are_finite(finite)
@@ -173,27 +259,47 @@ def test_the_last_weights_are_checked_once(value, kinds, is_freed):
     assert found == kinds
 
 
+def voting(monkeypatch, mode=BadNumbers.RETRY, *, is_written=False):
+    """Return a vote, its one weight, and the texts of its alerts."""
+    monkeypatch.setattr(mine, "page", lambda: SimpleNamespace(words={Word.BAD_NUMBERS: mode, Word.IS_RETRY: 1}))
+    vote, weight, texts = replicas.ReplicaVote(), torch.ones(2), []
+    monkeypatch.setattr(launcher, "alert", lambda _, text: texts.append(text))
+    for _ in range(2):
+        vote.writes.before_update("optimizer")
+        vote.writes.after_update("optimizer", [weight.add_(1)])
+    if is_written:
+        weight.add_(1)
+    return vote, {KEY: weight}, texts
+
+
+KEY = "w", WEIGHT
+
+
 @pytest.mark.parametrize(
-    ("history", "mode", "odd"),
+    ("history", "how", "odd", "named"),
     [
-        (["111", "222", "334", "556"], BadNumbers.RETRY, {2}),
-        (["111", "222", "334"], BadNumbers.WARN, set()),
-        (["111", "222", "345"], BadNumbers.RETRY, set()),
-        (["11", "22", "34"], BadNumbers.RETRY, set()),
-        (["111", "111", "112"], BadNumbers.RETRY, set()),
+        (["111", "222", "334", "556"], "", {2}, ""),
+        (["111", "222", "334"], "turned off", set(), "rank 2"),
+        (["111", "222", "334", "556"], "an expert", set(), "rank 2"),
+        (["111", "222", "433"], "written", set(), "rank 0"),
+        (["111", "222", "345"], "no majority", set(), "rank 0"),
+        (["11", "22", "34"], "two", set(), "rank 1"),
+        (["111", "111", "112"], "one rank trains it alone", set(), ""),
     ],
-    ids=["odd", "turned off", "no majority", "two", "one rank trains it alone"],
 )
-def test_only_a_minority_in_a_weight_that_all_train_is_outvoted(monkeypatch, history, mode, odd):
-    monkeypatch.setattr(mine, "page", lambda: SimpleNamespace(words={Word.BAD_NUMBERS: mode}))
-    vote = ReplicaVote()
+def test_only_a_minority_in_a_weight_of_ddp_is_outvoted(monkeypatch, history, how, odd, named):
+    mode = BadNumbers.WARN if how == "turned off" else BadNumbers.RETRY
+    vote, found, texts = voting(monkeypatch, mode, is_written=how == "written")
+    monkeypatch.setattr(replicas, "_declared", lambda: set() if how == "an expert" else {found[KEY].data_ptr()})
     for marks in ([int(it) for it in row] for row in history):
         ranks = SimpleNamespace(values=lambda own, marks=marks: [own if it == marks[0] else it for it in marks])
-        vote.count({("w", WEIGHT): marks[0]}, marks if len(set(marks)) == 1 else (), {}, ranks)
+        vote.count(found, {KEY: marks[0]}, [{it} for it in marks], ranks)
+        vote.report(9)
     assert vote.odd == odd
+    assert [f"`w` of {named} is no longer" in it for it in texts] == [True] * bool(named)
 
 
-@pytest.mark.parametrize(("value", "is_sound"), [(-math.inf, True), (math.inf, False), (math.nan, False)])
+@pytest.mark.parametrize(("value", "is_sound"), [(-math.inf, True), (math.inf, True), (math.nan, False)])
 def test_a_mask_in_the_weights_is_no_bad_number(value, is_sound):
     weight = torch.tensor([1.0, -math.inf, value])
     assert tensors.is_finite(weight) == numbers.are_finite([weight], may_mask=True) == is_sound
@@ -226,20 +332,23 @@ def test_a_late_check_is_read_before_a_checkpoint_is_touched(tmp_path, save):
 
 
 @pytest.mark.parametrize(
-    ("history", "odd"),
+    ("history", "is_written", "odd", "alerts"),
     [
-        (["aaa", "bcc"], {0}),
-        (["abb", "cdd"], set()),
-        (["aaa", "bcd"], set()),
-        (["aa", "bc"], set()),
-        (["aaa", "Bbb"], set()),
+        (["aaa", "bcc"], False, {0}, 0),
+        (["aaa", "bcc", "dee"], True, set(), 1),
+        (["abb", "cdd"], False, set(), 0),
+        (["aaa", "bcd"], False, set(), 1),
+        (["aa", "bc"], False, set(), 1),
+        (["aaa", "Bbb"], False, set(), 0),
     ],
-    ids=["odd", "never equal", "no majority", "two", "only an average differs"],
+    ids=["odd", "written", "never equal", "no majority", "two", "only an average differs"],
 )
-def test_only_a_minority_in_trained_shards_is_outvoted(history, odd):
-    vote = ReplicaVote()
+def test_only_a_minority_in_trained_shards_is_outvoted(monkeypatch, history, is_written, odd, alerts):
+    vote, found, texts = voting(monkeypatch, is_written=is_written)
     for row in history:
-        ranks = SimpleNamespace(values=lambda own, row=row: [(own[0], (it.lower(), it), True) for it in row])
-        vote.count_shards({}, (), ranks)
-    assert (vote.odd_shards, vote.shards == "c") == (odd, bool(odd))
+        ranks = SimpleNamespace(values=lambda own, row=row: [(own[0], (it.lower(), it), *own[2:]) for it in row])
+        marks = [ord(it.lower()) for it in row]
+        vote.count_shards(found, {KEY: marks[0]}, [{it} for it in marks], ((), ()), ranks)
+        vote.report(9)
+    assert (vote.odd_shards, vote.shards == "c", len(texts)) == (odd, bool(odd), alerts)
     assert vote.sound_first([0, 1]) == ((1, 0) if odd else (0, 1))

@@ -49,6 +49,8 @@ class Word(enum.IntEnum):
     PROBE = 27  # ns
     DEVICE = 28  # equal for devices of one model; odd: a GPU
     BAD_NUMBERS = 29  # a BadNumbers, which the launcher writes
+    REFUSED = 30  # the last step whose update the job has refused, which the launcher writes; 0: none
+    IS_RETRY = 31  # 1 from the launcher: this round tries that step again. The worker writes 0 when it is there
     # The launcher writes these two.
     STEP_MIN = 17  # a worker that begins after a smaller step fails
     PHASE_GATE = 18  # no phase begins before this instant of CLOCK_MONOTONIC (ns)

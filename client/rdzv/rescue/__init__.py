@@ -28,6 +28,7 @@ choice.py          which state of that training it gets; pure
 resuming.py        finds the facts for both
 
 sentinel.py        refuses an update that is not finite, with numbers.py, late_checks.py and own_gradients.py
+divergence.py      lets the script deal with one that returns in the retry
 replicas.py        finds a replica that differs from the others
 speed_probe.py     times a fixed piece of work
 

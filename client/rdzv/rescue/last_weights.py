@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING
 from rendezvousd.common.vitals import WEIGHTS
 
 if TYPE_CHECKING:
+    from torch import Tensor
     from torch.optim import Optimizer
 
 _unchecked: weakref.WeakSet[_LastWeights] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_unchecked.clear)
+at_end: list[Callable[[], None]] = []  # `check_all` calls these first
 
 
 class _LastWeights:
@@ -47,16 +49,17 @@ def follow(optimizer: Optimizer, alert: Callable[[str, str], None]) -> None:
     optimizer.register_state_dict_pre_hook(last)
 
 
-def has_first_update_failed() -> bool:
-    """Return whether an optimizer has left a NaN. A rescue point asks this, because it comes after the first update."""
-    from rdzv.state import shards, tensors
+def spoiled() -> list[Tensor]:
+    """Return the weights with a NaN. A rescue point asks for them, because it comes after the first update."""
+    from rdzv.rescue import numbers
 
-    weights = (shards.local_of(it) for last in _unchecked for it in last.weights)
-    return any(it.isnan().any() for it in weights if tensors.is_readable(it))
+    return [it for last in _unchecked for it in last.weights if not numbers.are_finite([it], may_mask=True)]
 
 
 def check_all() -> None:
     """Call this when the script has succeeded."""
+    for call in at_end:
+        call()
     for last in list(_unchecked):
         with suppress(Exception):  # a script may have any kind of tensor
             last.check()

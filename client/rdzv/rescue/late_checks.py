@@ -32,9 +32,14 @@ def _audit_hook() -> Any:
     return hook
 
 
-def _audit_with(function: Callable[[str, Any], object] = slice) -> None:
+def audit_with(function: Callable[[str, Any], object] = slice) -> None:
     """An audit hook cannot be removed, and each `id()` calls it. So it is an idle C function while no check is open."""
     _audit_hook().__setstate__((function, (), None, None))
+
+
+def destroys(event: str, args: tuple[Any, ...]) -> bool:
+    """Return whether an audit event may replace a file."""
+    return event in _DESTROYING or bool(event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL))
 
 
 class LateChecks:
@@ -55,7 +60,7 @@ class LateChecks:
         self._open[check] = refuse
         for owner, name in _USING:
             self._hooks.before(owner, name, self.settle)
-        _audit_with(self._audit)
+        audit_with(self._audit)
         if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
             self._hooks.before(safetensors, "serialize_file", self.settle)
 
@@ -63,7 +68,7 @@ class LateChecks:
         """Return only if all updates so far had finite gradients."""
         if self._open and not numbers.is_capturing():
             if self._is_here():  # another thread could undo the next `add`
-                _audit_with()
+                audit_with()
             for check, refuse in self._open.copy().items():
                 if not check.is_finite():
                     refuse()
@@ -73,7 +78,7 @@ class LateChecks:
         return self._thread == (os.getpid(), threading.get_ident())
 
     def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
-        if event in _DESTROYING or (event == "open" and args[2] & (os.O_TRUNC | os.O_EXCL)):
+        if destroys(event, args):
             self._before_write()
 
     def _settle_here(self) -> None:
@@ -84,4 +89,4 @@ class LateChecks:
         with suppress(RuntimeError):  # an error of CUDA has ended the training, and nothing can be saved
             self.settle()
         if _audit_hook.cache_info().currsize:  # another thread may have read the last result
-            _audit_with()
+            audit_with()

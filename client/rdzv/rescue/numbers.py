@@ -19,10 +19,10 @@ def is_capturing() -> bool:
 
 def are_finite(given: Iterable[Tensor], *, may_mask: bool = False) -> bool:
     """Return whether this worker's elements of these tensors are finite. It reads one number from each GPU.
-    `may_mask`: -inf counts as finite."""
+    `may_mask`: only NaN counts, because a mask or a bound may be infinite."""
 
     def is_finite(it: Tensor) -> bool:
-        return bool(it.max() < torch.inf if may_mask and it.is_floating_point() else it.isfinite().all())
+        return not it.isnan().any() if may_mask else bool(it.isfinite().all())
 
     with torch.no_grad():
         for found in _by_device(given):

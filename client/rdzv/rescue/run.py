@@ -186,6 +186,7 @@ class Run:
             step=step,
             batch=batch,
             store=lambda: self.store,
+            writes=self._vote.writes,
         )
         return Sentinel(guarded)
 

@@ -2,16 +2,17 @@
 
 It hooks into the optimizers themselves, after all hooks of the script. So it never sees an update that a GradScaler,
 DeepSpeed or the script skips, or gradients that they repair. It makes no collective: each worker reports to its
-launcher, and rendezvousd.core.rules.bad_numbers decides.
+launcher, and rendezvousd.core.rules.bad_numbers decides. In the retry, rdzv.rescue.divergence takes over.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 import traceback
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -24,19 +25,24 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
-from rdzv.rescue import launcher, numbers
+from rdzv.rescue import divergence, launcher, numbers, replicas
 from rdzv.rescue.late_checks import LateChecks
 from rdzv.rescue.own_gradients import OwnGradients
-from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.speed_probe import SpeedProbe
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import StepStore
+from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private, updates
 from rendezvousd.common.model import LIBRARIES
+from rendezvousd.common.vitals import SCALER
 
 EARLY_UPDATES = 4  # of a round, which are checked more closely
+SCALED_STEPS = 32  # between two looks at the scale of a GradScaler, which wait for the GPU
+SCALE_MIN = 2.0**-14  # 30 skipped updates in a row lead there from torch's first scale
 # Their optimizers apply any gradient. Another `step` may skip or repair bad ones, so its result is checked instead.
 _APPLY_ALL = ("torch", "transformers", "deepspeed", "bitsandbytes", "apex", "timm", "torchao", "transformer_engine")
+
+_halting = threading.Lock()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,6 +55,7 @@ class Guarded:
     step: Callable[[], int | None]  # the number of the step in progress; None: it is replayed
     batch: Callable[[], str] = str  # of that step, for people
     store: Callable[[], StepStore | None]
+    writes: replicas.Writes | None = None  # follows the updates
 
 
 class Sentinel:
@@ -61,7 +68,12 @@ class Sentinel:
         self._rank = int(os.environ.get("RANK", "0"))
         self._is_followed: weakref.WeakKeyDictionary[Optimizer, bool] = weakref.WeakKeyDictionary()
         self._early: dict[Optimizer, tuple[object, numbers.GpuCheck]] = {}  # with the stamps of their gradients
-        self._late, self._refusing = LateChecks(self._stack), threading.Lock()
+        self._late, self._divergence = LateChecks(self._stack), divergence.of_process
+        self._divergence.trainings += 1
+        self._stack.callback(self._divergence.leave_training)
+        self._writes = guarded.writes if int(os.environ.get("WORLD_SIZE", "1")) > 2 else None  # two have no majority
+        if self._writes is not None:
+            self._stack.callback(self._writes.close)
         self._updates = 0
         self._last: int | None = None  # the last step in which an optimizer has begun
         self._is_doubtful = False  # the present optimizer has got bad gradients, and may cope with them
@@ -71,6 +83,7 @@ class Sentinel:
         if page is not None and page.words[Word.BAD_NUMBERS]:
             self._words = page.words
             self._stack.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(self._follow)))
+            TorchHooks(self._stack).before(torch.amp.GradScaler, "step", partial(_check_scale, itertools.count(1)))
         if self.retries:
             self._own.watch(all_weights=True, is_first=True)
 
@@ -109,13 +122,15 @@ class Sentinel:
         is_first = step is None or step != self._last
         if is_first:
             self._late.settle()
+        if self._writes is not None:
+            self._writes.before_update(optimizer)
         if step is not None and self.retries and not (is_scaled or self._guarded.is_checked):
             self._check_gradients(optimizer, step)
         if is_first:
             self._last, self._updates = step, self._updates + 1
             if self.retries and self._updates in (1, EARLY_UPDATES):
                 self._own.watch(all_weights=self._updates == 1)
-            if step is not None and (self._updates == EARLY_UPDATES or step % COMPARED_STEPS == 0):
+            if step is not None and (self._updates == EARLY_UPDATES or step % replicas.COMPARED_STEPS == 0):
                 self._report_step(step)
 
     def _check_gradients(self, optimizer: Optimizer, step: int) -> None:
@@ -124,45 +139,79 @@ class Sentinel:
         applies_all = type(optimizer).step.__module__.partition(".")[0] in _APPLY_ALL
         # A retry is among the early updates. NaN weights could make it fail in another way before the result is read.
         may_be_late = applies_all and self._updates >= EARLY_UPDATES and numbers.are_on_gpus(found)
+        may_be_late &= not self._leaves_to_script(step)
         if early is not None and stamps == _stamps(found):
             self._is_doubtful = not early.is_finite()
         elif may_be_late and isinstance(store, EachStep) and store.is_armed:
             store.before_copy = self._late.settle
-            self._late.add(numbers.GpuCheck(found), partial(self._halt, step, self._guarded.batch(), self._own.sums()))
+            self._late.add(numbers.GpuCheck(found), partial(self._halt_at(step), store))
         else:
             self._is_doubtful = not numbers.are_finite(found)
         if self._is_doubtful and applies_all:
-            self.refuse(step, is_untouched=step != self._last)
+            self.refuse(step, _weights(optimizer), is_untouched=step != self._last)
 
     def _after(self, optimizer: Optimizer, *_: object) -> None:
-        weights = (it for group in optimizer.param_groups for it in group["params"] if it.requires_grad)
-        if self._is_doubtful and self._last is not None and not numbers.are_finite(weights):
-            self.refuse(self._last, is_untouched=False)
+        if self._is_doubtful and self._last is not None and not numbers.are_finite(_weights(optimizer)):
+            self.refuse(self._last, _weights(optimizer), is_untouched=False)
+        elif self.retries and not self._is_doubtful and not numbers.is_capturing():
+            self._divergence.note_good_update()
+            self._mark_store()
+            if self._last is not None and self._last - self._words[Word.REFUSED] in (0, 1):
+                self._words[Word.IS_RETRY] = 0
+        if self._writes is not None and self._guarded.step() is not None:  # a rescue overwrites a replayed step
+            self._writes.after_update(optimizer, _weights(optimizer))
         if self._probe is not None and not numbers.is_capturing():
             self._probe.after_update()
 
     def _report_step(self, step: int) -> None:
         """Show the daemon that a retry has passed its step, unless the checksums of a ReplicaVote do."""
         if (store := self._guarded.store()) is None or not store.is_armed:
-            launcher.report("sum", rank=self._rank, step=step)
+            replicas.report_step(step, self._rank)
 
-    def refuse(self, step: int, *, is_untouched: bool) -> None:
-        """Never returns. An exception could be caught, or make the script save or skip something.
-        `is_untouched`: the step has changed no weight, so the one before can be rescued."""
+    def refuse(self, step: int, weights: Iterable[torch.Tensor], *, is_untouched: bool) -> None:
+        """Returns only if the script may deal with these weights. `is_untouched`: the step has changed none yet, so the
+        one before can be rescued."""
         own = [it for it in traceback.extract_stack() if not any(path in it.filename for path in LIBRARIES)]
-        if is_untouched and (store := self._guarded.store()) is not None:
+        halt = self._halt_at(step, "".join(traceback.format_list(own[-launcher.FRAMES :])))
+        if self._leaves_to_script(step):
+            self._divergence.note_bad_update(step, weights, partial(halt, None))
+            self._mark_store()
+            self._words[Word.IS_RETRY] = 0
+            return
+        if (store := self._guarded.store()) is not None and is_untouched:
             store.guard.finish_step()
-        place = "".join(traceback.format_list(own[-launcher.FRAMES :]))
-        self._halt(step, self._guarded.batch(), self._own.sums(), place)
+        halt(store)
 
-    def _halt(self, step: int, batch: str, own_sums: list[torch.Tensor], place: str = "") -> None:
-        with self._refusing:  # two threads may read a late check
-            is_origin = os.environ.get("WORLD_SIZE") == "1" or not numbers.are_finite(own_sums)
-            text = f"{place}step {step} has gradients that are not finite"
-            launcher.report("refused", text, rank=self._rank, step=step, is_origin=is_origin, batch=batch)
-            if (store := self._guarded.store()) is not None:
-                store.arrive()
-            threading.Event().wait()
+    def _leaves_to_script(self, step: int) -> bool:
+        return step == self._words[Word.REFUSED] or self._divergence.is_expected or self._divergence.halt is not None
+
+    def _mark_store(self) -> None:
+        if isinstance(store := self._guarded.store(), EachStep):
+            store.keeper.is_spoiled = self._divergence.halt is not None
+
+    def _halt_at(self, step: int, place: str = "") -> Callable[[StepStore | None], None]:
+        return partial(_halt, self._rank, step, self._guarded.batch(), self._own.sums(), place)
+
+
+def _halt(rank: int, step: int, batch: str, own_sums: list[torch.Tensor], place: str, store: StepStore | None) -> None:
+    """Never returns. An exception could be caught, or make the script save or skip something."""
+    with _halting:  # two threads may read a late check
+        is_origin = os.environ.get("WORLD_SIZE") == "1" or not numbers.are_finite(own_sums)
+        text = f"{place}step {step} has gradients that are not finite"
+        launcher.report("refused", text, rank=rank, step=step, is_origin=is_origin, batch=batch)
+        if store is not None:
+            store.arrive()
+        threading.Event().wait()
+
+
+def _check_scale(calls: Iterator[int], scaler: Any, /, *_: object, **__: object) -> None:
+    if next(calls) % SCALED_STEPS == 0 and not numbers.is_capturing() and scaler.get_scale() < SCALE_MIN:
+        text = "a GradScaler skips update after update, because the gradients are not finite at any scale"
+        launcher.alert(SCALER, f"{text}; check the data and the loss")
+
+
+def _weights(optimizer: Optimizer) -> list[torch.Tensor]:
+    return [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
 
 
 def _stamps(given: list[torch.Tensor]) -> object:

@@ -53,9 +53,10 @@ def compare(
         key: int(fingerprints.digest((key, _place_of(it), total, key[0].startswith(tuple(per_rank)) and rank)), 16)
         for (key, it), total in zip(found.items(), sums, strict=True)
     }
-    common = set.intersection(*map(set, ranks.values(list(marks.values()))))
-    vote = vote or ReplicaVote()
-    vote.count(marks, common, {key: _place_of(it) for key, it in found.items() if shards.is_distributed(it)}, ranks)
+    of_ranks = list(map(set, ranks.values(list(marks.values()))))
+    common, vote = set.intersection(*of_ranks), vote or ReplicaVote()
+    places = {key: _place_of(it) for key, it in found.items() if shards.is_distributed(it)}
+    vote.count(found, {key: it for key, it in marks.items() if key not in places}, of_ranks, ranks)
     weights = (key for key, it in found.items() if key[1] == WEIGHT and not shards.is_distributed(it))
     if any(ranks.values(any(marks[it] not in common and it not in vote.outvoted for it in weights))):
         # Flat shards, stages or experts are equal only by chance, like moments that are still zero.
@@ -64,7 +65,7 @@ def compare(
     own = tuple(key for key, it in marks.items() if it not in common or shards.is_distributed(found[key]))
     voted = {it: marks[it] for it in own if _is_chunk(found[it], size)}
     rest = sorted(marks[it] for it in own if it not in voted), is_apart and rank, rank in vote.odd
-    vote.count_shards(voted, rest, ranks)
+    vote.count_shards(found, voted, of_ranks, (sorted(set(map(repr, places.values()))), rest), ranks)
     identity = fingerprints.digest((vote.shards, rest))
     is_portable = all(key[1] == OTHER or _is_chunk(found[key], size) for key in own)
     seat = [int(os.environ.get(name, "1")) for name in ("LOCAL_RANK", "LOCAL_WORLD_SIZE")]

@@ -205,11 +205,11 @@ def fingerprint(tensor: Tensor) -> int:
 
 
 def is_finite(tensor: Tensor) -> bool:
-    """Return False if a tensor of weights has NaN or +inf. A mask has -inf, and a best loss may be infinite."""
+    """Return False if a tensor of weights has NaN. A mask or a bound may be infinite."""
     if not tensor.is_floating_point() or not tensor.ndim or not tensor.numel() or tensor.element_size() == 1:
         return True
     tensor = on_cpu(dense(tensor))
-    return bool(tensor.sum().isfinite() or tensor.max() < torch.inf)  # a sum is quick, but may overflow
+    return bool(tensor.sum().isfinite() or not tensor.max().isnan())  # a sum is quick, but may overflow
 
 
 def pack(tensors: Mapping[str, Tensor]) -> Packed:

@@ -156,9 +156,20 @@ def has_sorted_buckets(wrapper: Any) -> bool:
     return bool(wrapper._has_rebuilt_buckets)
 
 
+def replicated_weights(wrapper: Any) -> list[torch.Tensor]:
+    """Return the parameters whose gradients a DDP wrapper averages over all ranks."""
+    if "reducer" not in vars(wrapper) or wrapper.process_group.size() != dist.get_world_size():
+        return []
+    return [it for it in wrapper._module_parameters if it.requires_grad]
+
+
 def bucket_layout(wrapper: Any) -> list[list[int]]:
-    """Return the numbers of the parameters in each bucket of a DDP wrapper. It needs their memory for a moment."""
-    numbers = {id(it): at for at, it in enumerate(wrapper._build_params_for_reducer()[0])}
+    """Return the numbers of the parameters in each bucket of a DDP wrapper. It needs their memory for a moment.
+    Empty: it has sparse gradients, whose buckets torch cannot list."""
+    parameters, are_sparse = wrapper._build_params_for_reducer()
+    if any(are_sparse):
+        return []
+    numbers = {id(it): at for at, it in enumerate(parameters)}
     buckets = wrapper.reducer._get_zeros_like_grad_buckets()
     return [[numbers.get(id(it), -1) for it in bucket.parameters()] for bucket in buckets]
 

@@ -9,13 +9,12 @@ from immutables import Map
 from msgspec.structs import replace
 
 from rendezvousd.common.model import DIVERGED, NOT_FINITE, RescueState
-from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import BAD_NODE, GRADIENTS, HEALED, REPLICA, Alert, RefusedUpdate, ReplicaSum
 from rendezvousd.core.model import Cause, Job, Node, Round
 from rendezvousd.core.rules import alerts, health
 from rendezvousd.core.vitals import Repair, Retry
 
 FAULTS_KEPT = 64
-HEALINGS_MAX = 3  # for one node; after them, its script probably changes the weights on purpose
 
 
 def settle(job: Job) -> Job:
@@ -49,13 +48,14 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     job = _passed(job, step)
     last, origins = job.vitals.retry, tuple(it for it in refused if it.is_origin and it.step == step)
     where = f" from {alerts.named(round_, (it.rank for it in origins))}" if origins else ""
-    node, what = _only_node(job, round_, (it.rank for it in origins)), f"step {step} has gradients that are not finite"
+    what = f"step {step} has gradients that are not finite"
     if last is None:  # a new leader knows only the cause of the round before
         attempts = 2 if job.last_cause is not None and job.last_cause.text.startswith(what) else 1
     else:  # a later step may have been one of an earlier training, which each round repeats
         attempts = 1 if last.is_passed and last.step != step else last.attempts + 1
     if last is not None and last.step == step and not origins:
         origins, where = last.origins, last.where
+    node = _only_node(job, round_, (it.rank for it in origins))
     is_repeated = attempts == 2 and node is not None and last is not None and last.suspect == node.name
     goes_on, text, shown = True, what + where, (origins or refused)[0]
     if attempts == 1:
@@ -65,13 +65,23 @@ def _decide(job: Job, round_: Round, cause: Cause, refused: list[RefusedUpdate])
     else:
         goes_on = False
         text += f", in attempt {attempts} too" + f"; rank {shown.rank} had {shown.batch}" * bool(shown.batch)
-        job = alerts.add(job, GRADIENTS, f"{text}; check the data and the learning rate, or give --bad-numbers=warn")
+        job = alerts.add(job, GRADIENTS, f"{text}; check the data and the learning rate")
+        text += "; --bad-numbers=warn lets the script go on"
     assert cause.failure is not None
     failure = replace(cause.failure, kind=NOT_FINITE if goes_on else DIVERGED, likely_secondary=False)
     causes = (replace(cause, text=text, failure=failure), *(it for it in round_.causes if it is not cause))
     suspect = "" if node is None else node.name
     retry = Retry(round=round_.number, step=step, suspect=suspect, origins=origins, where=where, attempts=attempts)
     return alerts.remember(replace(job, round=replace(round_, causes=causes)), retry=retry)
+
+
+def note_alerts(job: Job, raised: Iterable[Alert]) -> Job:
+    """Return the job after these alerts of a node. If a worker has left the retried step to its script, later steps
+    prove nothing about a node."""
+    retry = job.vitals.retry
+    if retry is None or not any(it.kind == GRADIENTS and it.round > retry.round for it in raised):
+        return job
+    return alerts.remember(job, retry=replace(retry, is_passed=True))
 
 
 def _passed(job: Job, step: int) -> Job:
@@ -111,9 +121,10 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
     """Return the job after this member has reported the checksums of its workers' weights.
 
     Rule "Odd replica": If replicas were equal, and then a minority differs, the workers stop between two steps. The
-    odd ones rescue nothing, so the next round has the weights of the majority. This uses no restart.
-    Why: Replicas share only their gradients, so a wrong weight stays wrong. Those that never were equal differ by
-    design, or by the rounding of their hardware.
+    odd ones rescue nothing, so the next round has the weights of the majority. This uses no restart, happens
+    once for a node, and does not count as its fault.
+    Why: Replicas share only their gradients, so a wrong weight stays wrong. But a script can change one without a
+    trace. Those that never were equal differ by design, or by the rounding of their hardware.
     Checked in tests/unit/test_rules_vitals.py.
     """
     step, known = sums[0].step, alerts.of_round(job)
@@ -133,10 +144,10 @@ def note_sums(job: Job, round_: Round, node: Node, sums: tuple[ReplicaSum, ...])
         return alerts.add(job, REPLICA, f"{text} from each other, and no majority shows which are right")
     text += " from those of the other replicas"
     seat = alerts.seat_of(round_, min(odd))
-    if not heals or job.vitals.faults.count(seat.name) >= HEALINGS_MAX:
+    if not heals or seat.name in job.vitals.healed:
         return alerts.add(job, REPLICA, text)
     job = alerts.add(job, REPLICA, f"{text}; the job continues with the weights of the majority")
-    job = _count_faults(job, seat.name, 1)
+    job = alerts.remember(job, healed=job.vitals.healed | {seat.name})
     return alerts.measured(job, repair=Repair(seat.uid, text))
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
+
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import Alerted, Measured
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
+from rendezvousd.common.model import NOT_FINITE
 from rendezvousd.common.text import cut, one_line
 from rendezvousd.common.vitals import ALERT_BYTES, ALERTS_MAX, HEALED, WEIGHTS, Alert, RefusedUpdate, ReplicaSum
 
@@ -38,6 +41,14 @@ def reservation(agent: Agent) -> str:
     """Return what must follow the words "job succeeded". Empty: nothing."""
     found = (it for it in agent.alerts_printed if it.kind == WEIGHTS and it.round == agent.watermark.round)
     return next((f", but {it.text}" for it in found), "")
+
+
+def retried_step(agent: Agent) -> int:
+    """Return the step whose refused update has broken the last round. 0: it had another cause."""
+    cause = agent.desired_state.cause if agent.desired_state is not None else None
+    if cause is None or cause.failure is None or cause.failure.kind != NOT_FINITE:
+        return 0
+    return int(found[1]) if (found := re.match(r"step (\d{1,18}) ", cause.text)) else 0
 
 
 def measured(group: WorkerGroup, fact: Measured) -> WorkerGroup:

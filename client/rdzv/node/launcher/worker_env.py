@@ -123,7 +123,7 @@ def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
 
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return what is added to the script."""
-    steps = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
+    steps: tuple[str, ...] = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
     steps += DRAIN_HOOKS if options.drains and has_rdzv(environ) and is_recent(environ) else ()
     return steps + (RESCUE_HOOKS + REHEARSAL_HOOKS * options.rehearse if can_rescue(options, environ) else ())
 

@@ -85,10 +85,14 @@ class PointDriver:
         self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
         self._stack.callback(self._store.close)
         self._step = position.step or 0  # the last finished one
-        sentinel = Sentinel(Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store))
+        sentinel = Sentinel(
+            Guarded(
+                model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store, writes=self._vote.writes
+            )
+        )
         self._stack.callback(sentinel.close)
-        if sentinel.retries and not follows and last_weights.has_first_update_failed():  # as in a retry
-            sentinel.refuse(self._step, is_untouched=False)
+        if sentinel.retries and not follows and (spoiled := last_weights.spoiled()):  # as in a retry
+            sentinel.refuse(self._step, spoiled, is_untouched=False)
 
     def reach(self, target: Path, position: PointCounters) -> None:
         """Make the state of this moment the one that a rescue saves. Raises SystemExit in a drain."""

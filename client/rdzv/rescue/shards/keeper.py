@@ -48,6 +48,7 @@ class _Status(NamedTuple):
 
     has_error: int
     is_changed: int  # the tensors have changed during the copy
+    is_spoiled: int
     is_writing: int
     is_resting: int
     write_has_failed: int
@@ -90,6 +91,7 @@ class SlotKeeper:
         self._memory = pressure.MemoryWatch(slots, partial(self._copier.slots.give_way, slots))
         self._count_max = pace.SLOTS
         self._has_warned = False
+        self.is_spoiled = False  # the weights of this rank are not finite, so no copy may replace the last one
         self.is_due = True  # the next `end_step` begins a copy. No agreement changes that
 
     @contextmanager
@@ -125,7 +127,7 @@ class SlotKeeper:
         """`greatest` stands for that of the exchange. Raises Refused on all ranks."""
         self.wait()
         was_writing, status = self._written is not None, self._agree(greatest)
-        if status.is_changed and not status.is_short:
+        if status.is_changed and not status.is_short and not status.is_spoiled:
             self._note_change()
         self._set_interval(status)
         if self._safe is None or was_writing or status.is_writing or status.is_resting:
@@ -212,6 +214,8 @@ class SlotKeeper:
     def _fill(self, mark: Mark | Exception, small: dict[str, Any], slot: Slot, label: Label) -> Label | None:
         if not isinstance(mark, Mark):
             raise mark
+        if self.is_spoiled:
+            return None
         torch.save(small, file := io.BytesIO())
         copied = self._copier.copy(mark, file.getvalue(), slot, label)
         self._copy_s = 0.0 if self._step_at is None else time.monotonic() - self._step_at
@@ -257,6 +261,7 @@ class SlotKeeper:
         mine = _Status(
             has_error=error is not None,
             is_changed=copy is not None and label is None,
+            is_spoiled=self.is_spoiled,
             is_writing=self._writes.is_busy,  # first, because its thread sets its problem and its time
             is_resting=self._writes.is_resting,
             write_has_failed=bool(self._writes.problem),

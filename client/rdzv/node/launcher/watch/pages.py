@@ -199,7 +199,7 @@ class Pages:
         """`evidence`: as for WorkerPage. `drains`: a SIGTERM may belong to a drain. `bad_numbers`: the option."""
         self._bad_numbers = BadNumbers[bad_numbers.upper()]
         self._sigterm = Sigterm.ASK if drains else Sigterm.DEFAULT
-        self._evidence = evidence
+        self._evidence, self._refused = evidence, 0
         self._scratch: Scratch | None = None
         self._pages: list[WorkerPage] = []
         self._ended: set[int] = set()  # local ranks
@@ -314,6 +314,12 @@ class Pages:
         asked = ((page.words[Word.MULTIPLE_OF], page.words[Word.DIVISOR_OF]) for page in self._pages)
         refuses = any(page.words[Word.REFUSES_SIZE] for page in self._pages)
         return next(((*it, refuses) for it in asked if 0 < it[0] <= it[1] < 1 << 32), None)
+
+    def retry(self, step: int) -> None:
+        """Name the step that this round tries again; 0: none. Later rounds may repeat it too, as a trial of a sweep."""
+        self._refused = step or self._refused
+        for page in self._pages:
+            page.words[Word.REFUSED], page.words[Word.IS_RETRY] = self._refused, int(step > 0)
 
     def forbid_steps_before(self, step: int) -> None:
         """Let a worker fail if it begins after a smaller step."""

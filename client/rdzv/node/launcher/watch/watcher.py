@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable
 
-from rdzv.node.agent import facts, hangs, messages, work
+from rdzv.node.agent import facts, hangs, messages, vitals, work
 from rdzv.node.agent.limits import TICK_S, BusyWatch, Idle, ProgressWatch, all_save
 from rdzv.node.agent.model import LoopPhase, Watch, WorkerGroup
 from rdzv.node.agent.state import Agent
@@ -129,6 +129,7 @@ class WorkerWatcher:
     def prepare_round(self) -> None:
         """Call this before the workers of a round start."""
         agent = self._agent()
+        self._pages.retry(vitals.retried_step(agent))
         if agent.config.on_step_loss == "fail" and agent.worker_group is not None:
             self._pages.forbid_steps_before((agent.worker_group.after_step or 0) - work.REPEATED_STEPS)
 
