@@ -13,7 +13,7 @@ PIP_FLAGS ?=
 VENV ?= .venv
 BIN := $(VENV)/bin
 
-.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
+.PHONY: help picture newest-torch test-newest-torch test-nfs demo test test-system test-platforms test-kept-wrappers test-cuda test-all test-signals-ignored test-python310 test-python313 test-python314 test-tutorial test-finetune test-packages test-wheel matrix lint proto docs site bench bench-programs lease-schedules stop-schedules sim transcripts chaos audit clean
 
 # Many container images set this variable. Each process would then compile the source of this checkout again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -121,20 +121,33 @@ test-platforms: $(VENV)/.installed  ## install Slurm and Kubernetes, and run dep
 test-nfs: $(VENV)/.installed  ## run the tests of the folder on NFS 3 and 4.2, in a User Mode Linux guest; needs root
 	tests/platforms/nfs.sh $(abspath $(BIN))/python
 
-# From conda-forge, because PyPI's torch for this Python comes with several GB of CUDA libraries.
-OLD_PYTHON = build/python3.10
-$(OLD_PYTHON)/.installed: pyproject.toml
-	rm -rf $(OLD_PYTHON)
-	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(OLD_PYTHON))' --channel conda-forge python=3.10 'pytorch=2.10=cpu_generic*' numpy pip
-	$(OLD_PYTHON)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
-	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil
+# From conda-forge, as many users have them. PyPI's torch would also bring several GB of CUDA libraries.
+build/python3.%/.installed: pyproject.toml
+	rm -rf $(@D)
+	micromamba create --quiet --yes --no-pyc --prefix '$(abspath $(@D))' --channel conda-forge python=3.$* 'pytorch=2.10=cpu_generic*' numpy pip
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile $(PIP_FLAGS) --editable . \
+	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil $(WITH_3.$*)
 	@touch $@
+WITH_3.13 = $(shell grep -E '^(accelerate|pytorch-lightning|transformers)==' constraints.txt)
 
-test-python310: $(OLD_PYTHON)/.installed  ## recover a job of two nodes on Python 3.10; needs micromamba
-	$(OLD_PYTHON)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
+# These read bytecode, frames or the layout of classes.
+OF_THE_INTERPRETER = tests/unit/test_live_variables.py tests/unit/test_global_state.py tests/unit/test_carried_state.py \
+  tests/unit/test_rescue_loops.py
+
+test-python310: build/python3.10/.installed  ## recover a job of two nodes on conda's Python 3.10, and test what depends on it; needs micromamba
+	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
+	$(<D)/bin/python -m pytest --no-skips tests/e2e/test_oldest_python.py \
 	  tests/e2e/test_wrap.py::test_code_after_a_launch_in_the_process_runs_as_under_torch \
 	  tests/e2e/test_torchrun_plugin.py::test_two_nodes_of_two_workers \
 	  'tests/e2e/test_inprocess.py::test_a_blocked_collective_ends_and_no_other_socket_does[hidden]'
+
+test-python313: build/python3.13/.installed  ## rescue a loop, both trainers and FSDP2 on conda's Python 3.13; needs micromamba
+	$(<D)/bin/python -m pytest -n 2 --no-skips tests/e2e/test_rescue.py::test_a_kill_changes_no_kind_of_training \
+	  'tests/e2e/test_shards.py::test_kills_change_no_sharded_loop[2-fsdp2]'
+
+test-python314: build/python3.14/.installed  ## test what depends on the interpreter, on conda's Python 3.14; needs micromamba
+	$(<D)/bin/python -m pytest -n 2 -m 'not slow' $(OF_THE_INTERPRETER)
+	$(<D)/bin/python -m pytest --no-skips 'tests/unit/test_loader_processes.py::test_a_persistent_stream_goes_on_in_processes_that_are_not_forked[forkserver]'
 
 test-finetune: $(VENV)/.installed  ## fine-tune a model from the Hugging Face hub through ten kills, with --rescue
 	$(BIN)/python -m pytest tests/e2e/test_finetune.py

@@ -40,6 +40,18 @@ def test_seeded_faults_change_no_training(jobs, seeds):
 
 
 @SLOW
+def test_a_kill_changes_no_kind_of_training(jobs):
+    """`make test-python313` runs it."""
+    jobs.daemon()
+    fixed = {"loaders": 1, "persistent": False, "calls": 1, "accumulation": 1, "samples": 40, "precision": "fp32"}
+    fixed |= dict.fromkeys(("stream", "compile", "early", "lora", "resumes"), False)
+    fixed |= {"style": "epochs", "loader": "distributed", "noisy": True}
+    fixed["faults"] = [{"kind": "kill", "call": 0, "step": 7, "place": "begin", "rank": 1}]
+    kinds = enumerate(("batches", "trainer", "lightning"))
+    assert differences(jobs, [plan_of(seed, kind, (1, 2), **fixed) for seed, kind in kinds]) == []
+
+
+@SLOW
 def test_the_loader_processes_of_a_trainer_draw_the_same_numbers_again(jobs):
     jobs.daemon()
     fixed = {"loaders": 2, "noisy": True, "calls": 1, "accumulation": 2, "samples": 88, "precision": "fp32"}
