@@ -19,6 +19,13 @@ def link(monkeypatch):
     return link
 
 
+def test_a_result_has_the_mode_of_the_one_that_it_replaces(tmp_path):
+    (path := tmp_path / "model.pt").touch(0o600)
+    with rdzv.publish(path) as file:
+        file.write_text("weights")
+    assert (path.read_text(), path.stat().st_mode & 0o777) == ("weights", 0o600)
+
+
 def test_a_file_and_a_directory_appear_at_the_end_of_the_block(tmp_path):
     with rdzv.publish(tmp_path / "new" / "model.pt") as file, rdzv.publish(tmp_path / "step-1") as folder:
         file.write_text("weights")

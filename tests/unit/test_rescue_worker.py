@@ -116,6 +116,14 @@ def test_the_file_has_the_last_finished_step_and_nothing_of_the_next(worker):
     assert saved["optimizer"]["state"][0]["step"] == 3
 
 
+def test_a_rescue_has_the_mode_of_the_checkpoint_that_it_replaces(worker):
+    torch.save({"model": worker.model.state_dict(), "step": 0}, worker.path)
+    worker.path.chmod(0o600)
+    worker.train(3)
+    assert [worker.ask(it)[0] for it in ("hold", "write")] == ["holds", "saved"]
+    assert worker.path.stat().st_mode & 0o777 == 0o600
+
+
 def test_a_point_between_two_micro_batches_is_no_step(worker):
     worker.train(2)
     rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=99)

@@ -1,11 +1,4 @@
-"""Let a script have gradients that are not finite in the retry too, and end the job if it only goes on with them.
-
-Rule "Own cure": A script has dealt with such an update when its weights are finite again, or when another training
-follows or came before. The worker halts if the script saves the spoiled weights, replaces a file during their training,
-trains them for long, or ends with them as its only training. No snapshot has them.
-Why: A rollback and a sweep expect a NaN, and only what the script does next shows that.
-Checked in tests/unit/test_sentinel.py.
-"""
+"""Let a script have gradients that are not finite in the retry too, and halt if it only goes on with them."""
 
 from __future__ import annotations
 
@@ -42,6 +35,14 @@ class Divergence:
         self._was_left_bad = False
 
     def note_bad_update(self, step: int, weights: Iterable[torch.Tensor], halt: Callable[[], None]) -> None:
+        """Follow the weights that this update spoils.
+
+        Rule "Own cure": A script has dealt with a bad update when its weights are finite again, or if it has other
+        trainings. The worker halts if the script saves the spoiled weights, replaces a file during their training,
+        trains them for long, or ends with them as its only training. No snapshot has them.
+        Why: A rollback and a sweep expect a NaN, and only what the script does next shows that.
+        Checked in tests/unit/test_sentinel.py.
+        """
         if self.halt is None:
             self.halt, self._thread = halt, (os.getpid(), threading.get_ident())
             last_weights.at_end.append(self._at_end)
