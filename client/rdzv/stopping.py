@@ -37,6 +37,7 @@ class _State:
     def __init__(self) -> None:
         self.words: memoryview[int] | None = None
         self.stopped = False
+        self.has_handed_over = False  # the script's handler of SIGTERM decides about its end
         self.callbacks: list[Callable[[], object]] = []
 
 
@@ -85,7 +86,7 @@ def _answer(words: memoryview[int], call: int) -> bool:
         if call < words[_GATE] or not words[_GATE]:
             return False
         time.sleep(NAP_S)
-    if call < stop_at:
+    if call < stop_at or _state.has_handed_over:
         return False
     if not _state.stopped:
         _state.stopped = True
@@ -118,6 +119,22 @@ class StopCaller:
         if _state.words is not None and calls() == self._made and not _state.stopped:
             _state.words[_CALL] = 0
         self._made = -1
+
+
+def hand_over() -> None:
+    """`leave`, unless the script has its own handler of SIGTERM. The worker then gets that signal, and goes on.
+
+    Rule "Own handler": After `--rescue` has saved the step of an agreed stop, a script that handles SIGTERM gets it,
+    and has `--shutdown-timeout` to end. Its exit code does not count.
+    Why: Under torchrun each stop is a SIGTERM, and a later job may find only what that handler has saved.
+    Checked in tests/unit/test_agent_sigterm.py.
+    """
+    if not (sigterm.has_handler() and (page := mine.page()) is not None):
+        leave()
+        return
+    _state.stopped, _state.has_handed_over = False, True
+    if not sigterm.await_signal(page):
+        sys.exit(0)
 
 
 def has_stopped() -> bool:

@@ -41,6 +41,20 @@ def test_sigterm_in_a_long_step_saves_the_step_before(jobs):
 
 
 @SLOW
+@pytest.mark.parametrize("to_all", [False, True])
+@pytest.mark.parametrize("kind", ["loop", "trainer", "lightning"])
+def test_own_handler_runs_once_and_the_script_ends_by_itself(jobs, kind, to_all):
+    node = start(jobs, "a", kind, "handler")
+    reach(jobs, 3)
+    launcher = psutil.Process(node.process.pid)
+    for process in [*launcher.children(recursive=True) * to_all, launcher]:
+        process.terminate()
+    assert node.ends() == 128 + signal.SIGTERM
+    assert {it.read_text() for it in jobs.directory.glob("handled-*")} == {"1"}
+    assert to_all or (node.printed("has rescued step") and not node.printed("exited with code 3"))
+
+
+@SLOW
 def test_a_requeued_job_learns_where_its_step_was_saved_and_its_success_removes_that(jobs):
     kept = jobs.directory / "kept"
     slurm = {"options": (f"--rescue-dir={kept}",), "SLURM_JOB_ID": "7"}

@@ -7,12 +7,12 @@ import signal
 import pytest
 
 from rdzv.node.agent.agreed_stop import STEP_S
-from rdzv.node.agent.facts import DaemonAway, Signalled, StopMissed
+from rdzv.node.agent.facts import DaemonAway, RescueNews, RescueWord, Signalled, StopMissed, StopSaved, WorkerEnded
 from rdzv.node.agent.model import Ended
-from rdzv.node.agent.orders import AskHolders, CheckStop, Exit, SpareWorkers, Stop
+from rdzv.node.agent.orders import AskHolders, CheckStop, Exit, SignalWorkers, SpareWorkers, Stop
 from rdzv.node.agent.step import report, wakes_at
 from rendezvousd.common.exit_codes import DRAINED
-from rendezvousd.common.model import Outcome, RescueState
+from rendezvousd.common.model import Outcome, RescueState, WorkerGroupPhase
 from rendezvousd.core.model import Drain
 from tests.unit import test_rules_rescue as daemon
 from tests.unit.agent_node import AgentSim, none, only
@@ -57,6 +57,27 @@ def test_save_first_workers_in_a_long_step_are_held_and_those_that_have_stopped_
     assert only(wakes(sim), CheckStop)
     assert none(sim.orders, AskHolders, Stop)
     assert only(sim.receive(StopMissed("r1")), AskHolders)
+
+
+def test_own_handler_gets_the_signal_after_the_save_and_its_exit_code_does_not_count():
+    sim = armed(rescue=True)
+    sim.receive(TERM)
+    sim.receive(RescueNews(round_uid="r1", local_rank=0, word=RescueWord.DISARMED))
+    sim.receive(RescueNews(round_uid="r1", local_rank=1, word=RescueWord.DISARMED))
+    stop = only(sim.receive(StopSaved("r1")), Stop)
+    assert (stop.signal, stop.grace_s, stop.given_up) == (signal.SIGTERM, sim.agent.config.stop_grace_s, frozenset())
+    sim.receive(WorkerEnded(round_uid="r1", local_rank=0, exit_code=143, signal=0, at=sim.now))
+    assert (sim.agent.worker_group.phase, sim.agent.worker_group.failures) == (WorkerGroupPhase.DRAINED, ())
+
+
+def test_own_handler_has_its_time_before_workers_in_a_long_step_are_held():
+    sim = armed(rescue=True)
+    sim.receive(TERM)
+    wakes(sim)
+    assert only(sim.receive(StopMissed("r1", has_handlers=True)), SignalWorkers).signal == signal.SIGTERM
+    assert wakes_at(sim.agent) == pytest.approx(sim.now + sim.agent.config.stop_grace_s)
+    assert only(wakes(sim), CheckStop)
+    assert only(sim.receive(StopMissed("r1", has_handlers=True)), AskHolders)
 
 
 def test_save_first_the_daemon_names_a_writer_for_a_drained_node_that_holds():

@@ -86,9 +86,9 @@ class Process:
         self.received: list[tuple[int, float]] = []  # signals to all processes, and when
 
     def signal_once(self, number: int) -> None:
-        """Send a signal, unless the process has just received the same one."""
+        """Send a signal, unless the process has just received the same one. A drain holds a SIGTERM back for longer."""
         since = time.monotonic() - ECHO_S
-        self.received = [it for it in self.received if it[1] >= since]
+        self.received = [it for it in self.received if it[1] >= since or it[0] == signal.SIGTERM]
         first = next((it for it in self.received if it[0] == number), None)
         if first is not None:
             self.received.remove(first)

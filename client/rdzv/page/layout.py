@@ -63,6 +63,8 @@ class Word(enum.IntEnum):
     GATE = 9  # no call with this number or a greater one returns without an answer; 0: all return at once
     STOP_AT = 10  # the call that returns True first; 0: none
     STOPPED = 11  # 1: a call has returned True
+    HAS_HANDLER = 41  # 1: a SIGTERM would run the script's own handler at once
+    WANTS_SIGTERM = 42  # 1: --rescue has saved the step of the stop, and that handler is next
     SIGTERM = 40  # a Sigterm, which the launcher writes
     # The tally: see rdzv.page.tally. Times are in ns, and instants are those of CLOCK_MONOTONIC.
     TALLY_AT = 48  # when it began; 0: not yet

@@ -28,15 +28,33 @@ LOOK_S = 0.1
 
 def protect_worker(page: mine.Page) -> None:
     """Let the launcher decide about a SIGTERM, if the script has no handler."""
-    if page.words[Word.SIGTERM] and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+    if not page.words[Word.SIGTERM]:
+        return
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         with contextlib.suppress(ValueError):  # only the main thread can set a handler
             signal.signal(signal.SIGTERM, _ask_launcher)
             signal.siginterrupt(signal.SIGTERM, False)  # libraries may not repeat an interrupted system call
-            _thread.start_new_thread(_end_if_blocked, (page,))
+    _thread.start_new_thread(_follow, (page,))
+
+
+def has_handler() -> bool:
+    """Return whether a SIGTERM would run code of the script."""
+    handler = signal.getsignal(signal.SIGTERM)
+    return handler is not _ask_launcher and getattr(handler, "rdzv_has_own", callable(handler))
+
+
+def await_signal(page: mine.Page) -> bool:
+    """Let the launcher stop this worker as torchrun would. Return False if it does not know this request."""
+    page.words[Word.WANTS_SIGTERM], until = 1, time.monotonic() + ANSWER_S
+    while page.words[Word.SIGTERM] != Sigterm.END and time.monotonic() < until:
+        time.sleep(NAP_S)
+    time.sleep(2 * LOOK_S)  # the signal follows that word
+    return page.words[Word.SIGTERM] == Sigterm.END
 
 
 def defer_handler(stock: Callable[[Any], None], connector: Any) -> None:
     """Stands for `register_signal_handlers` of Lightning, whose handler would end the worker before the agreed step."""
+    has_own = has_handler()  # Lightning's handler calls it
     stock(connector)
     page, handler, pid = mine.page(), signal.getsignal(signal.SIGTERM), os.getpid()
     if page is None or not page.words[Word.SIGTERM] or not callable(handler):
@@ -48,6 +66,7 @@ def defer_handler(stock: Callable[[Any], None], connector: Any) -> None:
         else:
             handler(number, frame)
 
+    vars(deferred)["rdzv_has_own"] = has_own
     with contextlib.suppress(ValueError):  # only the main thread can set a handler
         signal.signal(signal.SIGTERM, deferred)
 
@@ -94,9 +113,11 @@ def _repeat_at_end(page: mine.Page) -> None:
     os.kill(os.getpid(), signal.SIGTERM)
 
 
-def _end_if_blocked(page: mine.Page) -> None:
+def _follow(page: mine.Page) -> None:
     """End this worker when its launcher stops it. Python runs no handler while the main thread is in a collective."""
     while page.words[Word.SIGTERM] != Sigterm.END:
+        is_deferred = hasattr(signal.getsignal(signal.SIGTERM), "rdzv_has_own")
+        page.words[Word.HAS_HANDLER] = has_handler() and not is_deferred
         time.sleep(LOOK_S)
     if _is_protected():
         os.kill(os.getpid(), signal.SIGKILL)

@@ -16,6 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from rdzv import reporting, stopping
+from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
@@ -224,14 +225,34 @@ class Run:
                 return False
             return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
+    def stop(self, *, must_save: bool) -> bool:
+        """Save the last step for an agreed stop, and raise SystemExit. Return True if the script goes on for its own
+        handler of SIGTERM, and False if the framework `must_save` what `save_now` cannot."""
+
+        def has_handlers() -> bool:
+            if not any(self._ranks.values(sigterm.has_handler())):
+                return False
+            if self.store is not None:
+                if self.is_copied:  # a scheduler may kill the launcher before those handlers have ended
+                    self.store.save_now(is_final=True)
+                self.store.close()
+            return True
+
+        is_saved = self.save_now()
+        if goes_on := self._in_store(has_handlers):
+            self.record = Record(None)  # an end that the signal causes is not the end of the training
+            stopping.hand_over()
+        elif is_saved or not must_save:
+            stopping.leave()
+        return goes_on
+
     def between_steps(self, step: int, *, asks_to_stop: bool = True) -> None:
         """Call this when a step can be saved. In a drain it saves the step and raises SystemExit, unless the script or
         a callback asks `should_stop()` by itself."""
         if asks_to_stop and not self.is_armed:
             self.stops.withdraw()
         elif asks_to_stop and self.stops.should_stop() and not self.puts_off_stop():
-            self.save_now()
-            stopping.leave()
+            self.stop(must_save=False)
         rehearsal.after_step(step, self._keep)
 
     def puts_off_stop(self) -> bool:

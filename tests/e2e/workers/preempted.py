@@ -1,11 +1,13 @@
 """A training with loader processes that goes on until it is stopped. Each step is a line of the file `steps`.
 
-python -m tests.e2e.workers.preempted loop|trainer|lightning OUTPUT [long]
+python -m tests.e2e.workers.preempted loop|trainer|lightning OUTPUT [long] [handler]
 
 With `long`, the fourth step never ends. A loop that Slurm has requeued ends after its second step.
+With `handler`, the script counts its SIGTERMs, writes that number two steps after the first one, and exits with 3.
 """
 
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -14,6 +16,9 @@ import torch
 
 KIND, OUTPUT, WORDS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 ROWS = [{"x": torch.ones(2)}] * 4000
+signals, later_steps = [], []
+if "handler" in WORDS:
+    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
 
 
 def after_step(step):
@@ -21,6 +26,10 @@ def after_step(step):
         with Path(os.environ["HARNESS_DIR"], "steps").open("a") as file:
             file.write(f"1 {step}\n")
     time.sleep(0.05)
+    later_steps.extend(signals[:1])
+    if len(later_steps) == 2 - (KIND == "lightning"):  # Lightning ends after the batch of the signal
+        Path(os.environ["HARNESS_DIR"], f"handled-{os.environ['RANK']}").write_text(str(len(signals)))
+        sys.exit(3)
 
 
 class Net(torch.nn.Linear):

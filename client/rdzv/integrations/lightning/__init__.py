@@ -52,6 +52,11 @@ class RendezvousCallback(Callback):  # type: ignore[misc]  # it has no types her
         """Whether the loop stops after the present batch, for a drain."""
         return self._parts is not None and self._parts[1].must_stop
 
+    def go_on(self) -> None:
+        """Take back the stop of this batch. A rescue calls this if the script handles the stop by itself."""
+        if self._parts is not None:
+            self._parts[1].must_stop = False
+
     def end_restart(self) -> None:
         """Let Lightning go on as in a run that was not interrupted. A rescue calls this before its replayed step."""
         if self._parts is not None:

@@ -32,7 +32,6 @@ from rdzv.rescue.writer import WithoutCollectives
 from rdzv.state import shards, tensors
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
-from rdzv.stopping import leave
 from rendezvousd.common.text import listed
 
 ADVICE = 'ckpt_path="last" with the same folder of checkpoints would use it'
@@ -548,8 +547,11 @@ class LightningAdapter:
             return  # a validation between two batches of this step is done, and had other weights
         self.run.after_hooks()
         self.run.end_step()
-        if self._callback.must_stop and self.run.save_now() and self._leaves:
-            leave()
+        if self._callback.must_stop:
+            if not self._leaves:
+                self.run.save_now()
+            elif self.run.stop(must_save=True):
+                self._callback.go_on()
         self.run.between_steps(self._trainer.global_step, asks_to_stop=False)
         if self._epoch.batch_progress.is_last_batch:  # the hooks of the epoch's end may swap the weights
             self.run.release_weights()

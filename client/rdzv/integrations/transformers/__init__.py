@@ -42,7 +42,7 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         self._has_steps = False  # a training runs, and has made a step
         self._evaluated = 0  # batches of the present evaluation
         self._drained: Any = None  # the trainer's control, from the step at which it must stop
-        self._ends_epoch = self._has_saved = False  # at this step
+        self._ends_epoch = self._has_saved = self._was_due = False  # at this step
         self._batch: GlobalBatch | None = None  # during `train()`
         _wrap_train()
 
@@ -68,9 +68,13 @@ class RendezvousCallback(TrainerCallback):  # type: ignore[misc]  # it has no ty
         self._phase.end()
         progress(step=state.global_step if self.numbers_steps else None)
         if should_stop() and not self.puts_off_stop():
-            control.should_save, self._drained = True, control
+            self._was_due, control.should_save, self._drained = control.should_save, True, control
             self._ends_epoch = float(state.epoch).is_integer() or state.global_step >= state.max_steps
         self._begin_next_phase(control)
+
+    def go_on(self) -> None:
+        """Take back the stop of this step. A rescue calls this if the script handles the stop by itself."""
+        self._drained.should_save, self._drained = self._was_due, None
 
     def on_save(self, *_: Any, **__: Any) -> None:
         self._phase.end()

@@ -36,7 +36,7 @@ from rdzv.rescue.run import outermost
 from rdzv.state import generators, loader_private
 from rdzv.state.errors import Refused
 from rdzv.state.values import snapshot
-from rdzv.stopping import has_stopped, leave
+from rdzv.stopping import has_stopped
 
 ADVICE = "resume_from_checkpoint=True would use it"
 
@@ -259,8 +259,11 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         if control.should_evaluate:
             self.run.release_weights()
         is_put_off = self.run.must_compare_all
-        if has_stopped() and not is_put_off and self.run.save_now() and self._leaves:
-            leave()
+        if has_stopped() and not is_put_off:
+            if not self._leaves:
+                self.run.save_now()
+            elif self.run.stop(must_save=True):
+                self._callback.go_on()
         self.run.between_steps(state.global_step, asks_to_stop=False)
 
     def on_prediction_step(self, *_: Any, **__: Any) -> None:

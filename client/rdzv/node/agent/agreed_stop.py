@@ -16,9 +16,20 @@ import signal
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages
-from rdzv.node.agent.facts import DrainRequested, LeaveRequested, StopPromised
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested, StopMissed, StopPromised
 from rdzv.node.agent.model import WorkerGroup
-from rdzv.node.agent.orders import CheckStop, Exit, LogLine, OpenGate, Order, PrepareStop, SpareWorkers, StopAt, Topic
+from rdzv.node.agent.orders import (
+    CheckStop,
+    Exit,
+    LogLine,
+    OpenGate,
+    Order,
+    PrepareStop,
+    SignalWorkers,
+    SpareWorkers,
+    StopAt,
+    Topic,
+)
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.exit_codes import DRAINED
 from rendezvousd.common.model import StopPromise, WorkerGroupPhase
@@ -69,9 +80,19 @@ def _may_rescue(agent: Agent) -> bool:
 def check_stop(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     """Ask whether the workers have reached their stop. Those that have may write a checkpoint, and are left alone."""
     at, group = stop_checked_at(agent), agent.worker_group
+    if at is not None and group is not None and group.has_sigterm is False:
+        passed_on = SignalWorkers(signal=int(signal.SIGTERM), after_s=0.0)
+        return replace(agent, worker_group=replace(group, has_sigterm=True)), [passed_on]
     if at is None or group is None or now < at:
         return agent, []
     return replace(agent, worker_group=replace(group, stop_checked=True)), [CheckStop(group.round_uid)]
+
+
+def missed(group: WorkerGroup, fact: StopMissed) -> WorkerGroup:
+    """Hold the workers for a rescue. Held workers cannot save, so a script's own handler has its time first."""
+    if fact.has_handlers and group.has_sigterm is None:
+        return replace(group, stop_checked=False, has_sigterm=False)
+    return replace(group, stop_missed=True)
 
 
 def stop_checked_at(agent: Agent) -> float | None:
@@ -80,7 +101,11 @@ def stop_checked_at(agent: Agent) -> float | None:
     if group is None or fact is None or not fact.signal or not agent.rescue.armed:
         return None
     is_open = not group.stop_checked and group.stop_at is None and not group.terminated
-    return agent.drain_until - fact.grace_s + STEP_S if is_open else None
+    return (
+        agent.drain_until - fact.grace_s + STEP_S + agent.config.stop_grace_s * bool(group.has_sigterm)
+        if is_open
+        else None
+    )
 
 
 def with_code_of_signal(agent: Agent, exit_: Exit) -> Exit:

@@ -261,6 +261,13 @@ class StopMissed(Struct, frozen=True):
     """The answer to CheckStop: no worker has reached the agreed stop."""
 
     round_uid: str
+    has_handlers: bool = False  # a script has its own handler of SIGTERM
+
+
+class StopSaved(Struct, frozen=True):
+    """The workers have saved the step of the agreed stop, and one waits for a SIGTERM, which its script handles."""
+
+    round_uid: str
 
 
 class StopPromised(Struct, frozen=True, kw_only=True):
@@ -322,6 +329,7 @@ RoundFact: TypeAlias = (
     | EvidenceCollected
     | StopPromised
     | StopMissed
+    | StopSaved
     | WorkersSeen
     | WorkersBegan
     | SizesRequested

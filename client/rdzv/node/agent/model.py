@@ -243,6 +243,7 @@ class WorkerGroup(Struct, frozen=True, kw_only=True):
     stopped: bool = False  # a worker has ended because of it
     stop_checked: bool = False  # CheckStop was ordered
     stop_missed: bool = False  # its answer
+    has_sigterm: bool | None = None  # they have got it for their own handlers, in a long step; None: they need not
     step: int | None = None  # the last one that its workers had reported when one ended; None: none
     after_step: int | None = None  # that the job had reached before this round; None: unknown
     went_back: tuple[int, int] | None = None  # as in Work

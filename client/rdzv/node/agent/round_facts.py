@@ -21,6 +21,7 @@ from rdzv.node.agent.facts import (
     SpawnFailed,
     StopMissed,
     StopPromised,
+    StopSaved,
     WorkerEnded,
     WorkersBegan,
     WorkersGone,
@@ -122,6 +123,7 @@ def _of_live_workers(
     | EvidenceCollected
     | StopPromised
     | StopMissed
+    | StopSaved
     | WorkersSeen
     | WorkersBegan
     | SizesRequested
@@ -136,7 +138,9 @@ def _of_live_workers(
         case StopPromised():
             return agreed_stop.promised(worker_group, fact)
         case StopMissed():
-            return replace(worker_group, stop_missed=True)
+            return agreed_stop.missed(worker_group, fact)
+        case StopSaved():  # they are now stopped as leftovers are, so their exit codes do not count
+            return replace(worker_group.moved({WorkerGroupPhase.RUNNING: WorkerGroupPhase.DRAINED}), stopped=True)
         case WorkersSeen():
             return work.seen(worker_group, fact)
         case WorkersBegan():

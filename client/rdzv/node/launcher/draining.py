@@ -12,6 +12,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, model, orders
 from rdzv.node.launcher.notices import notice
 from rdzv.node.launcher.watch.pages import Pages
+from rdzv.page.layout import Word
 from rendezvousd.common.backports import assert_never
 
 StopOrder: TypeAlias = orders.PrepareStop | orders.StopAt | orders.CheckStop | orders.OpenGate
@@ -21,7 +22,7 @@ LOOK_S = 1.0  # between two looks at --drain-file
 
 async def execute(
     order: StopOrder, pages: Pages, seat: model.Assignment
-) -> facts.StopPromised | facts.StopMissed | None:
+) -> facts.StopPromised | facts.StopMissed | facts.StopSaved | None:
     """Execute an order for the workers of this seat, and return what they answer. None: nothing."""
     match order:
         case orders.PrepareStop():
@@ -30,9 +31,10 @@ async def execute(
             return facts.StopPromised(round_uid=seat.round_uid, call=call, refusal=refusal)
         case orders.StopAt():
             pages.stop_at(order.call)
-            return None
+            return facts.StopSaved(seat.round_uid) if await pages.wants_sigterm() else None
         case orders.CheckStop():
-            return None if any(map(pages.stopped, range(seat.slots))) else facts.StopMissed(seat.round_uid)
+            missed = facts.StopMissed(seat.round_uid, has_handlers=pages.any_has(Word.HAS_HANDLER))
+            return None if pages.any_has(Word.STOPPED) else missed
         case orders.OpenGate():
             pages.open_gate()
             return None

@@ -16,6 +16,7 @@ from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from rdzv import reporting, stopping
+from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import last_weights, launcher, rehearsal, run
 from rdzv.rescue.evaluations import Evaluations
@@ -118,7 +119,10 @@ class PointDriver:
             if stops:
                 with reporting.phase(RESCUE):
                     self.kind.save(target, position)
-                stopping.leave()
+                if sigterm.has_handler():
+                    self.close()
+                stopping.hand_over()
+                return
             store.guard.pause()
             rehearsal.after_step(position.step, store.keep)
         if store is not None and not store.is_armed:

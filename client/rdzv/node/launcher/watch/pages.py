@@ -287,6 +287,18 @@ class Pages:
         for page in self._pages:
             page.words[Word.STOP_AT] = call
 
+    def any_has(self, word: Word) -> bool:
+        return any(page.words[word] for page in self._pages)
+
+    async def wants_sigterm(self) -> bool:
+        """Wait until a worker asks for that signal. Return False if the workers of this round have ended before."""
+        round_uid = self.round_uid
+        while self.round_uid == round_uid and len(self._ended) < len(self._pages):
+            if self.any_has(Word.WANTS_SIGTERM):
+                return True
+            await asyncio.sleep(SETTLE_S)
+        return False
+
     def open_gate(self) -> None:
         for page in self._pages:
             page.words[Word.GATE] = 0
