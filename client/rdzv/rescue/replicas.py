@@ -154,7 +154,7 @@ class ReplicaVote:
 def report_step(step: int, rank: int, **fields: int) -> None:
     """Show the daemon that a retry has passed. An earlier training that a round repeats proves nothing."""
     if (page := mine.page()) is not None and not page.words[Word.IS_RETRY]:
-        launcher.report("sum", rank=rank, step=step, **fields)
+        launcher.report("sum", "", rank=rank, step=step, **fields)
 
 
 def _declared() -> set[int]:
