@@ -17,7 +17,7 @@ from tests.releases import COMMITS, check_out
 from tests.slow import slow
 
 TODAY = rendezvousd.__version__
-NAMES = {"0.1": "0.1", "0.2": "0.2", "0.3": "0.3.0", "0.4": "0.4.0", "0.5": "0.5.0"}  # in a refusal
+NAMES = {"0.1": "0.1", "0.2": "0.2"} | {it: f"{it}.0" for it in list(COMMITS)[2:]}  # in a refusal
 CURE = "they cannot share a job: stop all its nodes, and start them with the same release"
 # By the first daemon that has served them to a released launcher. No option may move to a later one.
 SERVED_SINCE = {
