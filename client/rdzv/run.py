@@ -30,7 +30,7 @@ def main() -> int:
     return _run(sys.argv[1:])
 
 
-def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") -> int:
+def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "", ended_launches: str = "") -> int:
     began_at = time.monotonic()
     _exit_on_signals()  # first, because even the imports take time
     _fill_stdio()
@@ -53,7 +53,7 @@ def _run(argv: Sequence[str], replaces: Literal["", "torch", "deepspeed"] = "") 
             from rdzv.node.wrap.wrapper import wrap
 
             return in_style(wrap(line, os.environ, _warn), line.fields().get("exit_codes", "rdzvrun"))
-        options = replace(interpret(line, os.environ), replaces=replaces)
+        options = replace(interpret(line, os.environ), replaces=replaces, ended_launches=ended_launches)
         nesting.check_own_job(options, outer, os.environ)
     except UsageError as error:
         print(f"rdzvrun: error: {error}", file=sys.stderr)
@@ -125,6 +125,7 @@ def run_wrapped() -> NoReturn:
 def _run_in_place(request: Request, settings: Settings) -> int:
     from rdzv.bare.wrapped.variables import ASKED_NODES
     from rdzv.node.cli.arguments import UsageError
+    from rdzv.node.wrap.link import this_host
     from rdzv.node.wrap.translation import python_exec, translate
 
     try:
@@ -139,7 +140,7 @@ def _run_in_place(request: Request, settings: Settings) -> int:
     print(f"rdzvrun: in place of {request.launcher}'s launcher: {launch}", file=sys.stderr)
     for note in launch.notes:
         _warn(note)
-    return _run(launch.argv, request.launcher)
+    return _run(launch.argv, request.launcher, settings.ended_launches if settings.host == this_host() else os.devnull)
 
 
 def _warn(text: str) -> None:

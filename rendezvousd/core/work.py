@@ -34,6 +34,7 @@ class Work(Struct, frozen=True, kw_only=True):
     lineage: str = ""
     continues: bool = False  # the scheduler may have run its lineage before
     rescued: Rescued = Rescued()
+    has_resumed: bool = False  # so a failure of its workers may be the fault of the rescue
     not_resumed: str = ""  # why its present round does not continue from the last rescue
     ended_round: int = 0  # the last one whose last step was the end of a training under `--rescue`
     alerts: tuple[Alert, ...] = ()

@@ -413,6 +413,7 @@ def _work(it: pb.Work) -> Work:
             was_tried=it.rescued.was_tried,
         ),
         not_resumed=cut(it.not_resumed, RESCUE_BYTES, one_line=True),
+        has_resumed=it.has_resumed,
         ended_round=min(it.ended_round, NUMBER_MAX),
         alerts=tuple(_bounded(Alert, alert) for alert in it.alerts[:ALERTS_MAX]),
         vitals=_vitals(it.vitals) if it.HasField("vitals") else _IDLE.vitals,

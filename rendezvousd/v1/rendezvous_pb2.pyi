@@ -1043,6 +1043,7 @@ class Work(google.protobuf.message.Message):
     RESCUED_FIELD_NUMBER: builtins.int
     NOT_RESUMED_FIELD_NUMBER: builtins.int
     ENDED_ROUND_FIELD_NUMBER: builtins.int
+    HAS_RESUMED_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
     answers: builtins.bool
@@ -1065,6 +1066,8 @@ class Work(google.protobuf.message.Message):
     """why they do not continue from the last rescue, for people; empty: they do, or there is none"""
     ended_round: builtins.int
     """the last round whose last step was the end of a training under --rescue; 0: none"""
+    has_resumed: builtins.bool
+    """They have resumed from a rescue, which may be the reason if one of them fails by itself. That uses no restart."""
     @property
     def reached(self) -> global___Reached:
         """in the node's last round that has made steps"""
@@ -1115,11 +1118,12 @@ class Work(google.protobuf.message.Message):
         rescued: global___Rescued | None = ...,
         not_resumed: builtins.str = ...,
         ended_round: builtins.int = ...,
+        has_resumed: builtins.bool = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
 

@@ -57,16 +57,19 @@ class AgentSim:
         **more: object,
     ) -> list[Order]:
         """Assign round `number` to this node, as its first node or as its second."""
+        seat = self.assignment(number, master=master, rank=rank, notice=notice)
+        return self.desired_state(seat, valid=f"r{number}", watermark=number, term=term, **more)
+
+    def assignment(self, number, *, master=True, rank=None, notice="", restart_count=1) -> Assignment:
         offer = self.agent.offer
         group_rank = (0 if master else 1) if rank is None else rank
-        seat = Assignment(
+        return Assignment(
             round=number, round_uid=f"r{number}", group_rank=group_rank, group_size=2,
             first_rank=group_rank * self.slots, slots=self.slots, world_size=2 * self.slots, role_first_rank=0,
-            role_world_size=4, restart_count=1, max_restarts=self.max_restarts,
+            role_world_size=4, restart_count=restart_count, max_restarts=self.max_restarts,
             master_addr="10.0.0.1", master_port=4000,
             master_offer_id=offer.offer_id if master and offer is not None else "of another node", notice=notice,
         )  # fmt: skip
-        return self.desired_state(seat, valid=f"r{number}", watermark=number, term=term, **more)
 
     def opened(self) -> list[Order]:
         assert self.agent.offer is not None

@@ -12,13 +12,12 @@ from rdzv.node.agent.facts import (
     RescueNews,
     RescueWord,
     TimePassed,
-    TrainingUsed,
     WorkerEnded,
     WorkersStarted,
 )
 from rdzv.node.agent.limits import TICK_S, Limits, ProgressWatch, Reading
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Cause, JobWork
-from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Stop, WriteRescue
+from rdzv.node.agent.orders import AskHolders, LogLine, Stop, WriteRescue
 from rdzv.node.agent.step import lease_ends, lease_ends_at, report, wakes_at
 from rdzv.page.layout import Stage
 from rendezvousd.common.model import NO_PROGRESS, Rescue, RescuePlan, RescueState, WorkerGroupPhase
@@ -240,10 +239,10 @@ def next_round(sim, kind=WORKER_FAILED, **plan):
     says(sim, 0, "resumes", text=TRAINING)
 
 
-def fails(sim, step=8, **more):
-    """Let the only worker fail, and return the orders."""
+def fails(sim, step=8):
+    """Kill the only worker, and return the orders."""
     uid = sim.worker_group.round_uid
-    orders = sim.receive(WorkerEnded(round_uid=uid, local_rank=0, exit_code=1, signal=0, at=sim.now, step=step, **more))
+    orders = sim.receive(WorkerEnded(round_uid=uid, local_rank=0, exit_code=0, signal=9, at=sim.now, step=step))
     return orders + breaks(sim, WORKER_FAILED)
 
 
@@ -256,44 +255,12 @@ def rescued(**config):
     return sim
 
 
-def test_a_rescue_is_dropped_after_two_failed_rounds_without_a_new_step():
-    sim = rescued()
-    assert none(fails(sim), DropRescue)
-    next_round(sim)
-    orders = fails(sim)
-    assert orders.index(DropRescue(TRAINING)) < orders.index(only(orders, Stop))
-
-
-def test_only_rounds_that_have_come_to_a_rescue_count_against_it():
-    sim, dropped = rescued(no_progress_restarts=0), []
-    for reads in (True, False, False, False, True):
-        if reads:
-            sim.receive(TrainingUsed(TRAINING, is_read_next=True))
-        dropped.append(DropRescue(TRAINING) in fails(sim))
-        next_round(sim)
-    assert dropped == [False, False, False, False, True]
-
-
 @pytest.mark.parametrize("has_given_up", [False, True])
 def test_a_round_goes_back_after_a_training_that_has_given_up_its_rescue(has_given_up):
     sim = armed()
     says(sim, 0, "advanced")
     says(sim, 0, "disarmed", has_given_up)
     assert rescue.has_ended_training(sim.agent, is_done=True) is not has_given_up
-
-
-@pytest.mark.parametrize("why", ["a new step", "a lost node", "a victim", "a new rescue"])
-def test_a_rescue_is_kept(why):
-    sim = rescued()
-    for _ in range(4):
-        if why == "a new step":
-            says(sim, 0, "advanced")
-        if why == "a lost node":
-            breaks(sim, LOST)
-        else:
-            fails(sim, victim=why == "a victim")
-        next_round(sim, saved=why == "a new rescue")
-    assert none(sim.orders, DropRescue)
 
 
 def test_a_victim_that_stays_alive_breaks_the_round_and_is_asked():
@@ -321,16 +288,6 @@ def test_no_progress_a_rescue_of_a_later_training_counts_as_progress():
         fails(sim, step)
         assert not is_stuck(sim)
         next_round(sim, saved=True)
-
-
-def test_no_progress_ends_a_job_that_is_rescued_at_the_same_step_after_each_drop():
-    sim = rescued(no_progress_restarts=4)
-    for saved in (False, False, True):
-        fails(sim)
-        assert not is_stuck(sim)
-        next_round(sim, saved=saved)
-    fails(sim)
-    assert is_stuck(sim)
 
 
 # ------------------------------------------------------------------------------------ the limit of a hang

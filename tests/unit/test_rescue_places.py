@@ -99,3 +99,16 @@ def test_files_give_way_when_the_disk_fills_but_a_new_rescue_does_not(tmp_path, 
     room.give_way()
     assert list(tmp_path.iterdir()) == [folder.file(".pt")]
     assert "training.before is removed" in caplog.text
+
+
+@pytest.mark.parametrize("can_overwrite", [True, False])
+def test_a_known_training_keeps_its_folder_when_the_disk_is_full(tmp_path, monkeypatch, can_overwrite):
+    def full(*_):
+        raise OSError(28, "No space left on device")
+
+    stem = places.agree(Exchange(), [tmp_path / ".out.rescue" / "it"], takes_rank_0s=True).stem
+    monkeypatch.setenv(worker.ROUND_UID, "2")
+    monkeypatch.setattr(type(stem), "write_text", full)
+    monkeypatch.setattr(os, "posix_fallocate", os.posix_fallocate if can_overwrite else full)
+    folder = places.agree(Exchange(), [stem], takes_rank_0s=True)
+    assert (folder.stem, folder.is_of_this_round()) == (stem, can_overwrite)

@@ -159,8 +159,8 @@ class LoopRun(run.Run):
 
     def reject(self, why: str) -> None:
         """Raise RuntimeError, because the restored point does not fit. A later job may have other data."""
-        if self._was_own and resuming.mark_unfit(self.folder, self._stored):
-            raise RuntimeError(f"rdzv: cannot resume from {self.folder.stem}: {why}. The next round goes on without it")
+        if self._was_own:
+            raise resuming.unfit(self.folder.stem, why, is_own=True)
 
     def forget_rescue(self, why: str) -> None:
         """The script has loaded a later state by itself."""

@@ -9,6 +9,7 @@ reading.py         checks and reads them
 folder.py          the files of a training; the launcher uses it too
 places.py          where they are; job.py has what the launcher knows of that
 privacy.py         closes them to other users
+ended_launches.py  keeps them until a command under --wrap has succeeded
 deletion.py        notices that their output folder was deleted
 room.py            removes them when the script needs the disk
 torn_saves.py      removes a checkpoint that a kill has cut short

@@ -7,8 +7,9 @@ NAME.json     which round trains; for a trainer, also what rdzv.rescue.record li
 NAME.wrote    which file the last rescue is, and its step
 NAME.before   the script's own last checkpoint, which a rescue has replaced
 NAME.dropped  a rescue that was taken back
+NAME.aside    a folder with the snapshots that were taken back
 NAME.doubts   the steps whose saved state may lack a change; see rdzv.rescue.doubts
-NAME.unfit    the job and the step of a rescue that a round could not restore
+NAME.unfit    the job and the step of a rescue that a round of release 0.6 could not restore
 NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
@@ -43,7 +44,7 @@ OF_REHEARSAL = ".rehearsal"  # so that it leaves the rescues of real jobs alone
 HIDDEN = OF_REHEARSAL if worker.REHEARSAL in os.environ else ".rescue"
 VERSION = 2  # of the records
 NO_PLACE = "its nodes cannot write beside its output folder. Give --rescue-dir"
-_OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped")
+_OF_STATE = (".pt", ".ckpt", ".end", ".before", ".dropped", ".aside")
 _ENDINGS = (*_OF_STATE, ".json", ".wrote", ".unfit", ".doubts", ".batch", ".shards", ".job", ".torn")
 
 Stamp: TypeAlias = list[int]
@@ -84,8 +85,15 @@ class Folder:
             {"job": os.environ[worker.JOB_UID]} | fields | {"version": VERSION, "round": os.environ[worker.ROUND_UID]}
         )
         new = self.file(f"{ending}.new")
-        new.write_text(json.dumps(names))
-        new.replace(self.file(ending))
+        try:
+            new.write_text(text := json.dumps(names))
+            new.replace(self.file(ending))
+        except OSError:  # a full disk still has the block of the old record
+            new.unlink(missing_ok=True)
+            with self.file(ending).open("r+b", buffering=0) as file:
+                content = text.encode().ljust(os.fstat(file.fileno()).st_size)
+                os.posix_fallocate(file.fileno(), 0, len(content))
+                file.write(content)
 
     def is_of_this_round(self) -> bool:
         """Return whether this node sees the record that rank 0 has written, and no later round has written one."""

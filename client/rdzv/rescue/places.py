@@ -48,8 +48,8 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
     for stem in stems:
         is_new = exchange.rank() == 0 and stem is not None and not Folder(stem).file(".json").exists()
         token = secrets.token_hex(8)  # nodes with their own disks may each have a record of this round
-        first, token = ranks.values((_begin(stem, token=token), token) if exchange.rank() == 0 else None)[0]
-        if first is None:
+        first, token = ranks.values(_begin_shared(stem, token) if exchange.rank() == 0 else None)[0]
+        if first is None or not token:
             continue
         paths = [*([first] if takes_rank_0s else []), *([stem.with_name(first.name)] if stem is not None else [])]
         found = next((it for it in map(Folder, paths) if it.read().get("token") == token), None)
@@ -66,10 +66,10 @@ def agree(ranks: Exchange, stems: Sequence[Path | None], *, takes_rank_0s: bool)
 def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder | None:
     """Return the first of rank 0's folders that each node can make on its own disk. None: there is none."""
     for stem in stems:
-        if (first := ranks.values(_begin(stem) if exchange.rank() == 0 else None)[0]) is None:
+        if (first := ranks.values(_begin_own(stem) if exchange.rank() == 0 else None)[0]) is None:
             continue
         must_make = is_first_on_node() and not Folder(first).is_of_this_round()
-        if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin(first)))):
+        if all(ranks.values(not must_make or (not privacy.is_of_stranger(first.parent) and _begin_own(first)))):
             if first.parent.name == HIDDEN:
                 unlisted.hide(HIDDEN)
             return Folder(first)
@@ -78,6 +78,15 @@ def agree_on_own_disks(ranks: Exchange, stems: Sequence[Path | None]) -> Folder 
 
 def is_first_on_node() -> bool:
     return os.environ.get("LOCAL_RANK", "0") == "0"
+
+
+def _begin_shared(stem: Path | None, token: str) -> tuple[Path | None, str]:
+    """Return the stem and the token of its record. If the disk is full, that of the last round proves as much."""
+    return stem, token if stem is None or _begin(stem, token=token) else Folder(stem).read().get("token", "")
+
+
+def _begin_own(stem: Path | None) -> Path | None:
+    return stem if stem is not None and (_begin(stem) or Folder(stem).read().get("is_local")) else None
 
 
 def _begin(stem: Path | None, **fields: str) -> Path | None:

@@ -23,6 +23,7 @@ from rdzv.rescue.doubts import take_doubt
 from rdzv.rescue.folder import HIDDEN, Folder, stamp_of
 from rdzv.rescue.recognition import Identity, Known, Match
 from rdzv.rescue.record import checkpoints_in
+from rdzv.rescue.shards.files import ASIDE
 from rdzv.rescue.shards.finding import Resumed, Search
 from rdzv.state import exchange
 from rdzv.state.errors import reason
@@ -148,7 +149,8 @@ def _stems(request: Request) -> Iterable[Path]:
     for folder in filter(None, folders):
         with suppress(OSError):
             found |= {it.with_suffix("") for it in folder.glob("*.json")}
-    return sorted(found)
+    # `--rescue-from` may name the snapshots that were set aside, in the place of their training.
+    return sorted(found - {it.parent.with_suffix("") for it in found if it.parent.suffix == ASIDE})
 
 
 def _known(stem: Path, fields: dict[str, Any], launchers: Sequence[str]) -> Known | None:
@@ -189,6 +191,7 @@ def _decide(
     _explain(request, found, asked, saved, chosen, snapshot)
     goes_on = chosen is not None or any(it.path == asked.path for it in saved)
     fields = {"identity": found.identity.to_json(), "owner": owner, "origin": origin, "launchers": launchers}
+    fields |= {"token": folder.read().get("token", "")}
     fields |= {"job": job.present().uid, "lineage": job.present().lineage}
     fields |= {"births": deletion.births([folder.stem.parent, request.home, request.output])}
     old.pop("is_deleted", None)
@@ -207,14 +210,16 @@ def _decide(
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
 
 
-def mark_unfit(folder: Folder, step: int) -> bool:
-    """Tell the job's next round that the rescue of this step does not fit its script. Return whether that is done."""
-    with suppress(OSError):
-        return bool(folder.file(".unfit").write_text(f"{job.present().uid} {step}"))
-    return False
+def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
+    """Return the error of a worker that cannot go on from a rescue. `is_own`: the launchers then set that aside."""
+    if is_own:
+        launcher.send("unfit", text=why)
+    advice = "The next round goes on without it" if is_own else "Remove it to go on without it"
+    return RuntimeError(f"rdzv: cannot resume from {stem}: {why}. {advice}")
 
 
 def _take_unfit(folder: Folder, rescues: Sequence[Saved]) -> bool:
+    """Release 0.6 has marked such a rescue with a file."""
     why = take_doubt(folder, step := rescues[0].step if rescues else None)
     with suppress(OSError, ValueError):
         if folder.file(".unfit").read_text() == f"{job.present().uid} {step}":

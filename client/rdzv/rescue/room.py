@@ -16,7 +16,7 @@ from rdzv.rescue.folder import Folder, Stamp, remove, stamp_of
 
 POLL_S = 0.2
 SPARE_BYTES = 1 << 20  # for the small files of a checkpoint
-_ENDINGS = (".dropped", ".before", ".end", ".pt")
+_ENDINGS = (".aside", ".dropped", ".before", ".end", ".pt")
 
 
 @dataclass(frozen=True)

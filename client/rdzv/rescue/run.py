@@ -85,6 +85,7 @@ class Run:
         self.stops = stopping.StopCaller(stopping.calls())
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
+        self._may_be_set_aside = False
 
     @property
     def is_armed(self) -> bool:
@@ -139,9 +140,12 @@ class Run:
             self.resumed = SavedStep(snapshot.saved, snapshot, snapshot.files.path)
         elif chosen.has_rescue:
             self.resumed = SavedStep(reading.load(path := self.folder.file(".pt")), None, path)
-        # The launcher drops a rescue after which rounds fail, but must not drop the one that `--rescue-from` names.
-        if self.resumed is not None and (self.resumed.writer == self._job.uid or not self._job.adopted):
-            launcher.send("resumes", text=str(self.folder.stem))
+        # The launcher must not set aside the rescue that `--rescue-from` names.
+        is_ours = self.resumed is not None or chosen.checkpoint != asked
+        is_named = self._job.adopted and (self.resumed is None or self.resumed.writer != self._job.uid)
+        self._may_be_set_aside = is_ours and not is_named
+        if self._may_be_set_aside:
+            launcher.send("resumes", int(self.resumed is not None), str(self.folder.stem))
         self._processes.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
@@ -206,11 +210,8 @@ class Run:
         try:
             yield
         except Refused as why:
-            saved, advice = self.resumed, "Remove it to go on without it"
-            if saved is not None and saved.is_of_this_job and resuming.mark_unfit(self.folder, saved.step):
-                advice = "The next round goes on without it"
-            path = self.folder.stem if saved is None else saved.path
-            raise RuntimeError(f"rdzv: cannot resume from {path}: {why}. {advice}") from None
+            path = self.folder.stem if self.resumed is None else self.resumed.path
+            raise resuming.unfit(path, str(why), is_own=self._may_be_set_aside) from None
 
     def pause(self) -> None:
         """Stop here if the round has broken."""

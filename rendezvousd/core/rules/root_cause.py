@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from rendezvousd.common.exit_codes import BAD_NUMBERS, DO_NOT_RUN_AGAIN, RUN_AGAIN
 from rendezvousd.common.model import DIVERGED, HOPELESS, NOT_FINITE, PRELOAD, SPAWN, Outcome, WorkerGroupPhase
+from rendezvousd.common.resumes import may_follow_from_resume
 from rendezvousd.common.text import NAMES_MAX
 from rendezvousd.core.counts import recompute, update_node
 from rendezvousd.core.exit_text import timeout_in
@@ -118,11 +119,19 @@ def fix_root_cause(job: Job, now: float) -> Job:
     job, out = weigh(job, round_, now)
     if out:
         job = _suspend(job, out, now)
-    if round_.cause.kind.is_failure and round_.cause.uid not in out:
+    if round_.cause.kind.is_failure and round_.cause.uid not in out and not _follows_resume(job, round_, round_.cause):
         return _charge(job, round_, round_.cause, now)
     if round_.cause.kind is CauseKind.NETWORK:  # members that cannot reach a lost host do not sit out
         return _cool_down(job, round_, now)
     return job
+
+
+def _follows_resume(job: Job, round_: Round, cause: Cause) -> bool:
+    """Return whether the rescue may have caused a failure. The launchers limit these rounds; see their Set aside."""
+    node, failure = job.nodes.get(cause.uid or round_.master.uid), cause.failure
+    if node is None or node.work is None or node.worker_group is None or node.worker_group.round_uid != round_.uid:
+        return False
+    return node.work.has_resumed and (failure is None or may_follow_from_resume(failure.kind, failure.signal))
 
 
 def _apart_at(job: Job, round_: Round) -> float | None:
@@ -146,7 +155,7 @@ def _charge(job: Job, round_: Round, cause: Cause, now: float) -> Job:
     """Use one restart, or end the job if none is left. A round uses at most one.
 
     Rule "Charge": A worker that fails or hangs uses one of the job's restarts, at most one for each round. Lost nodes,
-    growth and operators use none.
+    growth, operators and failures that a resume may have caused use none.
     Why: All nodes must agree on the restart count, also after the daemon was restarted.
     Checked in tests/unit/test_rules_root_cause.py.
 

@@ -165,7 +165,8 @@ class Alerted(Struct, frozen=True):
 class RescueWord(enum.Enum):
     """What a worker reports under `--rescue`. The values are those of its messages."""
 
-    RESUMES = "resumes"  # from the rescue of the training that `text` names
+    RESUMES = "resumes"  # the training that `text` names, from a rescue or a checkpoint that the script has not chosen
+    UNFIT = "unfit"  # it is about to fail, because it cannot go on from that; `text` says why
     NOT_RESUMED = "not resumed"  # `text` says why this round does not continue from the last rescue
     ARMED = "armed"  # it is in this training, which can be rescued
     ADVANCED = "advanced"  # it has made a new step in it

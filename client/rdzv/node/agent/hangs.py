@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rdzv.node.agent import resumes
 from rdzv.node.agent.facts import EvidenceCollected, HangSuspected
 from rdzv.node.agent.limits import Limits, Reading
 from rdzv.node.agent.model import WORKER_HUNG, Assignment, DesiredState, WorkerGroup
@@ -20,7 +21,7 @@ def with_hang(agent: Agent, worker_group: WorkerGroup, fact: HangSuspected | Evi
     hang = worker_group.hang if worker_group.hang is not None else Hang()
     if isinstance(fact, HangSuspected):
         return replace(worker_group, hang=replace(hang, suspected=fact.suspected))
-    stuck = agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
+    stuck = resumes.is_stuck(agent, fact.step)
     return replace(worker_group, hang=replace(hang, check=fact.check, workers=fact.workers, no_progress=stuck))
 
 

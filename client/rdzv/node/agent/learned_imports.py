@@ -8,7 +8,6 @@ How far a worker has got is its step, if the script reports steps, and otherwise
 from __future__ import annotations
 
 import re
-import signal
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -17,14 +16,13 @@ from rdzv.node.agent.facts import WorkerEnded
 from rdzv.node.agent.model import Cause, Failure
 from rdzv.node.agent.no_progress import later
 from rendezvousd.common.model import PRELOAD
+from rendezvousd.common.resumes import CRASHES
 from rendezvousd.common.text import headline
 
 AS_FAR = 0.75  # of the time of earlier workers, which have also waited for the imports of their peers
 FAR_S = 600.0  # a worker that has run this long has got far enough in any case
 FIRST_S = 60.0  # the same for the first workers of a spare
 NOISE_S = 1.0
-# A process causes these itself. Other signals come from outside.
-_CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 # A failure is known by the first words of its exception. Later ones often name sizes, files or hosts.
 _WORDS = 6
 
@@ -74,8 +72,8 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         """
         if fact.life is None or not fact.life.generation or self.present is None or self.has_fallen_back:
             return False
-        is_own = (fact.exit_code or fact.signal in _CRASHES) and not fact.victim and not fact.kind
-        is_new = _symptom(fact, fact.text or fact.life.error) not in self.cleared
+        is_own = (fact.exit_code or fact.signal in CRASHES) and not fact.victim and not fact.kind
+        is_new = symptom_of(fact, fact.text or fact.life.error) not in self.cleared
         return fact.life.is_misfit or bool(is_own and is_new and self.present.is_behind(self.earlier))
 
     def after_cause(self, cause: Cause | None) -> LearnedImports:
@@ -88,7 +86,7 @@ class LearnedImports(Struct, frozen=True, kw_only=True):
         return learned._after_failure(failure) if cause.final else learned
 
     def _after_failure(self, failure: Failure) -> LearnedImports:
-        symptom = _symptom(failure, failure.text)
+        symptom = symptom_of(failure, failure.text)
         if failure.kind == PRELOAD:
             return self if self.has_fallen_back else replace(self, suspect=symptom)
         if symptom != self.suspect:
@@ -107,7 +105,7 @@ def _identity(failure: Failure) -> tuple[int, int, float]:
     return failure.rank, failure.pid, failure.ended_unix_s
 
 
-def _symptom(end: Failure | WorkerEnded, text: str) -> str:
+def symptom_of(end: Failure | WorkerEnded, text: str) -> str:
     """Return what two ends have in common if they are the same failure."""
     words = [word for word in headline(text).split() if not re.search(r"\d", word)]
     return " ".join((str(end.exit_code), str(end.signal), *words[:_WORDS]))

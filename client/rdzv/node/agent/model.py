@@ -216,6 +216,7 @@ class Work(Struct, frozen=True, kw_only=True):
     continues: bool = False
     rescued: Rescued = Rescued()
     not_resumed: str = ""
+    has_resumed: bool = False
     ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()

@@ -108,9 +108,10 @@ class WriteRescue(Struct, frozen=True):
 
 
 class DropRescue(Struct, frozen=True):
-    """Take back the last rescue of this training, before the stop ends."""
+    """Take back the last rescue of this training, before the next workers start."""
 
     training: str
+    with_record: bool = False  # so the training begins as a new one, at the checkpoint that its script chooses
 
 
 class KillNow(Struct, frozen=True):

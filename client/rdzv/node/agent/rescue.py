@@ -17,14 +17,13 @@ from rdzv.node.agent import messages
 from rdzv.node.agent.facts import RescueNews, RescueWord, TrainingUsed
 from rdzv.node.agent.model import WORKER_FAILED, WORKER_HUNG, Assignment, Cause, DesiredState
 from rdzv.node.agent.no_progress import Steps
-from rdzv.node.agent.orders import AskHolders, DropRescue, LogLine, Order, Topic, WriteRescue
+from rdzv.node.agent.orders import AskHolders, LogLine, Order, Topic, WriteRescue
 from rdzv.node.agent.rescue_state import RoundRescue, Writing
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import (
     HAS_SNAPSHOTS,
     NO_PROGRESS,
     NO_RETRY,
-    NOT_FINITE,
     Rescue,
     Rescued,
     RescuePlan,
@@ -38,7 +37,6 @@ PLAN_S = 5.0  # after the answers; an older daemon never has a plan
 STALL_S = 60.0  # without progress of a write
 FLUSH_BYTES_A_S = 50e6  # what it has written may still be in the page cache, so this extends the limit
 PRINT_S = 5.0
-TRIALS = 2  # failed rounds without a new step, until a rescue is dropped
 
 _BY_HANDLER = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 _TRAINS = (WorkerGroupPhase.STARTING, WorkerGroupPhase.RUNNING)
@@ -56,32 +54,31 @@ def apply(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order
     """Return the agent after a message of a worker of its present round."""
     if fact.word in (RescueWord.SHARDED, RescueWord.COPIED):
         return _of_shards(agent, fact.word), []
+    if fact.word is RescueWord.UNFIT:
+        return replace(agent, rescue=replace(agent.rescue, unfit=agent.rescue.unfit or fact.text)), []
     return _of_holder(agent, fact, now)
 
 
 def used(agent: Agent, fact: TrainingUsed) -> Agent:
-    """Return the agent that knows whether a failure of this round can be the fault of this training's rescue."""
-    if not fact.is_read_next:
-        return agent
-    trials = replace(agent.trials, announced=agent.trials.announced | {fact.training})
-    return replace(agent, trials=trials, rescue=replace(agent.rescue, read=agent.rescue.read | {fact.training}))
+    """Return the agent that knows whether this training reports its resume."""
+    announced = agent.trials.announced | {fact.training} if fact.is_read_next else agent.trials.announced
+    return replace(agent, trials=replace(agent.trials, announced=announced))
 
 
 def _of_holder(agent: Agent, fact: RescueNews, now: float) -> tuple[Agent, list[Order]]:
-    it, rank, failures = agent.rescue, fact.local_rank, agent.trials.failures
+    it, rank = agent.rescue, fact.local_rank
     match fact.word:
         case RescueWord.ARMED:
             trials = replace(agent.trials, training=fact.text, has_shards=False)
             it = replace(it, is_between=it.is_between or (it.has_advanced and fact.text != agent.trials.training))
+            it = replace(it, resumed=it.resumed and it.resumed | {fact.text})
             is_late = it.asked_at is not None or it.is_over
             return replace(agent, rescue=it if is_late else replace(it, armed=it.armed | {rank}), trials=trials), []
         case RescueWord.RESUMES:
-            trials = replace(agent.trials, training=fact.text, failures={fact.text: 0, **failures})
-            return replace(agent, trials=trials), []
+            trials, it = replace(agent.trials, training=fact.text), replace(it, resumed=it.resumed | {fact.text})
+            return replace(agent, rescue=it, trials=trials), []
         case RescueWord.ADVANCED:
-            left = {name: count for name, count in failures.items() if name != agent.trials.training}
             it = replace(it, has_advanced=True, is_between=False)
-            return replace(agent, rescue=it, trials=replace(agent.trials, failures=left)), []
         case RescueWord.NOT_RESUMED:
             it = replace(it, not_resumed=fact.text)
         case RescueWord.DISARMED:
@@ -254,7 +251,7 @@ def _with_rescue(agent: Agent) -> Agent:
     """A new rescue proves progress, also in a later training of the script, whose steps begin at 0 again. After a drop
     it does not: the job may have repeated the same steps."""
     steps = agent.steps if agent.trials.training in agent.trials.dropped else Steps()
-    trials = replace(agent.trials, failures={**agent.trials.failures, agent.trials.training: 0})
+    trials = replace(agent.trials, saved=agent.trials.saved | {agent.trials.training})
     return replace(agent, trials=trials, steps=steps)
 
 
@@ -272,38 +269,17 @@ def _noted(agent: Agent, why: str) -> Agent:
 
 
 def _finish(agent: Agent, text: str, *, saved: bool = False) -> tuple[Agent, list[Order]]:
-    """Let the workers be stopped. A round that has read the last rescue and failed without a new step counts
-    against it."""
+    """Let the workers be stopped."""
     agent = replace(agent, rescue=replace(agent.rescue, is_over=True))
-    orders: list[Order] = [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
-    training, failures = agent.trials.training, dict(agent.trials.failures)
-    if training not in failures or is_rescued(agent) or agent.leaving_for_good or _is_left_out(agent):
-        return agent, orders
-    failures[training] += _has_failed(agent) and training not in agent.trials.announced - agent.rescue.read
-    dropped = agent.trials.dropped
-    if failures[training] >= TRIALS:
-        del failures[training]
-        dropped |= {training}
-        orders.append(DropRescue(training))
-        agent = replace(agent, rescue=replace(agent.rescue, has_dropped=True))
-    return replace(agent, trials=replace(agent.trials, failures=failures, dropped=dropped)), orders
-
-
-def _has_failed(agent: Agent) -> bool:
-    """Return whether a worker has broken the round. A lost node or a refused update is no fault of the rescue."""
-    group, desired = agent.worker_group, agent.desired_state
-    if agent.break_kind not in ("", WORKER_FAILED, WORKER_HUNG):
-        return False  # also if the error of a victim was not recognised as one
-    failures = list(group.failures) if group is not None else []
-    if agent.break_kind == WORKER_FAILED and desired is not None and desired.cause and desired.cause.failure:
-        failures.append(desired.cause.failure)
-    return agent.break_kind == WORKER_HUNG or any(not it.victim and it.kind != NOT_FINITE for it in failures)
+    return agent, [LogLine(Topic.NEWS if saved else Topic.WARN, text)] if text else []
 
 
 def begin_round(agent: Agent) -> Agent:
     """Return the agent for a new worker group. It still has the last one."""
-    new = RoundRescue(not_resumed=messages.DROPPED if agent.rescue.has_dropped else "")
-    return replace(_with_rescue(agent) if is_rescued(agent) and agent.trials.training else agent, rescue=new)
+    aside = agent.rescue.set_aside
+    agent = _with_rescue(agent) if is_rescued(agent) and agent.trials.training and not aside else agent
+    # The script loads the file of a rescue point by itself, so no worker reports that.
+    return replace(agent, rescue=RoundRescue(not_resumed=aside, resumed=agent.trials.saved - agent.trials.announced))
 
 
 def has_ended_training(agent: Agent, *, is_done: bool) -> bool:

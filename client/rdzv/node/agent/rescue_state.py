@@ -30,10 +30,12 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
     writing: Writing | None = None
     result: Rescue | None = None  # of the write
     rescued: Rescued = Rescued()
-    read: frozenset[str] = frozenset()  # those of `Trials.announced` that this round has come to
+    resumed: frozenset[str] = frozenset()  # the trainings that have resumed from a rescue, and those that follow them
+    is_on_trial: bool = False  # see rdzv.node.agent.resumes
+    unfit: str = ""  # why a worker cannot go on from its rescue
     has_advanced: bool = False  # the workers have made a new step in a training that can be rescued
     is_between: bool = False  # they have left that training for another, and have made no new step there
-    has_dropped: bool = False  # the last rescue, after this round
+    set_aside: str = ""  # why the next round does not get the last rescue
     is_over: bool = False  # the workers may be stopped
 
     @property
@@ -62,10 +64,35 @@ class RoundRescue(Struct, frozen=True, kw_only=True):
 
 
 class Trials(Struct, frozen=True, kw_only=True):
-    """The rescues after which the job has made no step yet. Each training has a name, which its workers give."""
+    """The trainings of this node's workers in all rounds. Each one has a name, which its workers give."""
 
     training: str = ""  # the last one that a worker was in
     has_shards: bool = False  # that one is sharded, and the launcher holds its snapshots
-    failures: Mapping[str, int] = field(default_factory=dict)  # rounds that have failed since its rescue, by training
-    dropped: frozenset[str] = frozenset()  # trainings that have lost a rescue for that reason
-    announced: frozenset[str] = frozenset()  # trainings whose workers report before they read the rescue
+    saved: frozenset[str] = frozenset()  # trainings that have a rescue
+    dropped: frozenset[str] = frozenset()  # trainings whose rescue has been set aside
+    announced: frozenset[str] = frozenset()  # trainings whose workers report that they resume
+
+
+class FailedAt(Struct, frozen=True, kw_only=True):
+    """Where and how a round has ended."""
+
+    training: str
+    step: int | None  # the last one that this node has finished in that round
+    symptom: str  # empty: no worker has failed
+
+    def is_after(self, other: FailedAt) -> bool:
+        is_further = self.step is not None and (other.step is None or self.step > other.step)
+        return is_further or self.training != other.training
+
+    def repeats(self, other: FailedAt) -> bool:
+        return self.symptom == other.symptom and not self.is_after(other)
+
+
+class Resumes(Struct, frozen=True, kw_only=True):
+    """The last rounds, if workers have failed by themselves in all of them. rdzv.node.agent.resumes changes it."""
+
+    failures: int = 0  # of resumed rounds, since the rescue was last set aside
+    stalls: int = 0  # those of them in a row that have made no new step
+    failed: FailedAt | None = None  # the last round
+    asides: int = 0
+    is_bug: bool = False  # `failed` has also come without a resume

@@ -6,7 +6,7 @@ import signal
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, survivors, vitals, work
+from rdzv.node.agent import agreed_stop, first_failure, messages, rescue, resumes, survivors, vitals, work
 from rdzv.node.agent.facts import (
     CollectiveFailed,
     EvidenceCollected,
@@ -238,8 +238,6 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         return worker_group.moved({WorkerGroupPhase.STARTING: end, WorkerGroupPhase.RUNNING: end})
     if worker_group.stop_at is not None and fact.at >= worker_group.stop_at:
         return worker_group  # it ended after the order to stop, so its exit code does not matter
-    # The failure of a victim shows nothing about progress, and must not become the root cause.
-    stuck = not fact.victim and agent.steps.are_stuck(fact.step, agent.config.no_progress_restarts)
     kind = PRELOAD if agent.learned_imports.may_have_caused(fact) else fact.kind
     failure = Failure(
         rank=worker_group.assignment.first_rank + fact.local_rank,
@@ -249,12 +247,16 @@ def _worker_ended(agent: Agent, worker_group: WorkerGroup, fact: WorkerEnded) ->
         text=cut(agent.learned_imports.text_of(fact), TEXT_MAX),
         ended_at=fact.at,
         victim=fact.victim,
-        kind=kind or (NO_PROGRESS if stuck else ALONE if fact.victim and worker_group.finished else ""),
+        kind=kind or (ALONE if fact.victim and worker_group.finished else ""),
         pid=fact.pid,
         ended_unix_s=fact.unix_s,
         preceding=fact.preceding,
     )
-    return _failed(worker_group, failure)
+    # The failure of a victim shows nothing about progress, and must not become the root cause.
+    is_stuck = not (fact.victim or kind) and resumes.is_stuck(
+        replace(agent, worker_group=worker_group), fact.step, failure
+    )
+    return _failed(worker_group, replace(failure, kind=NO_PROGRESS) if is_stuck else failure)
 
 
 def _failed(worker_group: WorkerGroup, failure: Failure) -> WorkerGroup:

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, survivors, vitals, work
+from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, resumes, survivors, vitals, work
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, count_hangs, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
@@ -47,6 +47,7 @@ def settle(agent: Agent, now: float) -> Step:
         vitals.follow,
         _stop_workers,
         rescue.follow,
+        resumes.follow,
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
@@ -194,9 +195,8 @@ def _take_seat(agent: Agent, now: float) -> Step:
     if seat.round_uid != desired_state.active_round_uid or (last is not None and seat.round <= last.assignment.round):
         return agent, []
     worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
+    agent, noticed = resumes.after_round(agent, seat, desired_state.cause)
     agent = count_hangs(rescue.begin_round(agent), desired_state)
-    if last is not None:
-        agent = replace(agent, steps=agent.steps.after(last, desired_state.cause))
     if agent.config.has_worker_lease:
         lease = WorkerLease(round_uid=seat.round_uid)
         sent_at = desired_state.sent_at if desired_state.sent_at is not None else 0.0
@@ -207,7 +207,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     notices = dict.fromkeys(seat.notice.splitlines())
     if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
         notices[messages.NO_RESTART] = None
-    noticed: list[Order] = [LogLine(Topic.WARN, text) for text in notices if text not in agent.warned]
+    noticed += [LogLine(Topic.WARN, text) for text in notices if text not in agent.warned]
     agent = replace(agent, warned=frozenset(notices))
     if offer is not None and offer.port is not None and offer.offer_id == seat.master_offer_id:
         agent = replace(agent, worker_group=replace(worker_group, spawned=True), offer=None, hosted=offer.offer_id)
@@ -219,7 +219,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
     if seat.group_rank == 0:
         worker_group = replace(worker_group, phase=WorkerGroupPhase.STOPPED, terminated=True, store_lost=True)
         logged = LogLine(Topic.WARN, messages.own_store_lost(seat))
-        return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [*drops, logged]
+        return replace(agent, worker_group=worker_group, worker_lease=None, idle_at=now), [*drops, *noticed, logged]
     if not seat.store_served:
         agent, spawn = survivors.spawn(replace(agent, worker_group=replace(worker_group, spawned=True)), seat)
         return agent, [*drops, *noticed, logged, spawn]

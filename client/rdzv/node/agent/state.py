@@ -15,7 +15,7 @@ from rdzv.node.agent.lease import WorkerLease
 from rdzv.node.agent.model import DesiredState, Ended, LoopPhase, NodeReport, Offer, Removed, Watch, Work, WorkerGroup
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
-from rdzv.node.agent.rescue_state import RoundRescue, Trials
+from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
 from rendezvousd.common.model import Health, JobWatermark, WorkerGroupPhase
 from rendezvousd.common.vitals import Alert
 
@@ -102,6 +102,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     held_stop: HeldStop | None = None
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
+    resumes: Resumes = Resumes()
     trainings: tuple[str, ...] = ()  # of the job; see rdzv.node.agent.trainings
     hangs: int = 0  # verdicts of the job, as far as this node knows; each doubles the default limit of --rescue
     phases_since: float | None = None  # since when the stop waits for the end of phases
@@ -246,6 +247,7 @@ def _work(agent: Agent) -> Work:
         has_shards=agent.trials.has_shards,
         rescued=agent.rescue.rescued,
         not_resumed=agent.rescue.not_resumed,
+        has_resumed=agent.rescue.is_on_trial,
         ended_round=agent.ended_round,
         vitals=group.vitals,
     )

@@ -251,6 +251,7 @@ def _work_pb(work: Work) -> pb.Work:
         continues=work.continues,
         rescued=None if work.rescued == Rescued() else pb.Rescued(**msgspec.structs.asdict(work.rescued)),
         not_resumed=work.not_resumed,
+        has_resumed=work.has_resumed,
         alerts=alerts_pb(work.alerts),
         vitals=None if work.vitals == Vitals() else vitals_pb(work.vitals),
         ended_round=work.ended_round,

@@ -70,7 +70,7 @@ def describe(trainings: Sequence[str]) -> list[str]:
     return [one_line(line)]
 
 
-def sweep(claim: JobClaim, *, has_succeeded: bool) -> list[str]:
+def sweep(claim: JobClaim, *, has_succeeded: bool, spared: Sequence[str] = ()) -> list[str]:
     """Remove the files of dead jobs that this one has replaced, or that have expired. Return lines about the others.
 
     `claim` must just have been renewed, because the time of its file stands for the clock of the file server.
@@ -79,7 +79,7 @@ def sweep(claim: JobClaim, *, has_succeeded: bool) -> list[str]:
     replaced = [_course(it) for it in own if "identity" in it.read() and (has_succeeded or it.state_bytes())]
     for place, mine in {it.stem.parent: it for it in own}.items():
         left = removed = 0
-        stems = {str(it.with_suffix("")) for it in place.glob("*.json")}.difference(claim.trainings)
+        stems = {str(it.with_suffix("")) for it in place.glob("*.json")}.difference(claim.trainings, spared)
         for folder in _folders(sorted(stems)):
             with suppress(OSError):
                 other = _claim_of(folder)

@@ -25,12 +25,12 @@ class LineageFile:
         """It is in the first folder that can be written. Each of them is the same in each submission."""
         meeting = options.arbiter.path if isinstance(options.arbiter, Folder) else ""
         folders = (options.rescue_dir, meeting, working_directory()) if options.lineage else ()
-        self._paths = [Path(it, f".rdzv-{options.lineage}.json") for it in folders if it]
+        self.paths = [Path(it, f".rdzv-{options.lineage}.json") for it in folders if it]
 
     def read(self) -> tuple[str, ...]:
         """Return the trainings. A file that is missing or damaged has none."""
         found: tuple[str, ...] = ()
-        for path in self._paths:
+        for path in self.paths:
             with suppress(OSError, ValueError, KeyError, TypeError, RecursionError), path.open("rb") as file:
                 record = json.loads(file.read(BYTES_MAX))
                 # In a folder like /tmp, any user could lead the job to another one's weights.
@@ -41,15 +41,15 @@ class LineageFile:
 
     def write(self, trainings: tuple[str, ...]) -> None:
         """Raises OSError if no folder can be written."""
-        for path in self._paths:
+        for path in self.paths:
             try:
                 return _replace(path, json.dumps({"version": VERSION, "trainings": trainings}))
             except OSError:
-                if path is self._paths[-1]:
+                if path is self.paths[-1]:
                     raise
 
     def remove(self) -> None:
-        for path in self._paths:
+        for path in self.paths:
             with suppress(OSError):  # another node may be able to
                 path.unlink()
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -24,7 +25,7 @@ from rdzv.node.launcher import leftovers
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
-from rdzv.rescue import torn_saves
+from rdzv.rescue import ended_launches, torn_saves
 from rdzv.rescue.folder import HIDDEN, OF_REHEARSAL, Folder
 from rdzv.rescue.job import POINTS
 from rendezvousd.common import aio
@@ -64,6 +65,7 @@ class Rescues:
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
+        self._of_launches: list[str] = []  # the trainings of earlier launches under --wrap
         self._recorded: tuple[str, ...] = ()
         self._file, self._recording = LineageFile(options), asyncio.Lock()
         self._has_old_daemon = self._is_on_volume = self._has_ended = False
@@ -96,6 +98,9 @@ class Rescues:
     async def of_earlier_jobs(self) -> tuple[str, ...]:
         """Look for what earlier jobs have left. Return the trainings that this one continues."""
         it = self._options
+        with suppress(TimeoutError):
+            if it.rescue and it.ended_launches:
+                await run_blocking(self._begin_launch, within_s=FILES_S)
         with suppress(OSError, TimeoutError):
             self._is_on_volume = it.rescue and await run_blocking(leftovers.is_on_a_mount_point, within_s=MOUNTS_S)
         try:
@@ -108,6 +113,25 @@ class Rescues:
             self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
             return ()
         return remember(found, self._adopted)
+
+    def _begin_launch(self) -> None:
+        """A wrapped command that makes the same launch twice wants two trainings."""
+        for it in ended_launches.read(self._options.ended_launches):
+            self._of_launches += it.trainings
+            if it.command == self._options.rescue_command:
+                it.remove()
+
+    def _end_launch(self) -> None:
+        """Another host has no wrapper, so it keeps only what the wrapper's host can remove."""
+        launch = ended_launches.EndedLaunch(
+            command=self._options.rescue_command,
+            trainings=[it for it in self._known() if it in self._trainings or _folder(it).read()],
+            files=list(map(str, self._file.paths)),
+        )
+        if self._options.ended_launches != os.devnull:
+            ended_launches.add(self._options.ended_launches, launch)
+        elif any(_folder(it).read().get("is_local") for it in launch.trainings):
+            launch.remove()
 
     async def keep_claim(self) -> None:
         """Show other jobs that this one lives, until the launcher ends."""
@@ -172,11 +196,14 @@ class Rescues:
 
     async def drop(self, order: orders.DropRescue) -> None:
         """Put back what the rescue has replaced. Each node tries this, and one succeeds."""
-        if await self.slots.drop(order.training):
-            self._warn(messages.SNAPSHOTS_DROPPED)
+        folder = _folder(order.training)
+        if aside := await self.slots.drop(order.training):
+            self._warn(f"the snapshots are now in {aside.parent}, until the job has succeeded")
         try:
-            if moved := await run_blocking(_folder(order.training).drop, within_s=FILES_S):
-                self._warn(messages.rescue_dropped(str(moved)))
+            if moved := await run_blocking(folder.drop, within_s=FILES_S):
+                self._warn(f"the last rescue is now {moved}, until the job has succeeded")
+            if order.with_record:
+                await run_blocking(partial(folder.file(".json").unlink, missing_ok=True), within_s=FILES_S)
         except (OSError, TimeoutError) as error:
             self._warn(f"cannot drop the last rescue: {messages.problem(error)}")
 
@@ -201,8 +228,8 @@ class Rescues:
     async def end(self, end: orders.Exit) -> list[str]:
         """Remove the rescues if the job has succeeded. Return what the console must print of those that stay."""
         has_succeeded, lines = end.is_outcome and not end.code, []
-        if not has_succeeded:
-            await self.slots.leave()
+        if not has_succeeded or self._options.ended_launches:
+            await self.slots.leave(is_quiet=has_succeeded)
         self._has_ended = True
         await asyncio.sleep(0)  # a last `record` may not have begun
         async with self._recording:
@@ -212,7 +239,10 @@ class Rescues:
             with suppress(OSError, TimeoutError):
                 if self._known():
                     lines += await run_blocking(partial(self._tidy, has_succeeded=has_succeeded), within_s=FILES_S)
-            if has_succeeded:
+            if has_succeeded and self._options.ended_launches:
+                with suppress(TimeoutError):
+                    await run_blocking(self._end_launch, within_s=FILES_S)
+            elif has_succeeded:
                 await self._for_each(lambda it: it.remove(), "remove")
                 with suppress(TimeoutError):
                     if self._options.lineage:
@@ -225,7 +255,7 @@ class Rescues:
         if self._group_rank >= RECORDERS and not has_succeeded:  # after a success, the quickest node removes all
             return []
         leftovers.renew(claim := self._claim())
-        lines = leftovers.sweep(claim, has_succeeded=has_succeeded)
+        lines = leftovers.sweep(claim, has_succeeded=has_succeeded, spared=self._of_launches)
         return lines if has_succeeded else lines + leftovers.describe(claim.trainings)
 
     async def discard(self) -> set[str]:

@@ -14,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 
 from rdzv.bare.wire import RESCUE_SLOTS
 from rdzv.net.run_blocking import run_blocking
@@ -105,34 +106,34 @@ class Slots:
                 shards = [it for _, it in held]
                 await run_blocking(lambda: Files(training).promise(self._name, shards), within_s=FILES_S)  # noqa: B023
 
-    def deliver(self) -> None:
+    def deliver(self, *, is_quiet: bool = False) -> None:
         """Begin to write the promised shards, because the job goes on without this node."""
         if self._is_promised and (self._writing is None or self._writing.done()):
             self._is_promised, self._progressed_at = False, time.monotonic()
-            self._writing = asyncio.ensure_future(self._write_all(self._held()))
+            self._writing = asyncio.ensure_future(self._write_all(self._held(), is_quiet=is_quiet))
 
-    async def leave(self) -> None:
+    async def leave(self, *, is_quiet: bool = False) -> None:
         """Write the promised shards before the launcher exits."""
         await self._wait()
-        self.deliver()
+        self.deliver(is_quiet=is_quiet)
         await self._wait()
 
     def hurry(self) -> None:
         self._is_hurried = True
 
-    async def drop(self, training: str) -> bool:
-        """Remove the snapshots of a training. Return whether there were any."""
+    async def drop(self, training: str) -> Path | None:
+        """Move the snapshots of a training aside, also those in memory. Return the result of `Files.drop`."""
+        await self.leave(is_quiet=True)
         held = {slot: it for slot in self._all() if (it := slot.label()) is not None and it.training == training}
         for slot in held:
             slot.erase()
-        had_files = False
         try:
-            had_files = await run_blocking(Files(training).path.exists, within_s=FILES_S)
-            await run_blocking(lambda: Files(training).drop(choice.last_generation(held.values())), within_s=FILES_S)
+            seen = choice.last_generation(held.values())
+            return await run_blocking(lambda: Files(training).drop(seen), within_s=FILES_S)
         except (OSError, TimeoutError) as error:
             if held:
                 self._warn(messages.drop_not_recorded(messages.problem(error) or "the file system does not respond"))
-        return bool(held) or had_files
+        return None
 
     def close(self) -> None:
         self.note_started()
@@ -162,12 +163,13 @@ class Slots:
                 self.hurry()
             await asyncio.wait([self._writing], timeout=POLL_S)
 
-    async def _write_all(self, held: dict[str, list[tuple[Slot, Label]]]) -> None:
+    async def _write_all(self, held: dict[str, list[tuple[Slot, Label]]], *, is_quiet: bool) -> None:
         def note_progress() -> None:
             self._progressed_at = time.monotonic()
 
+        inform, warn = (lambda _: None, lambda _: None) if is_quiet else (self._inform, self._warn)
         for shards in held.values():
-            await Delivery(self._name, shards, note_progress).run(self._agreed_step, self._inform, self._warn)
+            await Delivery(self._name, shards, note_progress).run(self._agreed_step, inform, warn)
 
     def _all(self) -> list[Slot]:
         return [slot for slots in self._slots.values() for slot in slots]

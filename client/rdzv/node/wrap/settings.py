@@ -32,6 +32,7 @@ class Settings:
     host: str  # see link.py for these three
     address: str
     secret: str
+    ended_launches: str = ""  # a path on that host
 
 
 def settings_of(line: CommandLine, environ: Mapping[str, str]) -> Settings:

@@ -23,6 +23,7 @@ from rdzv.node.wrap import link, others
 from rdzv.node.wrap.course import Course, after_stop, outcome, refusal
 from rdzv.node.wrap.settings import ENDING, Settings, drain_signals, settings_of
 from rdzv.node.wrap.signals import Signals, catches, exit_code
+from rendezvousd.common.memory_file import memory_file
 
 PATIENCE_S = 60.0  # a training without our launcher may run for days, so the warning must not wait for its end
 LINGER_S = 1.0  # for a helper that ends with the command, such as tee
@@ -36,7 +37,8 @@ LOST_PATH = f"{FOREIGN}: the command has overwritten PYTHONPATH. Add to it inste
 
 def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], None]) -> int:
     """Run the command, and return the exit code. Raises UsageError."""
-    settings = settings_of(line, environ)
+    ended = f"/proc/{os.getpid()}/fd/{memory_file('rdzv-launches')}"
+    settings = replace(settings_of(line, environ), ended_launches=ended)
     if text := swallowed_sigterm():
         warn(text)
     signals = Signals([*settings.stop_signals, *settings.other_signals])
@@ -47,7 +49,21 @@ def wrap(line: CommandLine, environ: Mapping[str, str], warn: Callable[[str], No
         prctl(SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
         command = _start((line.script, *line.script_args), environ, signals, ignored)
         signals.watch()
-        return _Wrapper(settings, command, listener, signals).run(warn)
+        code = _Wrapper(settings, command, listener, signals).run(warn)
+    _end_launches(ended, warn, has_succeeded=not code)
+    return code
+
+
+def _end_launches(path: str, warn: Callable[[str], None], *, has_succeeded: bool) -> None:
+    if not os.path.getsize(path):
+        return
+    from rdzv.rescue import ended_launches
+
+    for it in ended_launches.read(path):
+        if has_succeeded:
+            it.remove()
+        elif places := it.places():
+            warn(f"the end of a finished launch stays in {', '.join(places)}, so that a requeue need not repeat it")
 
 
 def _start(

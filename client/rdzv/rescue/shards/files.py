@@ -20,12 +20,12 @@ from pathlib import Path
 from rdzv.publishing import flush
 from rdzv.rescue import job, privacy
 from rdzv.rescue.room import SPARE_BYTES
-from rdzv.rescue.shards import generations, label, pace
+from rdzv.rescue.shards import choice, generations, label, pace
 from rdzv.rescue.shards.label import HEAD, Label, Name
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state.errors import Refused
 
-ENDING = ".shards"
+ENDING, ASIDE = ".shards", ".aside"
 CHUNK_BYTES = 4 << 20
 
 
@@ -162,12 +162,23 @@ class Files:
             return generations.change(self.training, lambda it: it.after_begin(seen)).last
         return seen + 1
 
-    def drop(self, seen: int) -> None:
-        """Remove all snapshots, and void those that other nodes still have. Raises OSError."""
-        try:
-            generations.change(self.training, lambda it: it.after_drop(seen))
-        finally:
-            shutil.rmtree(self.path, ignore_errors=True)
+    def drop(self, seen: int) -> Path | None:
+        """Move all snapshots aside, and void those that other nodes still have. Raises OSError.
+
+        Return the training that has them now, for `--rescue-from`. None: there were none. Other nodes may do the same.
+        """
+        generations.change(self.training, lambda it: it.after_drop(seen))
+        stem = Path(self.training + ASIDE, Path(self.training).name)
+        aside, found = Files(str(stem)), self.labels()
+        for it in found:
+            aside.of(it).parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):
+                self.of(it).rename(aside.of(it))
+        if (newest := choice.newest_complete(aside.labels())) is not None:
+            aside.remove_before(newest.name)
+        with suppress(OSError):
+            shutil.copyfile(f"{self.training}.json", f"{stem}.json")
+        return stem if found else None
 
     def _label_in(self, path: Path) -> Label:
         """Raises Refused and OSError."""

@@ -6,6 +6,7 @@ import io
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -107,15 +108,19 @@ class Search:
         return Start(seen=self._seen, safe=self.newest.slot, filed_step=filed_step)
 
     def void(self) -> None:
-        """Remove all snapshots of this training."""
+        """Move all snapshots of this training aside. All ranks call this."""
+        if (it := self.newest) is not None and it.slot is not None and exchange.rank() == it.own.label.ranks[0]:
+            with suppress(OSError, Refused):
+                self._files.write(self._slots[it.slot], it.own.label)
+        self._ranks.values(None)
         for slot in self._slots:
-            if (it := slot.label()) is not None and it.training == self._files.training:
+            if (label := slot.label()) is not None and label.training == self._files.training:
                 slot.erase()
-        if exchange.rank() == 0:
-            try:
-                self._files.drop(self._seen)
-            except OSError as error:
-                launcher.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
+        try:
+            if self._files.is_tidied_by(exchange.rank()) and (aside := self._files.drop(self._seen)):
+                launcher.log_on_rank_0(f"the snapshots are now in {aside.parent}")
+        except OSError as error:
+            launcher.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
 
     def _look(self) -> tuple[Found, Generations]:
         held = [it for slot in self._slots if (it := slot.label()) is not None and it.training == self._files.training]
