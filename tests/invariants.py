@@ -305,7 +305,8 @@ class InvariantChecker(ReportRecords):
             return
         self._verdict_is_complete(before, record, now)
         first = min(record.causes, key=lambda e: (not e.hopeless, e.victim, e.at))
-        if before.peer_check.members and any(False in it.reached.values() for it in after.nodes.values() if it.reached):
+        is_cut = any(False in it.reached.values() for it in after.nodes.values() if it.reached)
+        if before.peer_check.members and (is_cut or any(it.kind == "network" for it in after.vitals.alerts)):
             cause = after.last_cause if sealed else after.round.cause
             if cause.kind is CauseKind.NETWORK:  # Broken links
                 assert first.victim or first.kind is CauseKind.WORKER_HUNG

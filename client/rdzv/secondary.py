@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from rendezvousd.common.text import TRACEBACK, cut
-from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_PEER_FAILED, NCCL2_TIMEOUT, NCCL_TIMEOUT
+from rendezvousd.common.torch_errors import GLOO_TIMEOUT, NCCL2_PEER_FAILED, NCCL2_TIMEOUT, NCCL_TIMEOUT, NO_CONNECTION
 
 ESCAPE = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\-_])")
 RANK_PREFIX = re.compile(r"\[rank\d+\]: ?")  # torch's prefix for the lines of a traceback
@@ -52,7 +52,9 @@ _VICTIM = re.compile(
 # The operating system's texts for the same. A data loader that talks to a server can fail with them too, so they count
 # only if the message names torch.distributed or a transport, or if it was raised there. Outer frames show nothing:
 # `@record` and FSDP are around the script's own code.
-_BROKEN = re.compile(r"Connection (?:closed by peer|reset|refused)|Broken pipe|Socket Timeout", re.IGNORECASE)
+_BROKEN = re.compile(
+    rf"Connection (?:closed by peer|reset|refused)|Broken pipe|Socket Timeout|{NO_CONNECTION}", re.IGNORECASE
+)
 _DISTRIBUTED = re.compile(r"gloo|nccl|c10d|ProcessGroup|TCPStore|torch[./]distributed|DistBackendError", re.IGNORECASE)
 _SEARCHED_BYTES = 64 << 10  # of a message; a megabyte would take a second
 _FRAME = re.compile(r'\s*File "(.*)", line \d+')

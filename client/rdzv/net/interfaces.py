@@ -7,7 +7,9 @@ gloo and TensorPipe look up the host name to find their own address. Debian and 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import ipaddress
+import os
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
@@ -21,7 +23,8 @@ VARIABLES = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 # From linux/netlink.h, linux/rtnetlink.h and linux/if_addr.h
 _GETADDR, _NEWADDR, _ERROR, _DONE = 22, 20, 2, 3
 _REQUEST, _DUMP = 0x1, 0x300
-_ADDRESS, _LOCAL = 1, 2
+_ADDRESS, _LOCAL, _LABEL = 1, 2, 3
+_GET_FLAGS, _RUNNING = 0x8913, 0x40  # from linux/sockios.h and linux/if.h
 _HEADER, _MESSAGE, _ATTRIBUTE = struct.Struct("=IHHII"), struct.Struct("=BBBBI"), struct.Struct("=HH")
 _NETLINK_S = 1.0  # for the kernel to answer
 _READ_BYTES = 1 << 16
@@ -50,10 +53,26 @@ def interface_of(address: str) -> str:
         wanted = ipaddress.ip_address(look_up(address)[0].partition("%")[0])
         if wanted.is_loopback:
             return ""
-        index = next((i for i, packed in _interface_addresses() if packed == wanted.packed), None)
-        return "" if index is None else socket.if_indextoname(index)
+        return next((name for name, packed in _interface_addresses() if packed == wanted.packed), "")
     except (OSError, ValueError, struct.error):
         return ""  # in a sandbox without netlink
+
+
+def addresses_by_interface() -> list[tuple[str, str]]:
+    """Return each address of this host after the name of its interface, IPv4 first. Empty: unknown. Blocks."""
+    try:
+        found = sorted(_interface_addresses(), key=lambda it: len(it[1]))
+        return [(name, str(ipaddress.ip_address(packed))) for name, packed in found]
+    except (OSError, ValueError, struct.error):
+        return []
+
+
+def is_running(interface: str) -> bool:
+    """Return whether the interface has a link, or True if that is unknown."""
+    with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        reply = fcntl.ioctl(probe, _GET_FLAGS, struct.pack("16s24x", os.fsencode(interface)))
+        return bool(struct.unpack_from("H", reply, 16)[0] & _RUNNING)
+    return True
 
 
 def host_address() -> str:
@@ -81,10 +100,10 @@ def _name_leads_to_loopback() -> bool:
         return leads_to_loopback((), is_ours)
 
 
-def _interface_addresses() -> list[tuple[int, bytes]]:
-    """Return each address of this host as bytes, with the index of its interface. Raises OSError."""
+def _interface_addresses() -> list[tuple[str, bytes]]:
+    """Return each address of this host as bytes, with the name of its interface. Raises OSError."""
     request = _HEADER.pack(_HEADER.size + _MESSAGE.size, _GETADDR, _REQUEST | _DUMP, 1, 0)
-    found: list[tuple[int, bytes]] = []
+    found: list[tuple[str, bytes]] = []
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as kernel:
         kernel.settimeout(_NETLINK_S)
         kernel.send(request + _MESSAGE.pack(socket.AF_UNSPEC, 0, 0, 0, 0))
@@ -98,7 +117,8 @@ def _interface_addresses() -> list[tuple[int, bytes]]:
                     index = _MESSAGE.unpack_from(body)[4]
                     attributes = dict(_split(body[_MESSAGE.size :], _ATTRIBUTE))
                     if (packed := attributes.get(_LOCAL, attributes.get(_ADDRESS))) is not None:
-                        found.append((index, packed))
+                        label = os.fsdecode(attributes.get(_LABEL, b"").rstrip(b"\0"))
+                        found.append((label or socket.if_indextoname(index), packed))
 
 
 def _split(data: bytes, header: struct.Struct) -> list[tuple[int, bytes]]:

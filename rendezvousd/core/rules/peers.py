@@ -18,8 +18,10 @@ from msgspec.structs import replace
 from rendezvousd.common.model import COLLECTIVE
 from rendezvousd.common.paths import GLOO, NCCL
 from rendezvousd.common.text import exception_at, first_few
+from rendezvousd.common.vitals import NETWORK
 from rendezvousd.core.counts import update_node
 from rendezvousd.core.model import Cause, CauseKind, Job, NodeUid, Offer, PeerCheck, Round, SitOut
+from rendezvousd.core.rules import alerts
 from rendezvousd.core.rules.root_cause import sit_out
 
 CHECK_S = 5.0  # for offers and replies; a node gives up a connection after 2 s
@@ -102,9 +104,7 @@ def _is_complete(job: Job) -> bool:
 
 
 def _finish(job: Job, round_: Round, now: float) -> Job:
-    # A node without any reply may have died, which is no fault of a link.
-    members = [uid for uid in job.peer_check.members if uid in job.nodes and job.nodes[uid].reached]
-    broken = [(uid, other) for uid in members for other in members if _reaches(job, uid, other) is False]
+    broken = _broken(job)
     out = _to_leave_out(broken, round_)
     apart = job.peer_check.apart.update(
         {it: tuple(uid for uid, to in broken if to == it and uid not in out) for it in out}
@@ -120,6 +120,16 @@ def _finish(job: Job, round_: Round, now: float) -> Job:
     for uid in out:
         job = sit_out(job, job.nodes[uid], now + AGAIN_S, SitOut.UNREACHABLE, now)
     return job
+
+
+def _broken(job: Job) -> list[tuple[NodeUid, NodeUid]]:
+    """Return the links that do not work. A node without any reply may have died, which is no fault of a link. But if
+    the workers' path is known to fail, the same fault may hold up its messages to the daemon."""
+    is_known = job.peer_check.library and any(it.kind == NETWORK for it in alerts.standing(job))
+    members = [uid for uid in job.peer_check.members if uid in job.nodes and (is_known or job.nodes[uid].reached)]
+    unready = {uid for uid in members if is_known and job.nodes[uid].offer is None}
+    links = ((uid, other) for uid in members if uid not in unready for other in members)
+    return [(uid, other) for uid, other in links if other in unready or _reaches(job, uid, other) is False]
 
 
 def _to_leave_out(broken: list[tuple[NodeUid, NodeUid]], round_: Round) -> list[NodeUid]:

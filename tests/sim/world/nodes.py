@@ -276,12 +276,18 @@ def patches() -> list[tuple[Any, str, Any]]:
     """Return the replacements for functions that use the machine: (where, name, what)."""
     from rdzv.net import channels, probe
     from rdzv.node.connection import driver, session, split_brain
-    from rdzv.node.launcher import launcher, own_address
+    from rdzv.node.launcher import launcher, own_address, survey
+    from rdzv.node.launcher.watch import joining
 
     return [
         (launcher, "StoreServer", SimStoreServer),
         (launcher, "remove_stale", lambda _=None: 0),
         (launcher, "run_blocking", run_blocking),
+        (survey, "run_blocking", run_blocking),
+        (survey, "find_paths", lambda *_, **__: survey.Found()),
+        (survey, "Describer", lambda *_: SimpleNamespace(describe=lambda: {"python": "3"})),
+        (joining, "run_blocking", run_blocking),
+        (joining, "waits_in", lambda _: ""),
         (own_address, "run_blocking", run_blocking),
         (own_address, "given_address_problem", lambda *_: ""),
         (launcher, "uuid", SimpleNamespace(uuid4=lambda: SimpleNamespace(hex=current_node().uid))),

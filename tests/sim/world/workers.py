@@ -214,6 +214,5 @@ def patches() -> list[tuple[Any, str, Any]]:
         (workers, "run_blocking", run_blocking),
         (workers, "run_slow", run_slow),
         (workers, "oom_kills", tuple),
-        (workers, "interface_variables", lambda *_: {}),
         (workers, "time", SimpleNamespace(time=_now, monotonic=_now)),
     ]

@@ -14,7 +14,8 @@ from rdzv.node.agent.hardware import Reading
 from rdzv.node.agent.model import DesiredState, LoopPhase, Watch
 from rdzv.node.processes.facts import ForkedLife
 from rendezvousd.common.model import COLLECTIVE, WorkerEvidence
-from rendezvousd.common.vitals import Quiet, RankSpeed, RefusedUpdate, ReplicaSum
+from rendezvousd.common.paths import Paths
+from rendezvousd.common.vitals import Description, Quiet, RankSpeed, RefusedUpdate, ReplicaSum
 
 
 class DesiredStateReceived(Struct, frozen=True, kw_only=True):
@@ -160,6 +161,13 @@ class Alerted(Struct, frozen=True):
 
     kind: str
     text: str
+
+
+class Surveyed(Struct, frozen=True):
+    """The launcher has a new description or new paths. The fields are those of a NodeReport."""
+
+    description: Description
+    paths: Paths | None
 
 
 class RescueWord(enum.Enum):
@@ -358,6 +366,7 @@ Fact: TypeAlias = (
     | ZygoteLearns
     | TrainingUsed
     | Alerted
+    | Surveyed
     | HardwareRead
     | CommandChecked
     | Unreaped

@@ -8,6 +8,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from rdzv.node.agent.model import Assignment, Cause, NodeReport, Offer
+from rendezvousd.common.paths import Path
 
 
 class OpenStore(Struct, frozen=True):
@@ -32,6 +33,8 @@ class ReachPeer(Struct, frozen=True):
 
     offer: Offer
     after_s: float = 0.0
+    path: Path | None = None  # it must work too
+    key: str = ""  # of the node with that path
 
 
 class Spawn(Struct, frozen=True):

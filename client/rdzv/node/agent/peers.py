@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from rdzv.node.agent.facts import PeerTried
+from rdzv.node.agent.model import DesiredState, Offer
 from rdzv.node.agent.orders import Order, ReachPeer
 from rdzv.node.agent.state import Agent
 
@@ -26,5 +27,12 @@ def check(agent: Agent, now: float) -> tuple[Agent, list[Order]]:
     peers = {it.offer_id: it for it in listed if not it.offer_id.startswith(f"{uid}-")}
     reached = {offer_id: it for offer_id, it in agent.reached.items() if offer_id in peers}
     due = [offer_id for offer_id in peers if not reached.get(offer_id) and offer_id not in agent.reaching]
-    orders: list[Order] = [ReachPeer(peers[offer_id], AGAIN_S if offer_id in reached else 0.0) for offer_id in due]
+    orders: list[Order] = [_order(state, peers[it], AGAIN_S if it in reached else 0.0) for it in due if state]
     return replace(agent, reached=reached, reaching=agent.reaching.union(due)), orders
+
+
+def _order(state: DesiredState, offer: Offer, after_s: float) -> ReachPeer:
+    paths = state.peer_paths.get(offer.offer_id)
+    if paths is None:
+        return ReachPeer(offer, after_s)
+    return ReachPeer(offer, after_s, paths.of(state.peer_library), paths.key)

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested, Surveyed
 from rdzv.node.agent.gate_state import Gate, unreaped
 from rdzv.node.agent.hardware import GPU
 from rdzv.node.agent.learned_imports import LearnedImports
@@ -111,6 +111,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     went_back_printed: str = ""
     alerts: tuple[Alert, ...] = ()  # its own, until the daemon has them
     alerts_printed: tuple[Alert, ...] = ()
+    survey: Surveyed = Surveyed(frozenset(), None)
     victims_since: float | None = None  # since when the stop waits for the first failure
     skips_grace: bool = False  # in all further stops
     signalled_at: float | None = None  # of the last signal
@@ -221,6 +222,8 @@ def report(agent: Agent) -> NodeReport:
         health=_health(agent) if agent.has_checks or agent.gate.unreaped else None,
         outcome_seen=desired_state.job_uid if ended and desired_state is not None else "",
         drain=None if agent.drain is None else (agent.drain.reason, agent.drain.grace_s),
+        description=agent.survey.description,
+        paths=agent.survey.paths,
         work=_work(agent) if agent.config.watches_work else None,
     )
 

@@ -54,6 +54,7 @@ from rdzv.node.agent.facts import (
     StoreFailed,
     StoreLost,
     StoreOpened,
+    Surveyed,
     TimePassed,
     TrainingUsed,
     Unreaped,
@@ -154,6 +155,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return trainings.used(rescue.used(agent, fact), [fact.training]), []
         case Alerted():
             return vitals.alerted(agent, fact), []
+        case Surveyed():
+            return replace(agent, survey=fact), []
         case TimePassed():
             return agent, []
         case _:

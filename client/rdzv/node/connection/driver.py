@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias
 
 from rdzv.net.endpoints import Endpoint
+from rdzv.net.exchange import exchange
 from rdzv.net.probe import reach
 from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
@@ -44,6 +45,7 @@ WorkerOrder: TypeAlias = (
 )
 
 PEER_S = 1.0  # to repeat a refused connection to a peer
+PATH_S = 2.0  # for each step of an exchange with a peer; the daemon waits 5 s for the result
 ADDRESS_S = 5.0  # to look up the daemon's name; without an answer, a store listens on all addresses
 
 
@@ -242,7 +244,8 @@ class NodeDriver(ABC):
     async def _reach_peer(self, order: orders.ReachPeer) -> None:
         await asyncio.sleep(order.after_s)
         error = await reach(Endpoint(order.offer.address, order.offer.port or 0), 0, PEER_S)
-        self._apply(facts.PeerTried(offer_id=order.offer.offer_id, reached=not error))
+        reached = not error and (order.path is None or (await exchange(order.path, order.key, "-", (), PATH_S)).works)
+        self._apply(facts.PeerTried(offer_id=order.offer.offer_id, reached=reached))
 
     async def _reach_master(self, order: orders.ReachMaster) -> None:
         where = Endpoint(order.addr, order.port)

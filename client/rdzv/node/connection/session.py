@@ -68,6 +68,7 @@ TLS_TRIES = 2
 LOOK_UP_S = 5.0  # default timeout of a resolver's first attempt
 # gRPC's text if a stream ends at the moment when this end writes. Another attempt mostly finds the reason.
 UNEXPLAINED = "Internal error from Core"
+NO_FIRST_REPLY = "the daemon is busy or stopped, or the network loses large packets (compare the MTUs)"
 CLOSE_S = 1.0  # a half-open connection must not delay the exit
 
 # Retrying does not help a new node after these. The details are for users.
@@ -349,7 +350,10 @@ class Session:
             connect_s = min(CONNECT_S, timeout_s * CONNECT_SHARE)
             if not await _ends(reading, connect_s) and channel.get_state() is not grpc.ChannelConnectivity.READY:
                 raise _Unreached(f"no connection within {connect_s:.1f} s")
-            return await _within(timeout_s - connect_s, reading)
+            try:
+                return await _within(timeout_s - connect_s, reading)
+            except _Left as silence:
+                raise (silence if self._leader.daemon_id else _Left(f"{silence}; {NO_FIRST_REPLY}")) from None
 
     def _first_reply_s(self) -> float:
         several = len(self._endpoints) > 1

@@ -45,6 +45,7 @@ from rdzv.node.launcher.health.checks import HealthChecks
 from rdzv.node.launcher.health_check import serve_health_check
 from rdzv.node.launcher.own_address import given_address, take_master_port
 from rdzv.node.launcher.startup import StartupWatch
+from rdzv.node.launcher.survey import Survey
 from rdzv.node.launcher.train_job import report_progress
 from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.pages import BASE
@@ -125,6 +126,7 @@ class Launcher(NodeDriver):
         )
         self._processing = asyncio.Lock()
         self._startup = StartupWatch(self._apply_soon, self._warn)
+        self._survey = Survey(options, self._environ, self._tasks, self._apply_soon, self._warn)
         self._cpu_wait = CpuWait()
         self._reading: set[asyncio.Task[None]] = set()  # tasks that read error files, one per ended worker
         self._is_urgent = False  # the grace of the present stop is over
@@ -163,6 +165,7 @@ class Launcher(NodeDriver):
             end = self._exit.result()
         finally:
             self._stop_timer()
+            await self._survey.close()
             await self._stores.close()
             await self._supervisor.close()
             if self._workers is not None:
@@ -208,7 +211,9 @@ class Launcher(NodeDriver):
             Survivors(self._survivor_fact),
             Rescues(options, self._node_uid, self._apply_soon, self._warn, self._inform),
         )
-        self._workers = Workers(options, self._environ, self._console.writer, self._warn, survivors, rescues)
+        self._workers = Workers(
+            options, self._environ, self._console.writer, self._warn, survivors, rescues, self._survey.variables
+        )
         if own is not None:
             self._endpoints = (await own,)
             self._tasks.create_task(daemon.keep())
@@ -270,7 +275,8 @@ class Launcher(NodeDriver):
         if options.max_nodes > 1 and options.endpoints:
             self._tasks.create_task(self._warn_of_loopback())
         self._tasks.create_task(self._watcher.run())
-        self._tasks.create_task(VitalsWatcher(options, workers.pages, self._apply).run(lambda: self._agent))
+        vitals = VitalsWatcher(options, workers.pages, self._apply, self._watcher.pids)
+        self._tasks.create_task(vitals.run(lambda: self._agent))
         if options.warns_of_size and not self._never_replaced and (text := size_warning(options, self._environ)):
             self._apply_soon(facts.Alerted(JOB_SIZE, text))
         pages, group = workers.pages, lambda: self._agent.worker_group
@@ -364,6 +370,7 @@ class Launcher(NodeDriver):
     def _after_step(self) -> None:
         self._startup.follow(self._agent, self._supervisor)
         self._watcher.follow()
+        self._survey.follow(lambda: self._agent)
         if self._workers is not None and self._workers.rescues.follow(self._agent):
             self._tasks.create_task(self._workers.rescues.record())
         if self._agent.config.has_worker_lease:
@@ -528,6 +535,12 @@ class Launcher(NodeDriver):
         self._console.log(self._cpu_wait.explained(line, self._node_uid), self._loop.time())
 
     async def _serve_store(self, offer_id: str, address: str) -> int:
+        surveyed = self._survey.prepare_offer(address or self._session.address)
+        port = await self._open_any_store(offer_id, address)
+        await surveyed()
+        return port
+
+    async def _open_any_store(self, offer_id: str, address: str) -> int:
         ports = self._options.rdzv_conf.master_port_range
         try:
             return await self._stores.open(offer_id, ports, address)

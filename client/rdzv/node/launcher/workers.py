@@ -9,10 +9,9 @@ import re
 import shutil
 import signal
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from rdzv.net import credentials
-from rdzv.net.interfaces import interface_variables
 from rdzv.net.run_blocking import SLOW_S, run_blocking, run_slow
 from rdzv.node.agent import facts, messages, model, orders, symptoms
 from rdzv.node.cli.options import Options
@@ -56,7 +55,6 @@ FILES_S = 5.0  # to read a small file; its file system may hang
 TIDY_S = 2.0  # to remove the directory of error files
 # To create that directory. Error files are only one source of failure texts, so a round does not wait longer.
 SCRATCH_S = 10.0
-NAMES_S = 5.0  # to look up this host's own name
 
 
 # torch's error for a store that the script names itself and that no rank opens, because all ranks connect as clients.
@@ -76,8 +74,10 @@ class Workers:
         warn: Callable[[str], None],
         survivors: Survivors,
         rescues: Rescues,
+        interfaces: Callable[[str], Awaitable[dict[str, str]]],
     ) -> None:
-        """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2."""
+        """`environ`: the base environment of workers. `stderr`: the writer for descriptor 2. `interfaces`: returns
+        the variables that name the workers' interfaces, for the address of this host."""
         self._options = options
         self._environ = environ
         self._warn = warn
@@ -97,7 +97,8 @@ class Workers:
         self._following: asyncio.Task[None] | None = None
         self._preparing: asyncio.Future[Files] | None = None
         self._master: model.Assignment | None = None  # the store address of this round; None: the warning was printed
-        self._interface_of: tuple[str, dict[str, str]] | None = None  # by address
+        self._interfaces = interfaces
+        self._interface_variables: dict[str, str] = {}  # of this round
 
     @property
     def log_dir(self) -> str:
@@ -113,20 +114,21 @@ class Workers:
         seat, survivors = order.assignment, order.survivors
         self.survivors.keep_only(survivors)
         await self._stdio.finish(keep=survivors)
-        files = await self._files(seat)
+        files = await self._files(seat, address)
         if files is None:
             return None
         token_file = await self._write_token(run_id)
         self._error_files, self._oom_kills, self._master = files.error_files, oom_kills(), seat
         options, commands = self._options, []
-        environ = {**self._environ, **(await self._interface(address) if seat.group_size > 1 else {})}
+        environ = {**self._environ, **self._interface_variables}
         pages = self._open_pages(seat, survivors)
         stdio = self._stdio.open(seat, files)
         self._continued, hooks = {}, worker_hooks(options, self._environ)
         hooks += self.rescues.hooks() if can_rescue(options, self._environ) else ()
-        hooks += (f"reader={os.getpid()}",) if hooks and not options.isolate else ()
+        # A worker that is started by exec stays as it is, unless it has other hooks.
         if hooks or (options.start_method == "zygote" and is_recent(self._environ)):
-            hooks += ("stale_keys",)  # a worker that is started by exec stays as it is, unless it has other hooks
+            needs_stacks = (hooks or seat.world_size > 1) and not options.isolate  # see also watch/joining.py
+            hooks += (f"reader={os.getpid()}", "stale_keys") if needs_stacks else ("stale_keys",)
         for local_rank in range(seat.slots):
             env = worker_environment(
                 environ,
@@ -189,16 +191,17 @@ class Workers:
             return ""
         return os.path.join(os.path.dirname(self._error_files[local_rank]), "stack.txt")
 
-    async def _files(self, seat: model.Assignment) -> Files | None:
-        """Create the files of a round. Return None after `withdraw`. Raises OSError."""
-        preparing = self._preparing = asyncio.ensure_future(self._make_files(seat))
+    async def _files(self, seat: model.Assignment, address: str) -> Files | None:
+        """Choose the interfaces of a round, and create its files. Return None after `withdraw`. Raises OSError."""
+        preparing = self._preparing = asyncio.ensure_future(self._make_files(seat, address))
         try:
             await asyncio.wait({preparing})
             return None if preparing.cancelled() else preparing.result()
         finally:
             preparing.cancel()
 
-    async def _make_files(self, seat: model.Assignment) -> Files:
+    async def _make_files(self, seat: model.Assignment, address: str) -> Files:
+        self._interface_variables = await self._interfaces(address) if seat.group_size > 1 else {}
         if self._options.rescue:
             await self.rescues.slots.make_room()
             await self.rescues.remove_torn_saves()
@@ -251,17 +254,6 @@ class Workers:
         self.torch_events.stopping = True
         if self._preparing is not None:
             self._preparing.cancel()
-
-    async def _interface(self, address: str) -> dict[str, str]:
-        """Return the variables that name the interface with this address, if the workers need them."""
-        if self._interface_of is None or self._interface_of[0] != address:
-            found: dict[str, str] = {}
-            with contextlib.suppress(TimeoutError):
-                found = await run_blocking(lambda: interface_variables(self._environ, address), within_s=NAMES_S)
-            self._interface_of = (address, found)
-            if found:
-                self._warn(messages.interface(found))
-        return self._interface_of[1]
 
     def progress(self) -> Progress | None:
         """Return what the workers have reported in this round. None: nothing."""

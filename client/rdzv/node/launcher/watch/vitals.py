@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from rdzv.node.agent import facts
 from rdzv.node.agent.model import WorkerGroup
 from rdzv.node.agent.silence import SilenceWatch
 from rdzv.node.agent.state import Agent
 from rdzv.node.cli.options import Options
+from rdzv.node.launcher.watch.joining import JoinWatch
 from rdzv.node.launcher.watch.pages import Pages
 from rdzv.page.layout import Word
 from rendezvousd.common.model import WorkerGroupPhase
@@ -22,8 +23,11 @@ WINDOW_S, WINDOW_STEPS = 15.0, 14
 class VitalsWatcher:
     """The launcher has one, and runs `run` as a task."""
 
-    def __init__(self, options: Options, pages: Pages, apply: Callable[[facts.Fact], None]) -> None:
-        self._pages, self._apply = pages, apply
+    def __init__(
+        self, options: Options, pages: Pages, apply: Callable[[facts.Fact], None], pids: Callable[[], Mapping[int, int]]
+    ) -> None:
+        self._pages, self._apply, self._pids = pages, apply, pids
+        self._joining: JoinWatch | None = None  # None: the workers' steps show more
         self._after_s = options.warn_after_s
         self._sees_steps = options.rescue or options.reports_steps or options.hang_limits.start_s is not None
         self._silence = SilenceWatch(after_s=0.0, sees_steps=False)
@@ -33,6 +37,9 @@ class VitalsWatcher:
     async def run(self, agent: Callable[[], Agent]) -> None:
         while True:
             await asyncio.sleep(POLL_S)
+            now, group = asyncio.get_running_loop().time(), agent().worker_group
+            if self._joining is not None and group is not None and group.round_uid == self._round_uid:
+                await self._joining.look(now)
             self.poll(agent(), asyncio.get_running_loop().time())
 
     def poll(self, agent: Agent, now: float) -> None:
@@ -43,8 +50,14 @@ class VitalsWatcher:
         if group.round_uid != self._round_uid:
             self._round_uid, self._window_at, self._window_steps = group.round_uid, now, 0
             self._silence = SilenceWatch(after_s=self._after_s, sees_steps=self._sees_steps or bool(group.after_step))
+            is_blind = not self._silence.sees_steps and group.assignment.world_size > 1
+            began_at = now if group.started_at is None else group.started_at
+            self._joining = JoinWatch(self._after_s, began_at, lambda: self._pids().values()) if is_blind else None
         alive = (page for rank, page in self._pages.of_workers.items() if rank not in group.ended)
-        quiet = self._silence.update([it.reading(is_left=agent.has_finished_peer) for it in alive], now)
+        readings = [it.reading(is_left=agent.has_finished_peer) for it in alive]
+        if any(it.has_stepped for it in readings):
+            self._joining = None
+        quiet = self._silence.update(readings, now) or (self._joining.quiet if self._joining is not None else None)
         if quiet != group.vitals.quiet:
             self._apply(facts.Measured(group.round_uid, quiet))
         if not group.ended and now >= self._window_at + WINDOW_S:
