@@ -3,7 +3,7 @@
 python -m tests.e2e.workers.preempted loop|trainer|lightning OUTPUT [long] [handler]
 
 With `long`, the fourth step never ends. A loop that Slurm has requeued ends after its second step.
-With `handler`, the script counts its SIGTERMs, writes that number two steps after the first one, and exits with 3.
+With `handler`, the script counts its SIGTERMs, and exits with 3 two steps after the first one.
 """
 
 import os
@@ -17,8 +17,15 @@ import torch
 KIND, OUTPUT, WORDS = sys.argv[1], Path(sys.argv[2]), sys.argv[3:]
 ROWS = [{"x": torch.ones(2)}] * 4000
 signals, later_steps = [], []
+
+
+def handle(*_):
+    signals.append(1)
+    Path(os.environ["HARNESS_DIR"], f"handled-{os.environ['RANK']}").write_text(str(len(signals)))
+
+
 if "handler" in WORDS:
-    signal.signal(signal.SIGTERM, lambda *_: signals.append(1))
+    signal.signal(signal.SIGTERM, handle)
 
 
 def after_step(step):
@@ -27,8 +34,8 @@ def after_step(step):
             file.write(f"1 {step}\n")
     time.sleep(0.05)
     later_steps.extend(signals[:1])
-    if len(later_steps) == 2 - (KIND == "lightning"):  # Lightning ends after the batch of the signal
-        Path(os.environ["HARNESS_DIR"], f"handled-{os.environ['RANK']}").write_text(str(len(signals)))
+    if len(later_steps) == 2:
+        print("the script has saved")
         sys.exit(3)
 
 
