@@ -80,6 +80,9 @@ NAMES = {
     "wrapper._remove_autograd_hooks": (2, 4),
     "wrapper._has_rebuilt_buckets": (2, 4),
     "wrapper._comm_hooks": (2, 4),
+    "wrapper._module_parameters": (2, 4),
+    "wrapper._get_ddp_logging_data": (2, 4),
+    "wrapper.logger.set_runtime_stats_and_log": (2, 4),
     "static_wrapper._static_graph_delay_allreduce_enqueued": (2, 4),
     # outside of state/
     f"{C10D}:_new_process_group_helper": (2, 4),

@@ -164,11 +164,12 @@ def replicated_weights(wrapper: Any) -> list[torch.Tensor]:
 
 
 def bucket_layout(wrapper: Any) -> list[list[int]]:
-    """Return the numbers of the parameters in each bucket of a DDP wrapper. It needs their memory for a moment.
-    Empty: it has sparse gradients, whose buckets torch cannot list."""
+    """Return the numbers of the parameters in each bucket of a DDP wrapper. It needs their memory for a moment."""
     parameters, are_sparse = wrapper._build_params_for_reducer()
-    if any(are_sparse):
-        return []
+    if any(are_sparse):  # torch lists such buckets only in its statistics
+        wrapper.logger.set_runtime_stats_and_log()
+        listed = wrapper._get_ddp_logging_data().get("rebuilt_per_bucket_param_indices", "")
+        return [list(map(int, it.split())) for it in listed.split(",") if it]
     numbers = {id(it): at for at, it in enumerate(parameters)}
     buckets = wrapper.reducer._get_zeros_like_grad_buckets()
     return [[numbers.get(id(it), -1) for it in bucket.parameters()] for bucket in buckets]
