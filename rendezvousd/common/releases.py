@@ -15,6 +15,8 @@ from typing import Final
 RESCUE_WIRE: Final = 4
 # The first release whose nodes report that version, and whose daemon compares it and knows a job's trainings.
 REPORTS_WIRE: Final = (0, 5)
+# The first release whose daemon retries a refused update. An earlier one would end the job.
+RETRIES_SINCE: Final = (0, 6)
 # The oldest release whose callbacks for trainers make the same collectives, batches and checkpoints as these.
 CALLBACKS_SINCE: Final = (0, 4)
 # The name of the exception with which a worker makes its node leave the job.

@@ -154,6 +154,7 @@ def test_a_kill_is_rescued_at_an_earlier_daemon(jobs, old, version):
     assert [it.ends() for it in nodes] == [0, 0]
     assert "".join(it.text() for it in nodes).count("\nstep 1\n") == 1
     assert nodes[0].text().count("the daemon has release 0.4.0;") == (version == "0.4")
+    assert nodes[0].text().count("this job has --bad-numbers=warn") == is_before(version, (0, 6))
 
 
 @pytest.mark.slow

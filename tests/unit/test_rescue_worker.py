@@ -196,7 +196,7 @@ def test_weights_that_change_during_the_write_are_not_published(worker, monkeypa
 
 
 def _poison(worker, _):
-    worker.optimizer.state[worker.model[0].bias]["exp_avg_sq"][3] = float("inf")
+    worker.optimizer.state[worker.model[0].bias]["exp_avg_sq"][3] = float("nan")
 
 
 def _fill_disk(_, monkeypatch):

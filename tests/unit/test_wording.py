@@ -117,6 +117,7 @@ LINES: dict[str, list[str]] = {
     ],
     "drop_not_recorded": [WARNINGS + messages.drop_not_recorded("Read-only file system")],
     "old_daemon": [WARNINGS + messages.old_daemon(it) for it in ("0.3.0", "0.4.0")],
+    "no_retries": [WARNINGS + messages.no_retries("0.5.0")],
     "mixed_rescue": [messages.mixed_rescue("0.6.0", "0.4.0 node-a")],
     "shards_written": [messages.shards_written(1200, 48 * 10**9, 12.0, "/it.shards")],
     "slots_in_the_way": [messages.slots_in_the_way(144 * 10**9)],

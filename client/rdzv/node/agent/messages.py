@@ -434,6 +434,10 @@ def old_daemon(release: str) -> str:
     return f"the daemon has release {release}; {lacks}; it does not check that all nodes have one release"
 
 
+def no_retries(release: str) -> str:
+    return f"a daemon of {release} cannot retry a bad update; this job has --bad-numbers=warn"
+
+
 def mixed_rescue(own: str, oldest_node: str) -> str:
     """Return why this node cannot be in a round with `--rescue` beside that one. Empty: it can."""
     release, _, name = oldest_node.partition(" ")

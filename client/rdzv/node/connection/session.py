@@ -39,7 +39,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.calls import JOIN, connection_error
 from rendezvousd.common.clock import boottime
 from rendezvousd.common.model import Progress, Tally
-from rendezvousd.common.releases import release_of
+from rendezvousd.common.releases import RETRIES_SINCE, is_before, release_of
 from rendezvousd.v1 import rendezvous_pb2 as pb
 from rendezvousd.v1.values import progress_pb, tally_pb
 
@@ -134,6 +134,7 @@ class Session:
         self._own_run_id = ""  # set if another command has the run id of `identity`
         self._report = report
         self._began_at = began_at
+        self._release = ""  # of the daemon
         self._on_desired_state, self._on_away, self._on_refused = on_desired_state, on_away, on_refused
         self._read_progress, self._read_startup, self._read_tally = progress, startup, tally
         self._sent_startup: Startup | None = None  # on this stream
@@ -414,9 +415,11 @@ class Session:
         return structs.replace(seat, oldest_node=f"{release_of(view.version)} {view.hosted_by}")
 
     async def daemon_release(self) -> str:
-        """Return the release of the daemon. Empty: it is unknown."""
-        view = None if self._leader.endpoint is None else await get_daemon(self._leader.endpoint)
-        return "" if view is None else release_of(view.version)
+        """Return the release of the daemon. Empty: it is unknown. Only an old one is asked again."""
+        if not self._release or is_before(self._release, RETRIES_SINCE):
+            view = None if self._leader.endpoint is None else await get_daemon(self._leader.endpoint)
+            self._release = "" if view is None else release_of(view.version)
+        return self._release
 
     async def _look_for_other_daemons(self, daemon_id: str) -> None:
         if problem := await foreign_daemon(self._endpoints, daemon_id):

@@ -563,8 +563,9 @@ class Launcher(NodeDriver):
                 desired_state = self._agent.desired_state
                 known = await self._session.with_oldest_node(seat)
                 if self._options.rescue:
-                    # Only daemons before 0.5 never name a node, and these admit nodes of any release.
-                    self._workers.rescues.served_by("" if seat.oldest_node else await self._session.daemon_release())
+                    self._workers.rescues.served_by(release := await self._session.daemon_release())
+                    if self._workers.pages.served_by(release):
+                        self._watcher.warn_once("retries", messages.no_retries(release))
                     if why := messages.mixed_rescue(rdzv.__version__, known.oldest_node):
                         self._apply(facts.LeaveRequested(signal=0, reason=why, refused=True))
                         return
