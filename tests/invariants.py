@@ -20,6 +20,8 @@ join the next one.
 - One round acts: Workers of two rounds never act at the same time on nodes that the daemon can reach.
 - Daemon loss: With `--on-daemon-loss=stop`, workers never act in two rounds at the same time, on any node.
 - Survivors: A worker that has left its round in time goes on in the next round, in the newest seat of its node.
+- Late seats: A worker that is started without a round gets none before its loop. A round is broken for its node only
+  then. Each failure of it uses one restart, and breaks no round.
 - State: A round never begins with less progress than the last round had saved, or than a worker has that goes on in it.
 - Agreed stop: Workers that stop by agreement stop at the same call of `should_stop()`. No other worker of their round
   gets further. A drained node gets no seat again.
@@ -36,7 +38,16 @@ from collections import Counter
 
 from immutables import Map
 
-from rendezvousd.common.model import Grow, JobUid, OnDaemonLoss, Outcome, RescueState, RoundUid, WorkerGroupPhase
+from rendezvousd.common.model import (
+    Grow,
+    JobUid,
+    LateSeat,
+    OnDaemonLoss,
+    Outcome,
+    RescueState,
+    RoundUid,
+    WorkerGroupPhase,
+)
 from rendezvousd.core import shape
 from rendezvousd.core.assignment import Assigned, active_round_uid, desired_state
 from rendezvousd.core.command import was_run
@@ -44,7 +55,18 @@ from rendezvousd.core.events import Event, NodeReported, OptionsChanged, TimePas
 from rendezvousd.core.explain import explain
 from rendezvousd.core.health import BUILT_IN
 from rendezvousd.core.machine import step, wakes_at
-from rendezvousd.core.model import CauseKind, Job, Node, NodeCounts, NodeUid, OfferState, Round, Seat, SitOut
+from rendezvousd.core.model import (
+    CauseKind,
+    Job,
+    Node,
+    NodeCounts,
+    NodeReport,
+    NodeUid,
+    OfferState,
+    Round,
+    Seat,
+    SitOut,
+)
 from tests.report_records import Evidence, ReportRecords, RoundRecord
 
 
@@ -81,10 +103,14 @@ class InvariantChecker(ReportRecords):
             self._measured(before, after, now)
         self._agreed_stop(before, after, now)
         self._refused(before, event, after)
+        if isinstance(event, NodeReported) and _late(event.report).failure and event.uid in after.gone:
+            assert before.watermark.restarts_used == before.spec.max_restarts, "Late seats: it left too early"
+            self.barred.add(event.uid)
         self._depart(before, after, now)
         if breaks:
             self._broke(before, event, now)
-        self._verdict(before, after, now)
+        if not self._set_up_failed(before, event, after):
+            self._verdict(before, after, now)
         if after.round is not None and (self.record is None or after.round.uid != self.record.uid):
             self._sealed(before, after, after.round, now)
         self._ended(before, after)
@@ -116,6 +142,17 @@ class InvariantChecker(ReportRecords):
                 or "the limit" in after.gone[event.uid].reason
             )
             self.barred.add(event.uid)
+
+    def _set_up_failed(self, before: Job, event: Event, after: Job) -> bool:
+        """Return whether this is the first report of a failed set-up beside a round, which uses a restart."""
+        if not isinstance(event, NodeReported) or before.running is None or event.uid in before.running.index:
+            return False
+        late, used = _late(event.report), before.watermark.restarts_used
+        if not late.failure or late.restarts_used != used:
+            return False
+        assert after.running is before.running, "Late seats: a failed set-up has broken the round"
+        assert after.watermark.restarts_used == min(used + 1, before.spec.max_restarts)
+        return True
 
     def forgotten(self) -> None:
         """Forget the job, which the daemon dropped some time after its end."""
@@ -204,6 +241,7 @@ class InvariantChecker(ReportRecords):
             )
             and word.offer is not None
             and word.offer.after == after
+            and not _gets_ready(word)
             and uid not in self.barred
         ]
 
@@ -263,7 +301,7 @@ class InvariantChecker(ReportRecords):
         retry = before.vitals.retry
         for uid in last.members - last.out - seated:
             excused = bool(last.unreachable) or uid in last.suspended or self._overstayed(before, uid, now)
-            if excused or uid in self.cut_off or self._is_unfit(uid):
+            if excused or uid in self.cut_off or self._is_unfit(uid) or _gets_ready(self.words[uid]):
                 continue
             if (health := self.words[uid].health) is not None and health.is_degraded:
                 continue
@@ -536,6 +574,8 @@ def _count(job: Job) -> NodeCounts:
         newcomers_ready=sum(not seated(n) and n in usable for n in ready),
         usable=len(usable),
         unready=sum(n.offer_state is OfferState.UNREADY for n in usable),
+        getting_ready=sum(n.offer_state is OfferState.UNREADY and _gets_ready(n) for n in usable),
+        returning=sum(not seated(n) and n in usable and bool(n.worker_group) and _late(n).is_ready for n in ready),
         busy=len(busy),
         inherited=sum(n.inherited for n in busy),
         armed=rescues[RescueState.ARMED],
@@ -550,6 +590,14 @@ def _count(job: Job) -> NodeCounts:
         failing=Map(Counter(it.check for n in nodes if n.health for it in n.health.findings if it.check in BUILT_IN)),
         holders=sum(seated(n) and n.work is not None and n.work.holds_state for n in nodes),
     )
+
+
+def _late(it: Node | NodeReport) -> LateSeat:
+    return (it.work and it.work.late_seat) or LateSeat()
+
+
+def _gets_ready(it: Node | NodeReport) -> bool:
+    return it.work is not None and it.work.late_seat is not None and not it.work.late_seat.is_ready
 
 
 def _runs(node: Node) -> bool:

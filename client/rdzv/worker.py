@@ -15,6 +15,13 @@ STORE_GENERATION = "RENDEZVOUSD_STORE_GENERATION"
 OLDEST_NODE = "RENDEZVOUSD_OLDEST_NODE"  # private; see Assigned.oldest_node in rendezvous.proto
 REHEARSAL = "RENDEZVOUSD_REHEARSAL"  # private; see rdzv.rescue.rehearsal.records
 RESCUE_JOB = "RENDEZVOUSD_RESCUE_JOB"  # private; see Rescues.describe in rdzv.node.launcher.rescues
+# A worker that is started without a round lacks these until it has reached `rdzv.rounds()`.
+OF_ROUND = frozenset(
+    {
+        *("RANK", "WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE", "ROLE_RANK", "ROLE_WORLD_SIZE"),
+        *("CROSS_RANK", "CROSS_SIZE", "MASTER_ADDR", "MASTER_PORT", ROUND, ROUND_UID, STORE_GENERATION),
+    }
+)
 
 
 class StateLostError(Exception):

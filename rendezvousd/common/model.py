@@ -278,3 +278,12 @@ class Health(Struct, frozen=True, kw_only=True):
     is_fault: bool = False  # the event proves a fault of the hardware
     domain: str = ""  # its NVLink domain, if the user has given it no label
     is_degraded: bool = False  # it can train, and a spare that is not degraded is preferred
+
+
+class LateSeat(Struct, frozen=True, kw_only=True):
+    """The workers that a node starts without a round. As in the protocol."""
+
+    is_ready: bool = False
+    failure: str = ""
+    exit_code: int = 0
+    restarts_used: int = 0

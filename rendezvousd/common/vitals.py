@@ -26,8 +26,9 @@ SLOW_RANK = "slow-rank"
 BAD_NODE = "bad-node"
 NETWORK = "network"
 NODES_DIFFER = "nodes-differ"
+SET_UP = "set-up"
 KINDS = (
-    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE),
+    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon

@@ -72,7 +72,7 @@ def offer_state(job: Job, node: Node) -> OfferState:
         return OfferState.RUNNING
     if node.alive or (job.ending is None and membership_open(job, node)):
         return OfferState.BUSY
-    if offer_counts(job, node):
+    if offer_counts(job, node) and not (job.running is not None and node.gets_ready):  # no round is broken for it yet
         return OfferState.READY
     return OfferState.UNREADY
 
@@ -160,6 +160,7 @@ def _counted_in(node: Node) -> tuple[str, ...]:
         fields += ("members", "holders") if node.work is not None and node.work.holds_state else ("members",)
     if state is OfferState.READY:
         fields += ("members_ready",) if member else ("newcomers_ready",) if usable else ()
+        fields += ("returning",) if usable and not member and _returns(node) else ()
     elif state is OfferState.RUNNING:
         if node.worker_group is not None and node.worker_group.phase is WorkerGroupPhase.RUNNING:
             fields.append("training")
@@ -167,13 +168,17 @@ def _counted_in(node: Node) -> tuple[str, ...]:
         in_rescue = _IN_RESCUE.get(node.work.rescue.state, ()) if node.work is not None else ()
         fields += () if node.overdue else ("busy", "inherited") if node.inherited else ("busy", *in_rescue)
     elif usable:
-        fields.append("unready")
+        fields += ("unready", "getting_ready") if node.gets_ready else ("unready",)
     if node.cooling_until_at is not None and node.leaving is None:
         fields += ("sitting_out",) if node.sits_out is SitOut.UNREACHABLE else ("sitting_out", "suspended")
     if node.member and (node.promise.call or node.promise.refusal):
         fields += ("promised", "refused") if node.promise.refusal else ("promised",)
     fields += ("seen",) if node.outcome_seen else ()
     return (*fields, "unfit") if node.unfit else tuple(fields)
+
+
+def _returns(node: Node) -> bool:
+    return node.worker_group is not None and node.late_seat is not None and node.late_seat.is_ready
 
 
 @functools.lru_cache(maxsize=256)

@@ -138,7 +138,15 @@ def _running(job: Job, round_: Round, now: float) -> str:
             lately = " (growth back-off)" if growth.backs_off(job) else ""
             count = growth.joining(job)
             text += f"; {count} more {'joins' if count == 1 else 'join'} in {_left(due_at, now)}{lately}"
-    return text + _sitting_out(job, now)
+    return "; ".join(filter(None, (text, getting_ready(job)))) + _sitting_out(job, now)
+
+
+def getting_ready(job: Job) -> str:
+    """Return which nodes start workers beside the running round. Empty: none."""
+    if job.running is None or not (count := job.counts.getting_ready):
+        return ""
+    nodes = (n for n in job.nodes.values() if n.usable and n.gets_ready and n.offer_state is OfferState.UNREADY)
+    return f"{_names(nodes)} {'gets' if count == 1 else 'get'} ready while the others train"
 
 
 def _sitting_out(job: Job, now: float) -> str:

@@ -29,6 +29,7 @@ from rendezvousd.core.rules import (
     growth,
     hangs,
     health,
+    late_seats,
     lost,
     node_loss,
     peers,
@@ -138,6 +139,8 @@ def wakes_at(job: Job) -> float | None:
 
 def _reported(job: Job, reported: NodeReport, limits: Limits, now: float) -> Job:
     job = report.apply(job, reported, limits, now)
+    if reported.work is not None and reported.work.late_seat is not None:
+        job = late_seats.charge(job, reported.uid, limits, now)
     if reported.drain is None:
         return job
     gone = Departure(by=reported.name, reason=reported.drain.reason, exit_code=DRAINED)

@@ -21,6 +21,7 @@ from rendezvousd.common.model import (
     Health,
     JobUid,
     JobWatermark,
+    LateSeat,
     OnDaemonLoss,
     Outcome,
     RoundUid,
@@ -284,6 +285,15 @@ class Node(Struct, frozen=True, kw_only=True, gc=False):
         return self.leaving is None and not self.overdue and self.cooling_until_at is None and not self.unfit
 
     @property
+    def late_seat(self) -> LateSeat | None:
+        return None if self.work is None else self.work.late_seat
+
+    @property
+    def gets_ready(self) -> bool:
+        """Whether it lacks workers, and can start them without a round."""
+        return self.work is not None and self.work.late_seat is not None and not self.work.late_seat.is_ready
+
+    @property
     def domain(self) -> str:
         """The name of the nodes that are well connected with it; empty: unknown."""
         return (self.health is not None and self.health.domain) or self.spec.topology
@@ -441,6 +451,8 @@ class NodeCounts(Struct, frozen=True, kw_only=True):
     usable: int = 0  # can get a seat in the next round
     unready: int = 0  # usable, without processes and without a valid offer
     busy: int = 0  # have processes that must stop first
+    getting_ready: int = 0  # of the unready ones, those that start workers without a round
+    returning: int = 0  # ready newcomers that have had a seat, and have replaced workers without a round
     sitting_out: int = 0
     suspended: int = 0  # of these, because their workers failed
     seen: int = 0  # have read the outcome

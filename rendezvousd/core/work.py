@@ -5,7 +5,7 @@ from __future__ import annotations
 from immutables import Map
 from msgspec import Struct
 
-from rendezvousd.common.model import Rescue, Rescued, RescuePlan, RescueState
+from rendezvousd.common.model import LateSeat, Rescue, Rescued, RescuePlan, RescueState
 from rendezvousd.common.vitals import Alert, Vitals
 
 
@@ -39,6 +39,7 @@ class Work(Struct, frozen=True, kw_only=True):
     ended_round: int = 0  # the last one whose last step was the end of a training under `--rescue`
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
+    late_seat: LateSeat | None = None
 
     @property
     def rescues(self) -> bool:

@@ -18,6 +18,7 @@ from rendezvousd.common.model import (
     Health,
     JobUid,
     JobWatermark,
+    LateSeat,
     Progress,
     Rescue,
     Rescued,
@@ -403,6 +404,7 @@ def _work(it: pb.Work) -> Work:
             is_local=it.rescue.is_local,
         ),
         has_shards=it.has_shards,
+        late_seat=_late_seat(it.late_seat) if it.HasField("late_seat") else None,
         trainings=trainings.remember((), it.trainings[-trainings.COUNT_MAX :]),
         lineage=cut(it.lineage, LINEAGE_BYTES, one_line=True),
         continues=it.continues,
@@ -507,3 +509,8 @@ def read_tally(it: pb.Tally) -> Tally:
         last_step=min(it.last_step, NUMBER_MAX) if it.HasField("last_step") else None,
         done=it.done,
     )
+
+
+def _late_seat(it: pb.LateSeat) -> LateSeat:
+    failure, code = cut(it.failure, RESCUE_BYTES, one_line=True), min(it.exit_code, 255)
+    return LateSeat(is_ready=it.is_ready, failure=failure, exit_code=code, restarts_used=it.restarts_used)

@@ -7,6 +7,7 @@ from msgspec.structs import asdict
 from rendezvousd.common.model import JobWatermark
 from rendezvousd.core import model
 from rendezvousd.core.assignment import Assigned, DesiredState, Waiting
+from rendezvousd.core.explain import getting_ready
 from rendezvousd.core.model import CauseKind, Departure, Ending, Failure
 from rendezvousd.core.rules import alerts, peers
 from rendezvousd.core.rules.work import went_back
@@ -136,6 +137,8 @@ def add_alerts(message: pb.DesiredState, job: model.Job) -> None:
         message.work.alerts.extend(alerts_pb(alerts.to_print(job)))
     if job.running is not None and job.running.done:
         message.work.has_finished_node = True
+    if text := getting_ready(job):
+        message.work.getting_ready = text
 
 
 def add_check(message: pb.DesiredState, job: model.Job) -> None:

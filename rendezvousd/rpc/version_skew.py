@@ -18,6 +18,7 @@ KNOWN_OPTIONS = frozenset(
         "--on-daemon-loss=stop",
         "--rdzv-conf=grow=polite",
         "--health-command",
+        "--late-seats",
         "--node-multiple",
         "--segment-size",
         "--rescue",  # only launchers of 0.5 name it

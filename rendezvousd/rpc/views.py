@@ -278,7 +278,7 @@ def _state(job: Job, node: Node) -> str:
         case OfferState.READY:
             return "spare" if job.running is not None else "ready"
         case OfferState.UNREADY:
-            return "waiting"
+            return "getting ready" if node.gets_ready and job.running is not None else "waiting"
 
 
 def _slices(items: list[T]) -> Iterator[list[T]]:

@@ -1046,6 +1046,7 @@ class Work(google.protobuf.message.Message):
     HAS_RESUMED_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     VITALS_FIELD_NUMBER: builtins.int
+    LATE_SEAT_FIELD_NUMBER: builtins.int
     answers: builtins.bool
     """`busy` and `saves` answer `JobWork.asks`, for the round of `worker_group`"""
     busy: builtins.str
@@ -1100,6 +1101,10 @@ class Work(google.protobuf.message.Message):
     def vitals(self) -> global___Vitals:
         """of the workers of `worker_group`"""
 
+    @property
+    def late_seat(self) -> global___LateSeat:
+        """unset: the node starts its workers inside of a round, or needs no new ones"""
+
     def __init__(
         self,
         *,
@@ -1121,11 +1126,44 @@ class Work(google.protobuf.message.Message):
         has_resumed: builtins.bool = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         vitals: global___Vitals | None = ...,
+        late_seat: global___LateSeat | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["late_seat", b"late_seat", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "answers", b"answers", "busy", b"busy", "continues", b"continues", "ended_round", b"ended_round", "has_resumed", b"has_resumed", "has_shards", b"has_shards", "holds_state", b"holds_state", "late_seat", b"late_seat", "lineage", b"lineage", "not_resumed", b"not_resumed", "reached", b"reached", "rescue", b"rescue", "rescued", b"rescued", "saves", b"saves", "trainings", b"trainings", "vitals", b"vitals", "went_back", b"went_back", "world_sizes", b"world_sizes"]) -> None: ...
 
 global___Work = Work
+
+@typing.final
+class LateSeat(google.protobuf.message.Message):
+    """A node without a round starts its missing workers while others train (--late-seats). Until they are ready, it gets a
+    seat only if no round can do without it.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    IS_READY_FIELD_NUMBER: builtins.int
+    FAILURE_FIELD_NUMBER: builtins.int
+    EXIT_CODE_FIELD_NUMBER: builtins.int
+    RESTARTS_USED_FIELD_NUMBER: builtins.int
+    is_ready: builtins.bool
+    """all its workers wait in their loop"""
+    failure: builtins.str
+    """why their set-up has failed, for people; empty: it has not"""
+    exit_code: builtins.int
+    """for the node, if no restart is left"""
+    restarts_used: builtins.int
+    """by the job, before that failure. It is reported until this number changes"""
+    def __init__(
+        self,
+        *,
+        is_ready: builtins.bool = ...,
+        failure: builtins.str = ...,
+        exit_code: builtins.int = ...,
+        restarts_used: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["exit_code", b"exit_code", "failure", b"failure", "is_ready", b"is_ready", "restarts_used", b"restarts_used"]) -> None: ...
+
+global___LateSeat = LateSeat
 
 @typing.final
 class Alert(google.protobuf.message.Message):
@@ -2287,6 +2325,7 @@ class JobWork(google.protobuf.message.Message):
     ENDED_ROUND_FIELD_NUMBER: builtins.int
     ALERTS_FIELD_NUMBER: builtins.int
     HAS_FINISHED_NODE_FIELD_NUMBER: builtins.int
+    GETTING_READY_FIELD_NUMBER: builtins.int
     asks: builtins.bool
     """the active round is about to change its size: keep `Work.busy` up to date, and set `Work.answers`"""
     state_is_held: builtins.bool
@@ -2301,6 +2340,8 @@ class JobWork(google.protobuf.message.Message):
     """the greatest `Work.ended_round`. The steps of the next training begin at 0 again"""
     has_finished_node: builtins.bool
     """all workers of a member of the active round have succeeded"""
+    getting_ready: builtins.str
+    """for people: the nodes whose workers set up beside the active round; empty: none"""
     @property
     def reached(self) -> global___Reached:
         """in the last round that has made steps"""
@@ -2331,9 +2372,10 @@ class JobWork(google.protobuf.message.Message):
         ended_round: builtins.int = ...,
         alerts: collections.abc.Iterable[global___Alert] | None = ...,
         has_finished_node: builtins.bool = ...,
+        getting_ready: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["reached", b"reached", "rescue", b"rescue"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["alerts", b"alerts", "asks", b"asks", "can_rescue", b"can_rescue", "ended_round", b"ended_round", "getting_ready", b"getting_ready", "hangs", b"hangs", "has_finished_node", b"has_finished_node", "reached", b"reached", "rescue", b"rescue", "state_is_held", b"state_is_held", "trainings", b"trainings", "went_back", b"went_back"]) -> None: ...
 
 global___JobWork = JobWork
 

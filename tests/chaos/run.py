@@ -88,9 +88,10 @@ class ChaosRun:
     usage: list[ProcessUsage] = field(default_factory=list)
 
     def __post_init__(self) -> None:
+        late = ["--late-seats"] * (self.seed % 2)
         self.jobs = (
             ChaosJob("chaos", self.directory, TRAINING),
-            ChaosJob("surviving", self.directory / "surviving", SURVIVING, ["--recovery=inprocess"]),
+            ChaosJob("surviving", self.directory / "surviving", SURVIVING, ["--recovery=inprocess", *late]),
         )
         if self.backend.startswith("moving"):  # faults aim at the leader of one job
             self.jobs = self.jobs[1:]

@@ -16,6 +16,7 @@ of some nodes or of all survive a round and go on in the next one.
 
 A fifth of the seeds from a million on may be jobs with node multiples, segments and GPUs that break (world/shapes.py).
 A seventh of those from two million on are jobs with --rescue (world/rescuers.py, world/one_writer.py).
+Most of those from three million on are jobs with --late-seats, whose new workers set up, or fail to, without a round.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from tests.paths import ROOT
 from tests.sim.marks import KILLS_PROCESSES
 from tests.sim.world.bugs import BUGS
 from tests.sim.world.cluster import carry_out, run, shrink, story
-from tests.sim.world.wide import RESCUED, RESCUED_FROM, SHAPED, SHAPED_FROM, plan
+from tests.sim.world.wide import LATE_FROM, RESCUED, RESCUED_FROM, SHAPED, SHAPED_FROM, plan
 from tests.slow import HUNT, SEED, mostly_slow
 
 pytestmark = KILLS_PROCESSES
@@ -66,6 +67,12 @@ def test_no_invariant_is_broken_in_jobs_with_rescues() -> None:
         for seed in range(first, first + RESCUED * (SEEDS if HUNT else SEEDS // 3), RESCUED)
         if (report := run(seed)).failure
     ]
+    assert not failed, story(failed[0])
+
+
+def test_no_invariant_is_broken_in_jobs_with_late_seats() -> None:
+    first = LATE_FROM + SEED % 900_000
+    failed = [report for seed in range(first, first + (SEEDS if HUNT else SEEDS // 3)) if (report := run(seed)).failure]
     assert not failed, story(failed[0])
 
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from rdzv.node.agent import messages
-from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting
 from rdzv.node.output.console import wrapped
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
@@ -24,6 +24,7 @@ SEAT = Assignment(
 )  # fmt: skip
 CAUSE = Cause(kind="WORKER_FAILED", text="rank 63 on node-8 was killed: out of memory")
 FAILURE = Failure(rank=63, local_rank=7, exit_code=1, signal=0, text="KeyError: 'loss'", ended_at=0.0)
+ENDED = WorkerEnded(round_uid="r", local_rank=7, exit_code=1, signal=0, at=0.0, text=FAILURE.text)
 STOP = LeaveRequested(signal=15, reason="got SIGTERM")
 HEAD = "10.20.30.40:29400"
 AWAY = f"{HEAD}: Connection refused"
@@ -36,7 +37,12 @@ LINES: dict[str, list[str]] = {
     ],
     "stopping": [messages.stopping(30)],
     "killed_after_grace": [WARNINGS + messages.killed_after_grace(1234, 300)],
-    "formed": [messages.formed(SEAT)],
+    "formed": [messages.formed(SEAT), messages.formed(SEAT, "node-abd gets ready while the others train")],
+    "gets_ready": [messages.gets_ready(12)],
+    "set_up_ended": [messages.set_up_ended(ENDED)],
+    "set_up_hangs": [messages.set_up_hangs(7, 600)],
+    "set_up_failed": [WARNINGS + messages.set_up_failed(messages.set_up_ended(ENDED))],
+    "no_late_seats": [WARNINGS + messages.no_late_seats("makes a process group at train.py:12")],
     "broke": [messages.broke(SEAT, CAUSE)],
     "no_cpu": [messages.no_cpu(messages.broke(SEAT, CAUSE), 29.4)],
     "unknown_round": [messages.unknown_round(SEAT)],

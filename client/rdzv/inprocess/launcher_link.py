@@ -10,6 +10,7 @@ Messages from the launcher have a field `do`:
 
 Messages to the launcher have a field `is`, and the uid of their round:
 
+    starts  the script needs a round before its loop {text}; see before_loop.py
     in      the worker takes part in rounds, so it can be recovered inside the process. With {failed}: a collective has
             failed with this text, and the round has not broken
     out     it does nothing for this round any more, and waits for the next one {holds}: it alone could give others

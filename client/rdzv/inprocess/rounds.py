@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 import rdzv.publishing as publishing
 import rdzv.reporting as reporting
-from rdzv.inprocess import launcher_link
+from rdzv.inprocess import before_loop, launcher_link
 from rdzv.inprocess.errors import RoundBroken
 from rdzv.state.link import is_secondary
 
@@ -469,6 +469,7 @@ def rounds(state: State | None = None) -> Iterator[World]:
     does this itself.
     """
     global _loop
+    before_loop.end()
     if state is not None:
         from rdzv.inprocess.state import attach
 

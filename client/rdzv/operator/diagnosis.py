@@ -278,6 +278,9 @@ def _stalled(facts: Facts) -> Diagnosis | None:
 def _running(facts: Facts) -> Diagnosis:
     job = facts.job
     text = f"{job.id} runs: {job.explain.partition(': ')[2] or job.explain}."
+    if any(node.state == "getting ready" for node in facts.nodes):
+        todo = "Wait: a node can have a seat when its workers reach rdzv.rounds(). Its console has their output."
+        return Diagnosis(topic=Topic.JOINS, text=text, todo=todo)
     if job.kept_out:
         return _kept_out(text, facts)
     if job.node_count < (job.target_nodes or job.max_nodes) and (token := _refused_token(text, facts)):

@@ -21,6 +21,7 @@ STYLES = {
     "waiting": "yellow",
     "stopping": "yellow",
     "cooling down": "yellow",
+    "getting ready": "yellow",
 }
 
 GAP = 2  # between two columns

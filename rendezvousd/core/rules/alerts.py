@@ -8,12 +8,12 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from rendezvousd.common.text import NAMES_MAX, listed
-from rendezvousd.common.vitals import ALERTS_MAX, NETWORK, NO_EXIT, NO_FIRST_STEP, SLOW_RANK, Alert
+from rendezvousd.common.vitals import ALERTS_MAX, NETWORK, NO_EXIT, NO_FIRST_STEP, SET_UP, SLOW_RANK, Alert
 from rendezvousd.core.model import Job, Round, Seat
 from rendezvousd.core.vitals import RoundVitals
 
 KEPT = 32
-_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SLOW_RANK)
+_OF_RUNNING_ROUND = (NO_FIRST_STEP, NO_EXIT, SET_UP, SLOW_RANK)
 _UNMEASURED = RoundVitals()
 
 

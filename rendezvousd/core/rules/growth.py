@@ -32,6 +32,8 @@ def growth_due_at(job: Job) -> float | None:
     if spec.target_nodes:
         return max(job.waiting_at + (0.0 if missing(job) == 0 else spec.timing.join_s), allowed_at)
     due_at = job.waiting_at
+    if job.counts.returning and not job.counts.getting_ready:  # the restarts limit how often this happens
+        return due_at
     if spec.grow is not Grow.NOW:
         quiet_at = max(job.last_arrival_at, job.waiting_at) + spec.timing.growth_delay_s
         due_at = min(quiet_at, job.waiting_at + spec.timing.growth_delay_max_s)

@@ -7,7 +7,7 @@ import hashlib
 from immutables import Map
 from msgspec.structs import replace
 
-from rendezvousd.common.model import RoundUid
+from rendezvousd.common.model import Grow, RoundUid
 from rendezvousd.core import segments, shape
 from rendezvousd.core.command import or_entry, to_continue
 from rendezvousd.core.counts import recompute
@@ -136,6 +136,7 @@ def _members(job: Job) -> list[Node]:
     become spares."""
     last, size = job.round, ready(job)
     able = [n for n in job.nodes.values() if n.offer_state is OfferState.READY and n.usable]
+    able, size = _without_late(job, able, size)
     able = health.without_degraded(job, able, size)
     survivors, candidates = [n for n in able if n.member], [n for n in able if not n.member]
     if job.spec.segment_size:
@@ -143,3 +144,20 @@ def _members(job: Job) -> list[Node]:
     if last is not None and len(survivors) > size:
         survivors = sorted(survivors, key=lambda n: last.index[n.uid])[:size]
     return order(last, survivors, choose(last, survivors, candidates, size - len(survivors)))
+
+
+def _without_late(job: Job, able: list[Node], size: int) -> tuple[list[Node], int]:
+    """Return the nodes to choose from, and the size of the round.
+
+    Rule "Late seats": A node that can start its missing workers without a round gets no seat, if a member with all its
+    workers has the state, and the others can form a round. It returns without a growth delay when they are ready.
+    Why: The others would wait for the whole set-up of a new worker.
+    Checked in tests/unit/test_rules_late_seats.py.
+    """
+    others = [n for n in able if not n.gets_ready] if job.counts.holders else able
+    if len(others) == len(able) or not any(n.member and n.work is not None and n.work.holds_state for n in others):
+        return able, size
+    count = shape.count(others, job.spec.segment_size).able if job.spec.segment_size else len(others)
+    smaller = shape.fit(job, min(count, size))
+    least = size if job.spec.grow is Grow.NEVER else job.spec.min_nodes  # it could not return
+    return (others, smaller) if smaller >= least else (able, size)

@@ -64,7 +64,7 @@ class HistoryChecker:
         self.exits: list[tuple[str, int, str]] = []
         self.first_exit: dict[str, tuple[int, str]] = {}  # by job: how the first of its nodes exited
         self.newest = ""  # the last sealed round of jobs in etcd
-        self.sealed = self.started = 0
+        self.sealed = self.started = self.failed_set_ups = 0
 
     # ------------------------------------------------------------------------------------------------ what passes
 
@@ -180,6 +180,7 @@ class HistoryChecker:
                 offered=word.offered,
                 missed=word.missed,
                 leaving=state.HasField("leaving"),
+                gets_ready=state.work.HasField("late_seat") and not state.work.late_seat.is_ready,
             )
         self.books[uid] = ObservedRound(uid, now, self._round_before(daemon), facts, daemon)
         self.sealed += 1
@@ -460,6 +461,7 @@ class HistoryChecker:
         self.survival.ended(worker)
         self.world.log(f"{worker} ends ({how}{', as requested' if worker.told_to_stop else ''})")
         record = self.books.get(worker.round_uid)
+        self.failed_set_ups += not worker.round_uid and not worker.told_to_stop
         if record is not None and not worker.told_to_stop:
             if worker.exit_code or worker.signal:
                 record.failures.append(worker)

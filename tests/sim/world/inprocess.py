@@ -24,6 +24,8 @@ DELIVERY_S = (0.0001, 0.002)
 # From the order to leave a round until a worker is out of it: in a collective, or if it computes.
 IN_COLLECTIVE_S, COMPUTES_S = (0.002, 0.1), (0.2, 4.0)
 COMPUTES = 0.15  # the share of workers that do
+SET_UP_S = (0.1, 8.0)  # of a worker that is started without a round
+SET_UP_FAILS, NEEDS_RANK = 0.15, 0.03  # shares of such workers
 TERMINATED = 128 + signal.SIGTERM
 
 
@@ -99,9 +101,28 @@ class RoundsLoop:
         self.worker = worker
         self._socket = socket
         self._over = ""  # the last round that was broken
+        self._sets_up = False
         self._is_left = False  # by the script, which does not come back
         self._world, self._chance = worker.node.world, worker.node.chance
         worker.loop, socket.loop = self, self
+
+    def set_up(self) -> None:
+        """Run the script up to its loop, without a round."""
+        self._sets_up = self.worker.waits = True
+        self._world.log(f"a worker on {self.worker.node.name} sets up")
+        self._world.after(self._chance.uniform(*SET_UP_S), self._end_set_up, self.worker)
+
+    def _end_set_up(self, worker: Worker) -> None:
+        if not worker.alive or worker.told_to_stop:
+            return
+        if (draw := self._chance.random()) < SET_UP_FAILS:
+            worker.node.training.fail(worker, 1, 0)
+        elif draw < SET_UP_FAILS + NEEDS_RANK:
+            self._socket.to_launcher({"is": "starts", "text": "reads RANK"})
+        else:
+            self._sets_up = False
+            self._socket.to_launcher({"is": "out", "round": "", "holds": False})
+            worker.node.training.on_leave(worker)
 
     def enter(self) -> None:
         """The script has reached its loop."""
@@ -130,6 +151,8 @@ class RoundsLoop:
             if self._over == worker.round_uid:
                 self._end_round()
         elif body["do"] == "form":
+            if self._sets_up:
+                self._world.fail("Late seats", f"a worker on {worker.node.name} gets a round before its loop")
             self._next_round(body)
         elif worker.waits:
             worker.told_to_stop = True

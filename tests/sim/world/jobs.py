@@ -93,6 +93,7 @@ class JobRun:
             *((f"--segment-size={shape.segment}",) if shape and shape.segment else ()),
             *(("--on-daemon-loss=stop",) if plan.wide.stop else ()),
             *(("--recovery=inprocess",) if self._survives(name) else ()),
+            *(("--late-seats",) if plan.wide.late_seats and self._survives(name) and name[-1] != "3" else ()),
             *(("--rescue",) if self._rescues(name) else ()),
             *(("--hang-timeout=1",) if plan.seed % 2 else ()),
             *(("--drain-signals=USR1", f"--drain-grace={plan.wide.grace_s:g}") if plan.wide.grace_s else ()),
@@ -189,7 +190,7 @@ class JobRun:
             self.world.fail("Outcome", f"{uid}: {text}, but no worker failed during a drain")
 
     def _check_failure(self, uid: str, text: str) -> None:
-        failures = sum(1 for record in self.checker.books.values() if record.failures)
+        failures = sum(1 for record in self.checker.books.values() if record.failures) + self.checker.failed_set_ups
         by_worker = "rank" in text and "rounds in a row" not in text and "join timeout" not in text
         if by_worker and failures <= self.plan.max_restarts:
             self.world.fail("Outcome", f"{uid}: {text}, after {failures} rounds with failures")

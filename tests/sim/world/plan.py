@@ -62,6 +62,7 @@ class Wide:
     quiet_at_s: float = QUIET_AT_S
     hosted: bool = False  # the launcher of the first node hosts the daemon
     survive: float = 0.0  # the share of nodes with --recovery=inprocess
+    late_seats: bool = False  # most of these have --late-seats too
     opaque: bool = False  # survivors fail at once, and with errors that no launcher recognises
     rescue: float = 0.0  # the share of nodes with --rescue
     old_daemon: bool = False  # it ignores what nodes report of a rescue

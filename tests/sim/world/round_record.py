@@ -37,6 +37,7 @@ class Facts:
     offered: set[str]
     missed: str
     leaving: bool
+    gets_ready: bool
 
 
 @dataclass

@@ -70,6 +70,7 @@ class Seats:
             if (
                 fact is None
                 or fact.leaving
+                or fact.gets_ready
                 or uid in self._checker.barred
                 or uid in self._checker.stops.requested
                 or fact.over_for_s > 0

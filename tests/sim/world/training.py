@@ -86,6 +86,8 @@ class Worker:
 
 
 def _from(env: Mapping[str, str]) -> dict[str, Any]:
+    if "RENDEZVOUSD_ROUND_UID" not in env:
+        return {"round_uid": "", "counts_for": "", "rank": -1, "world_size": 0, "master": ("", 0), "restart_count": 0}
     return {
         "round_uid": env["RENDEZVOUSD_ROUND_UID"],
         "counts_for": env["RENDEZVOUSD_ROUND_UID"],
@@ -133,6 +135,10 @@ class Training:
 
     def start(self, worker: Worker) -> None:
         """Start a new process."""
+        if not worker.round_uid:
+            assert worker.loop is not None
+            worker.loop.set_up()
+            return
         self.on_start(worker)
         self.world.after(self._chance.uniform(0.05, 0.3), self._begin, worker)
 

@@ -22,6 +22,7 @@ FULL = 0.15  # of the runs with etcd: it is out of space for a while
 # Lower seeds are left as they are, because they find the deliberate bugs.
 SHAPED_FROM, SHAPED = 10**6, 5  # one seed in so many is a job on GPUs
 RESCUED_FROM, RESCUED = 2 * 10**6, 7  # one seed in so many is a job with --rescue
+LATE_FROM = 3 * 10**6  # a million jobs have --late-seats unless they have --rescue, and some of the later ones
 DRIFT = 0.0005  # of the clocks where workers end with a lease; the code allows for twice as much
 
 
@@ -47,13 +48,16 @@ def plan(seed: int, mode: Mode | None = None) -> Plan:
 
 def _surviving(plan: Plan, chance: random.Random) -> Plan:
     """Workers of all nodes or of some can go on in the next round, and rounds break more often."""
-    if chance.random() >= SURVIVE:
+    is_late = LATE_FROM <= plan.seed < LATE_FROM + 10**6
+    if chance.random() >= SURVIVE and not is_late:
         return plan
     kinds = [chance.choice(("fail", "fail", "kill", "join")) for _ in range(chance.choice((1, 2, 4)))]
     newcomer = f"{plan.names}{plan.nodes}"
     who = [newcomer if kind == "join" else _node(plan, chance) for kind in kinds]
     faults = [Fault(_at(chance, 38, 1.0), kind, node, number=1) for kind, node in zip(kinds, who, strict=True)]
-    plan = _with_faults(replace(plan, wide=replace(plan.wide, survive=chance.choice((1.0, 1.0, 0.5)))), faults)
+    late_seats = is_late or (plan.seed > LATE_FROM and plan.seed % 3 == 0)
+    wide = replace(plan.wide, survive=chance.choice((1.0, 1.0, 0.5)), late_seats=late_seats)
+    plan = _with_faults(replace(plan, wide=wide), faults)
     return _with_leases(plan) if chance.random() < 0.2 else plan
 
 

@@ -56,6 +56,7 @@ class Supervisor:
         started = [self._worker(command) for command in commands]
         node.workers = node.living() + started
         for worker in started:
+            worker.counts_for = round_uid
             node.training.start(worker)
         for fact in ended:
             self.on_fact(fact)

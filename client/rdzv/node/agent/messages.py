@@ -6,7 +6,7 @@ import re
 import signal as signals
 from collections.abc import Mapping
 
-from rdzv.node.agent.facts import DrainRequested, LeaveRequested
+from rdzv.node.agent.facts import DrainRequested, LeaveRequested, WorkerEnded
 from rdzv.node.agent.model import Assignment, Cause, Ended, Failure, Removed, Waiting, WorkerGroup
 from rdzv.node.agent.orders import Exit
 from rdzv.node.processes.facts import NotPreloaded, SlowImport
@@ -36,13 +36,39 @@ def killed_after_grace(rank: int, grace_s: float) -> str:
     return f"rank {rank} was killed: it did not stop within {grace_s:g} s; --shutdown-timeout gives it more time"
 
 
-def formed(seat: Assignment) -> str:
+def formed(seat: Assignment, note: str = "") -> str:
     last = seat.first_rank + seat.slots - 1
     ranks = f"rank {seat.first_rank}" if seat.slots == 1 else f"ranks {seat.first_rank}-{last}"
     text = f"round {seat.round}: 1 node, {ranks}"
     if seat.group_size > 1:
         text = f"round {seat.round}: {seat.group_size} nodes, {ranks} of {seat.world_size}, master {seat.master_addr}"
-    return f"{text}, restart {seat.restart_count}/{seat.max_restarts}" if seat.restart_count else text
+    text = f"{text}, restart {seat.restart_count}/{seat.max_restarts}" if seat.restart_count else text
+    return f"{text}\n  {note}" if note else text
+
+
+def gets_ready(round_number: int) -> str:
+    return (
+        f"getting ready while round {round_number} runs: this node can have a seat when its workers reach rdzv.rounds()"
+    )
+
+
+def set_up_ended(it: WorkerEnded) -> str:
+    if it.signal:
+        return f"local rank {it.local_rank} was killed by signal {it.signal}"
+    error = headline(it.text)[:200]
+    return f"local rank {it.local_rank} exited with code {it.exit_code}{f': {error}' if error else ''}"
+
+
+def set_up_hangs(local_rank: int, idle_s: float) -> str:
+    return f"local rank {local_rank} has made no progress for {idle_s:.0f} s"
+
+
+def set_up_failed(why: str) -> str:
+    return f"the set-up has failed: {why}"
+
+
+def no_late_seats(why: str) -> str:
+    return f"--late-seats has no effect: the script {why}; that is before rdzv.rounds(), so all wait for a new worker"
 
 
 def broke(seat: Assignment, cause: Cause) -> str:

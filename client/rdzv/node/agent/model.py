@@ -16,6 +16,7 @@ from rendezvousd.common.model import (
     Hang,
     Health,
     JobWatermark,
+    LateSeat,
     Outcome,
     Rescue,
     Rescued,
@@ -61,6 +62,11 @@ class Assignment(Struct, frozen=True, kw_only=True):
     notice: str = ""  # warnings about the nodes of this round, one per line
     host_seat: int = 0  # of the node that hosts the daemon, for the next daemon
     oldest_node: str = ""  # "RELEASE NAME"; empty: unknown
+
+    @property
+    def is_seat(self) -> bool:
+        """Return whether there is a round. If not, this only describes workers that set up (late_seats.py)."""
+        return self.world_size > 0
 
     @property
     def store_served(self) -> bool:
@@ -146,6 +152,7 @@ class JobWork(Struct, frozen=True, kw_only=True):
     ended_round: int = 0  # as in Work
     alerts: tuple[Alert, ...] = ()  # to print
     has_finished_node: bool = False  # in the active round
+    getting_ready: str = ""  # to print
 
 
 class DesiredState(Struct, frozen=True, kw_only=True):
@@ -220,6 +227,7 @@ class Work(Struct, frozen=True, kw_only=True):
     ended_round: int = 0  # the last one whose last step was the end of a training under --rescue
     alerts: tuple[Alert, ...] = ()
     vitals: Vitals = Vitals()
+    late_seat: LateSeat | None = None
 
 
 class WorkerGroup(Struct, frozen=True, kw_only=True):

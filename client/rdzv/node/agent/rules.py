@@ -10,7 +10,19 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from rdzv.node.agent import agreed_stop, first_failure, gate, messages, peers, rescue, resumes, survivors, vitals, work
+from rdzv.node.agent import (
+    agreed_stop,
+    first_failure,
+    gate,
+    late_seats,
+    messages,
+    peers,
+    rescue,
+    resumes,
+    survivors,
+    vitals,
+    work,
+)
 from rdzv.node.agent.facts import LeaseEnds, LeaveRequested
 from rdzv.node.agent.hangs import collect_evidence, count_hangs, stop_grace_s
 from rdzv.node.agent.lease import WorkerLease
@@ -51,6 +63,7 @@ def settle(agent: Agent, now: float) -> Step:
         survivors.release_stop,
         _drop_hosted,
         _fall_back,
+        late_seats.follow,
         _take_seat,
         collect_evidence,
         agreed_stop.take_part,
@@ -188,6 +201,7 @@ def _take_seat(agent: Agent, now: float) -> Step:
         or agent.leaving_for_good
         or not isinstance(desired_state.status, Assignment)
         or not agent.no_processes
+        or late_seats.delays_seat(agent)
     ):
         return agent, []
     seat, last = desired_state.status, agent.worker_group
@@ -196,14 +210,14 @@ def _take_seat(agent: Agent, now: float) -> Step:
         return agent, []
     worker_group, offer = WorkerGroup(assignment=seat, after_step=work.step_before(agent, seat)), agent.offer
     agent, noticed = resumes.after_round(agent, seat, desired_state.cause)
-    agent = count_hangs(rescue.begin_round(agent), desired_state)
+    agent = count_hangs(rescue.begin_round(late_seats.seated(agent)), desired_state)
     if agent.config.has_worker_lease:
         lease = WorkerLease(round_uid=seat.round_uid)
         sent_at = desired_state.sent_at if desired_state.sent_at is not None else 0.0
         agent = replace(
             agent, worker_lease=lease.renewed(desired_state.active_round_uid, sent_at, desired_state.lease_s)
         )
-    logged = LogLine(Topic.NEWS, messages.formed(seat))
+    logged = LogLine(Topic.NEWS, messages.formed(seat, desired_state.work.getting_ready))
     notices = dict.fromkeys(seat.notice.splitlines())
     if agent.config.rescue and seat.round == 1 and not seat.max_restarts:
         notices[messages.NO_RESTART] = None
@@ -249,7 +263,7 @@ def _warm_up(agent: Agent, now: float) -> Step:
     """
     desired, since = agent.desired_state, agent.learns_since
     status = desired.status if desired is not None and desired.active_round_uid else None
-    if not isinstance(status, Waiting) or since is None or now >= since + WARM_UP_S:
+    if not isinstance(status, Waiting) or since is None or now >= since + WARM_UP_S or agent.set_up.uid:
         return (replace(agent, warms_up=False) if agent.warms_up else agent), []
     assert desired is not None
     if agent.warms_up or status.reason is not WaitReason.GROWING or not 0 < status.left_s <= desired.lease_s / 3:
@@ -263,7 +277,7 @@ def _keep_offer(agent: Agent, now: float) -> Step:
     if agent.pause_until and now >= agent.pause_until:
         agent = replace(agent, pause_until=0.0)
     after, offer = _offerable(agent), agent.offer
-    if offer is not None and offer.after == after:
+    if (offer is not None and offer.after == after) or late_seats.delays_seat(agent):  # it may be the round's store
         return agent, []
     if after is None:
         agent = replace(agent, trouble=None)

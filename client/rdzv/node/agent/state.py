@@ -16,7 +16,8 @@ from rdzv.node.agent.model import DesiredState, Ended, LoopPhase, NodeReport, Of
 from rdzv.node.agent.no_progress import Steps
 from rdzv.node.agent.orders import Stop
 from rdzv.node.agent.rescue_state import Resumes, RoundRescue, Trials
-from rendezvousd.common.model import Health, JobWatermark, WorkerGroupPhase
+from rdzv.node.agent.set_up_state import SetUp
+from rendezvousd.common.model import Health, JobWatermark, LateSeat, WorkerGroupPhase
 from rendezvousd.common.vitals import Alert
 
 
@@ -41,6 +42,9 @@ class Config(Struct, frozen=True, kw_only=True):
     drain_signals: frozenset[int] = frozenset()
     drain_grace_s: float = 300.0
     in_process: bool = False  # workers may survive a round (--recovery=inprocess)
+    late_seats: bool = False  # see rdzv.node.agent.late_seats
+    nproc_per_node: int = 1
+    max_restarts: int = 0
     leave_round_s: float = 10.0  # how long they may take to leave it
     waits_for_first_failure: bool = False  # see rdzv.node.agent.first_failure
     reads_hardware: bool = False  # see rdzv.node.agent.gate
@@ -100,6 +104,7 @@ class Agent(Struct, frozen=True, kw_only=True):
     loops: Mapping[int, LoopPhase] = field(default_factory=dict)  # of the workers that may survive, by local rank
     holders: frozenset[int] = frozenset()  # those of them that have left their last round with the whole state
     held_stop: HeldStop | None = None
+    set_up: SetUp = SetUp()
     rescue: RoundRescue = RoundRescue()  # of `worker_group`
     trials: Trials = Trials()
     resumes: Resumes = Resumes()
@@ -182,6 +187,11 @@ class Agent(Struct, frozen=True, kw_only=True):
         return any(self.loops.get(rank) is LoopPhase.OUT for rank in self.holders)
 
     @property
+    def lacks_workers(self) -> bool:
+        """Return whether a round would have to wait for a worker of this node."""
+        return sum(it is LoopPhase.OUT for it in self.loops.values()) < self.config.nproc_per_node
+
+    @property
     def has_finished_peer(self) -> bool:
         """Return whether a worker of this node's round has succeeded, here or with its whole node."""
         group, desired = self.worker_group, self.desired_state
@@ -234,6 +244,8 @@ def _work(agent: Agent) -> Work:
     stored = desired.work.trainings if desired is not None and agent.away is None else ()
     trainings = tuple(it for it in agent.trainings if it not in stored)
     of_job = Work(trainings=trainings, lineage=config.lineage, continues=config.continues, alerts=agent.alerts)
+    if config.late_seats and agent.no_processes and not agent.is_current:
+        of_job = replace(of_job, late_seat=_late_seat(agent))
     if group is None:
         return of_job
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
@@ -254,6 +266,12 @@ def _work(agent: Agent) -> Work:
         ended_round=agent.ended_round,
         vitals=group.vitals,
     )
+
+
+def _late_seat(agent: Agent) -> LateSeat | None:
+    if agent.lacks_workers:
+        return None if agent.set_up.is_off else agent.set_up.failed or LateSeat()
+    return LateSeat(is_ready=True) if agent.set_up.uid else None
 
 
 def _health(agent: Agent) -> Health:

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from rdzv.node.agent import (
     agreed_stop,
     gate,
+    late_seats,
     left_out,
     messages,
     peers,
@@ -127,6 +128,8 @@ def step(agent: Agent, fact: Fact, now: float) -> Step:
 
 def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one case for each fact
     if isinstance(fact, RoundFact):
+        if agent.set_up.uid and fact.round_uid == agent.set_up.uid:
+            return late_seats.apply(agent, fact)
         group = agent.worker_group
         is_late = group is None or group.round_uid != fact.round_uid  # about an earlier round of this node
         return (agent, []) if group is None or is_late else round_facts.apply(agent, group, fact, now)
@@ -139,6 +142,8 @@ def _apply(agent: Agent, fact: Fact, now: float) -> Step:  # noqa: C901  one cas
             return replace(agent, refused=fact.text), []
         case StoreOpened() | StoreFailed() | StoreLost():
             return _apply_store_fact(agent, fact, now)
+        case LoopChanged(phase=LoopPhase.STARTS):
+            return late_seats.turn_off(agent, fact.text)
         case LoopChanged() | LinkClosed():
             return survivors.apply(agent, fact)
         case LeaveRequested() | DrainRequested() | Signalled():

@@ -121,7 +121,8 @@ def due_at(agent: Agent) -> float | None:
 def last_stop(agent: Agent) -> Stop | None:
     """Return how a launcher that exits ends the workers that wait for a round. None: there are none."""
     grace_s = 0.0 if agent.skips_grace else agent.config.stop_grace_s
-    return Stop(round_uid="", signal=int(signal.SIGTERM), grace_s=grace_s) if waiting(agent) else None
+    has_workers = waiting(agent) or agent.set_up.uid
+    return Stop(round_uid="", signal=int(signal.SIGTERM), grace_s=grace_s) if has_workers else None
 
 
 def _awaits_first_look(agent: Agent, held: HeldStop) -> bool:

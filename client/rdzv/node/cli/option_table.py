@@ -175,6 +175,12 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "late-seats",
+            None,
+            "with inprocess: the other nodes train on until a new worker has reached rdzv.rounds()",
+            ours=True,
+        ),
+        Argument(
             "on-step-loss",
             "warn|fail",
             "fail: end the job if a round begins at an earlier step than the job had reached (warn)",

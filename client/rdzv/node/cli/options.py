@@ -146,6 +146,7 @@ def check_alone(line: CommandLine, environ: Mapping[str, str]) -> None:
     _plain_fields(line, environ)
     line.take("nnodes", (1, 1), as_nnodes)
     line.take("rdzv_id", "", as_name)
+    _late_seats(line, is_source=True)
     _rescue_dir(line)
     _rescue_from(line)
     _write_interval_s(line)
@@ -215,6 +216,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         raise UsageError("--rescue needs a script or a module of Python source, which it runs with its hooks")
     return replace(
         options,
+        late_seats=_late_seats(line, is_source=forkable),
         rescue=rescue,
         rescue_dir=_rescue_dir(line),
         rescue_from=_rescue_from(line),
@@ -228,6 +230,16 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         learns_imports=not line.flag("no_learn_imports"),
         hang_limits=_hang_limits(line, environ, rescue=rescue),
     )
+
+
+def _late_seats(line: CommandLine, *, is_source: bool) -> bool:
+    if not line.flag("late_seats"):
+        return False
+    if line.fields().get("recovery") != "inprocess":
+        raise UsageError("--late-seats is for --recovery=inprocess; add that option")
+    if not is_source:
+        raise UsageError("--late-seats needs a script or a module of Python source, which it runs with a hook")
+    return True
 
 
 def _rescue_dir(line: CommandLine) -> str:

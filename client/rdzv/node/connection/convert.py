@@ -147,6 +147,7 @@ def _needs_daemon(options: NodeOptions) -> list[str]:
         "--drain-grace": bool(options.drain_signals),
         "--hang-timeout": options.hang_limits.exist,
         "--health-command": bool(options.health_command),
+        "--late-seats": options.late_seats,
         "--node-multiple": options.node_multiple > 1,
         "--segment-size": options.segment_size > 0,
         "--on-daemon-loss=stop": options.on_daemon_loss == "stop",
@@ -246,6 +247,7 @@ def _work_pb(work: Work) -> pb.Work:
         if rescue.state
         else None,
         has_shards=work.has_shards,
+        late_seat=None if work.late_seat is None else pb.LateSeat(**msgspec.structs.asdict(work.late_seat)),
         trainings=work.trainings,
         lineage=work.lineage,
         continues=work.continues,
@@ -272,6 +274,7 @@ def _job_work(work: pb.JobWork) -> JobWork:
         hangs=work.hangs,
         alerts=tuple(Alert(alert.kind, alert.text, alert.round) for alert in work.alerts),
         has_finished_node=work.has_finished_node,
+        getting_ready=work.getting_ready,
         ended_round=work.ended_round,
         trainings=remember((), work.trainings),
     )

@@ -49,9 +49,10 @@ from rdzv.node.launcher.survey import Survey
 from rdzv.node.launcher.train_job import report_progress
 from rdzv.node.launcher.watch.collector import EvidenceCollector
 from rdzv.node.launcher.watch.pages import BASE
+from rdzv.node.launcher.watch.set_up import watch_set_up
 from rdzv.node.launcher.watch.vitals import VitalsWatcher
 from rdzv.node.launcher.watch.watcher import WorkerWatcher
-from rdzv.node.launcher.worker_env import zygote_plan
+from rdzv.node.launcher.worker_env import can_seat_late, zygote_plan
 from rdzv.node.output.console import Console
 from rdzv.node.processes import facts as process_facts
 from rdzv.node.processes import interpreter
@@ -258,6 +259,7 @@ class Launcher(NodeDriver):
             host_hint=host_hint(options),
             in_process=options.recovery == "inprocess",
             waits_for_first_failure=options.recovery != "inprocess",  # there, the victims wait for the stop
+            late_seats=can_seat_late(options, self._environ),
             leave_round_s=options.inprocess_timeout_s,
             never_replaced=self._never_replaced,
             reads_hardware=self._health.reads_hardware,
@@ -465,6 +467,9 @@ class Launcher(NodeDriver):
     async def _worker_ended(self, fact: process_facts.WorkerExited) -> None:
         assert self._workers is not None
         worker_group = self._agent.worker_group
+        if fact.round_uid and fact.round_uid == self._agent.set_up.uid:
+            self._apply(await self._workers.ended(fact))
+            return
         if worker_group is None or worker_group.round_uid != fact.round_uid:
             return  # it waited for the present round, and was replaced
         self._watcher.read_start()
@@ -489,7 +494,7 @@ class Launcher(NodeDriver):
             case orders.SpareWorkers():
                 self._workers.pages.answer_sigterm(Sigterm.GO_ON)
             case orders.Spawn():
-                self._tasks.create_task(self._spawn(order))
+                self._tasks.create_task(self._spawn(order) if order.assignment.is_seat else self._set_up(order))
             case orders.CollectEvidence():
                 self._tasks.create_task(self._evidence.reply(order))
             case orders.Stop():
@@ -560,7 +565,6 @@ class Launcher(NodeDriver):
         assert self._workers is not None
         async with self._processing:
             try:
-                desired_state = self._agent.desired_state
                 known = await self._session.with_oldest_node(seat)
                 if self._options.rescue:
                     self._workers.rescues.served_by(release := await self._session.daemon_release())
@@ -569,14 +573,7 @@ class Launcher(NodeDriver):
                     if why := messages.mixed_rescue(rdzv.__version__, known.oldest_node):
                         self._apply(facts.LeaveRequested(signal=0, reason=why, refused=True))
                         return
-                commands = await self._workers.commands(
-                    replace(order, assignment=known),
-                    run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
-                    endpoint=format_place(self._options.arbiter or self._endpoints),
-                    job_uid=self._agent.watermark.job_uid,
-                    address=self._session.address,
-                )
-                self._print_log_dir(self._workers.log_dir)
+                commands = await self._commands(self._workers, replace(order, assignment=known))
                 if commands is None or not agents.may_start(self._agent, boottime()):
                     return  # the reason has its own fact
                 self._stores.begin_round(seat.master_offer_id)
@@ -595,6 +592,35 @@ class Launcher(NodeDriver):
             finally:
                 self._workers.started()
 
+    async def _set_up(self, order: orders.Spawn) -> None:
+        """Start workers without a round. Survivors of the last one wait on."""
+        uid, workers = order.assignment.round_uid, self._workers
+        assert workers is not None
+        async with self._processing:
+            try:
+                commands = await self._commands(workers, order)
+                if commands is None or self._agent.set_up.is_stopping or self._exit.done():
+                    return
+                await self._supervisor.spawn(uid, commands, order.survivors)
+            except (process_facts.SpawnFailed, OSError, ValueError) as error:
+                why = error.text if isinstance(error, process_facts.SpawnFailed) else messages.problem(error)
+                self._apply(facts.SpawnFailed(round_uid=uid, local_rank=-1, text=f"cannot start a worker: {why}"))
+            finally:
+                workers.started()
+        await watch_set_up(uid, self._options.hang_limits, workers.pages, lambda: self._agent, self._apply)
+
+    async def _commands(self, workers: Workers, order: orders.Spawn) -> list[process_facts.WorkerCommand] | None:
+        desired_state = self._agent.desired_state
+        commands = await workers.commands(
+            order,
+            run_id=(desired_state.run_id if desired_state is not None else "") or self._options.run_id,
+            endpoint=format_place(self._options.arbiter or self._endpoints),
+            job_uid=self._agent.watermark.job_uid,
+            address=self._session.address,
+        )
+        self._print_log_dir(workers.log_dir)
+        return commands
+
     def _print_log_dir(self, path: str) -> None:
         if path and path != self._log_dir_printed:
             self._log_dir_printed = path
@@ -607,7 +633,7 @@ class Launcher(NodeDriver):
         async with self._processing:
             if order.after_s:
                 await asyncio.sleep(order.after_s)
-            if not self._is_urgent:
+            if not self._is_urgent and order.round_uid != self._agent.set_up.uid:
                 await self._evidence.after_timeout(self._agent.desired_state, order.survivors)
             if order.given_up:  # only now, because the evidence must show where these workers are
                 self._workers.survivors.give_up(order.given_up)

@@ -16,7 +16,7 @@ from rdzv.node.cli.nesting import marked
 from rdzv.node.processes.facts import ZygotePlan
 from rdzv.node.processes.interpreter import has_rdzv, is_recent, workers_python
 from rdzv.page.layout import PATH
-from rdzv.worker import OLDEST_NODE, RESCUE_JOB
+from rdzv.worker import OF_ROUND, OLDEST_NODE, RESCUE_JOB
 
 if TYPE_CHECKING:
     from rdzv.node.agent.model import Assignment
@@ -73,7 +73,7 @@ def worker_environment(
         OLDEST_NODE: assignment.oldest_node,
         PATH: page,  # also if it is empty: this launcher may itself be a worker's child
     }
-    return marked(found)
+    return marked(found if assignment.is_seat else {name: it for name, it in found.items() if name not in OF_ROUND})
 
 
 def worker_argv(options: Options, environ: Mapping[str, str], local_rank: int) -> tuple[str, ...]:
@@ -121,10 +121,15 @@ def can_rescue(options: Options, environ: Mapping[str, str]) -> bool:
     return options.rescue and has_rdzv(environ) and is_recent(environ)
 
 
+def can_seat_late(options: Options, environ: Mapping[str, str]) -> bool:
+    return options.late_seats and has_rdzv(environ) and is_recent(environ)
+
+
 def worker_hooks(options: Options, environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return what is added to the script."""
     steps: tuple[str, ...] = STEP_HOOKS if options.reports_steps and is_recent(environ) else ()
     steps += DRAIN_HOOKS if options.drains and has_rdzv(environ) and is_recent(environ) else ()
+    steps += ("start=rdzv.inprocess.before_loop:watch",) if can_seat_late(options, environ) else ()
     return steps + (RESCUE_HOOKS + REHEARSAL_HOOKS * options.rehearse if can_rescue(options, environ) else ())
 
 

@@ -105,7 +105,8 @@ class Stdio:
             return self._placed(self._plugin.place(envs))
         plan = routings(self._options, seat.first_rank)
         attempt = seat.round - 1
-        self._mark_round(seat)
+        if seat.is_seat:
+            self._mark_round(seat)
         errors, logs = [], {}
         for local_rank in range(seat.slots):
             if self.log_dir is None:
@@ -260,7 +261,7 @@ class Stdio:
         return fd
 
     def _prefix(self, seat: Assignment, local_rank: int) -> bytes:
-        rank = seat.first_rank + local_rank
+        rank = seat.first_rank + local_rank if seat.is_seat else "?"
         if self._template is None:
             text = f"[{self._host}:{rank}] "
         else:
