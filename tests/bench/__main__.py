@@ -17,6 +17,7 @@ from tests.bench import (
     failure,
     gpu,
     host_loss,
+    late_seats,
     plot,
     public_programs,
     real_scripts,
@@ -58,6 +59,7 @@ benchmarks:
   host_loss   the hosting node is killed, silent or drained, or its daemon dies; with etcd and with a folder
   in_process  worker SIGKILL -> first all-reduce with DDP, 1 x 3; also with --recovery=inprocess
   slow_script the same with a script that needs 5 s to its first step; also launcher SIGKILL, 2:3
+  late_seats  worker SIGKILL with a long set-up -> the survivors' pause; with --late-seats, torchrun and torchft
   join        a third node joins a job on two nodes (1:3) -> first all-reduce of three
   scale       N simulated nodes on real streams against a real daemon, and against a bare echo server
   watch       what 200 watchers and the page add to the CPU of the daemon of a large job
@@ -95,7 +97,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "names",
         nargs="+",
-        choices=[*scenarios.BENCHES, "scale", "watch", *OTHERS, "failure", *PUBLIC, "all", "saved"],
+        choices=[*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS, "failure", *PUBLIC, "all", "saved"],
         metavar="NAME",
     )
     parser.add_argument("--repeat", type=int, default=3, metavar="N", help="times each side is measured (3)")
@@ -137,6 +139,8 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--sharding", action="append", choices=rescue.SHARDINGS, help="shards: measure only this one; may be repeated"
     )
     parser.add_argument("--small", action="store_true", help="shards: use a tiny model, to test the benchmark")
+    parser.add_argument("--set-up", type=float, default=15.0, metavar="S", help="late_seats: seconds of set-up (15)")
+    parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the saved results of failure as an SVG file")
     options = parser.parse_args(arguments)
@@ -162,6 +166,8 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         tables[name] = scale.run(options.nodes or [1_000, 10_000], options.repeat, options.idle, options.side)
     elif name == "watch":
         tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
+    elif name == "late_seats":
+        cases += late_seats.run(options.repeat, options.set_up, options.torchft)
     elif name == "shards":
         cases += rescue.shards(options.repeat, options.sharding or rescue.SHARDINGS, is_small=options.small)
     elif name == "snapshots":
@@ -192,7 +198,7 @@ def main(arguments: list[str] | None = None) -> int:
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, signal.default_int_handler)  # so that started processes are ended in both cases
     names = (
-        [*scenarios.BENCHES, "scale", "watch", *OTHERS]
+        [*scenarios.BENCHES, "scale", "watch", "late_seats", *OTHERS]
         if "all" in options.names
         else list(dict.fromkeys(options.names))
     )
