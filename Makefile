@@ -129,6 +129,8 @@ build/python3.%/.installed: pyproject.toml
 	  'pytest==9.0.*' pytest-timeout pytest-xdist hypothesis psutil $(WITH_3.$*)
 	@touch $@
 WITH_3.13 = $(shell grep -E '^(accelerate|pytorch-lightning|transformers)==' constraints.txt)
+WITH_3.10 = pandas omegaconf
+WITH_3.14 = $(WITH_3.10)
 
 # These read bytecode, frames or the layout of classes.
 OF_THE_INTERPRETER = tests/unit/test_live_variables.py tests/unit/test_global_state.py tests/unit/test_carried_state.py \
