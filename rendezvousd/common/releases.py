@@ -7,6 +7,7 @@ the callbacks   CALLBACKS_SINCE. Only a worker knows whether its script uses the
 
 from __future__ import annotations
 
+import functools
 import re
 from typing import Final
 
@@ -34,6 +35,7 @@ def numbers(release: str) -> tuple[int, int] | None:
     return None if found is None else (int(found[1]), int(found[2]))
 
 
+@functools.lru_cache(maxsize=16)  # the daemon asks for each node
 def is_before(release: str, first: tuple[int, int]) -> bool:
     """Return whether a release is known to be older than `first`."""
     return (numbers(release) or first) < first

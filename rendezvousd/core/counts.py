@@ -195,6 +195,8 @@ def _moved(counts: NodeCounts, before: Node | None, after: Node | None) -> NodeC
         failing = _failing(failing, before, -1)
     if after is not None and after.health is not None:
         failing = _failing(failing, after, +1)
+    if not changes and failing is counts.failing:
+        return counts
     return replace(counts, failing=failing, **{name: getattr(counts, name) + by for name, by in changes})
 
 

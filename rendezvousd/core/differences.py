@@ -63,7 +63,7 @@ def _addresses(nodes: Sequence[Node]) -> str:
     warnings = []
     announced = _groups(nodes, lambda node: node.offer.address if node.offer is not None else "")
     for address, those in announced.items():
-        hosts = _groups(those, _host)
+        hosts = _groups(those, _host) if len(those) > 1 else {}
         if len(hosts) > 1 and len({node.name for node in those}) > 1:
             warnings.append(
                 f"{_names(those)} announce the same address: {address}; "

@@ -454,13 +454,9 @@ class Engine:
 
     def _without_lost(self, job: Job | None, envelopes: list[Envelope], now: float) -> Job | None:
         """Return the job without reporting nodes that have no lease. Other events add no node."""
-        for envelope in envelopes:
-            event = envelope.event
-            if job is None or not isinstance(event, NodeReported) or event.uid not in job.nodes:
-                continue
-            if self._leases.get(job.run_id, event.uid) is None:
-                lost = NodeLost(uid=event.uid, silent_s=0.0, why="it has no lease")
-                job = step(job, lost, now, self.limits)
+        for uid in [it.event.report.uid for it in envelopes if isinstance(it.event, NodeReported)]:
+            if job is not None and self._leases.get(job.run_id, uid) is None and uid in job.nodes:
+                job = step(job, NodeLost(uid=uid, silent_s=0.0, why="it has no lease"), now, self.limits)
         return job
 
     def _which_job(self, run_id: str, job: Job | None, report: NodeReport, now: float) -> Job | None:

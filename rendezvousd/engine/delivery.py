@@ -123,18 +123,17 @@ class Delivery:
         """
         if job_entry is None:
             return pace(self._timing, len(self._table))
-        job, nodes = job_entry.job, len(self._table)
+        job = job_entry.job
+        nodes = max(len(self._table), min(job.spec.min_nodes, self._limits.nodes_per_job))
         if job_entry.paced is None or job_entry.paced[0] is not job or job_entry.paced[1] != nodes:
             job_entry.paced = (
                 job,
                 nodes,
-                worker_lease.pace(job) if worker_lease.stops(job) else self._open_pace(job),
+                worker_lease.pace(job)
+                if worker_lease.stops(job)
+                else pace(job.spec.timing, max(nodes, len(job.nodes))),
             )
         return job_entry.paced[2]
-
-    def _open_pace(self, job: Job) -> Pace:
-        expected = min(job.spec.min_nodes, self._limits.nodes_per_job)
-        return pace(job.spec.timing, max(len(self._table), len(job.nodes), expected))
 
     def renew_lease(self, row: NodeLease, job_entry: JobEntry | None) -> None:
         """Renew the lease of a node that sent a heartbeat. Its stream answers, if the job has a state to send."""

@@ -285,6 +285,8 @@ def _offer(offer: pb.Offer) -> model.Offer:
     found = model.Offer(
         offer_id=offer.offer_id, after=RoundUid(offer.after_round_uid), address=offer.address, port=offer.port
     )
+    if found.offer_id and found.address and 1 <= found.port <= PORT_MAX and offer.ByteSize() <= UID_BYTES:
+        return found  # as usual
     check_name("offer.offer_id", found.offer_id, UID_BYTES, required=True)
     check_name("offer.after_round_uid", found.after, UID_BYTES)
     check_name("offer.address", found.address, ADDRESS_BYTES, required=True)

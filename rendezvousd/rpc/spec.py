@@ -25,19 +25,10 @@ from rendezvousd.v1.values import DAEMON_LOSSES, GROWS
 DIGEST_BYTES = 64
 ENTRY_BYTES = 8  # bytes of a digest that are kept, enough to distinguish scripts
 COMMAND_MAX = 512  # characters of each field of a command
-# Fields of a Spec that differ between the nodes of a job, or have no bounded size.
-_OF_NODE: Final = (
-    "slots",
-    "role",
-    "node_rank",
-    "topology",
-    "entry_digest",
-    "host",
-    "version",
-    "options",
-    "command",
-    "rescue_wire",
-)
+# Fields of a Spec that differ between most nodes of a job, and those that may differ or have no bounded size.
+_OF_EACH_NODE: Final = ("node_rank", "topology", "host", "command")
+_OF_NODE: Final = ("slots", "role", "entry_digest", "version", "options", "rescue_wire")
+SHARED_BYTES = 1024  # a longer Spec is not cached
 
 
 class Specs(Struct, frozen=True):
@@ -60,35 +51,46 @@ def read_spec(spec: pb.Spec, timing: Timing, limits: Limits, takeover_s: float =
     Options that only this daemon's own configuration forbids do not refuse the node, because its job may have begun on
     a daemon with another configuration and may continue here. They are in `unfit`.
     """
+    shared = pb.Spec()
+    shared.CopyFrom(spec)
+    for name in _OF_EACH_NODE:
+        shared.ClearField(name)
+    data = shared.SerializeToString()
+    specs = (_shared if len(data) <= SHARED_BYTES else _shared.__wrapped__)(data, timing, limits, takeover_s)
+    node, host, topology = specs.node, spec.host, spec.topology
+    node_rank = spec.node_rank if spec.HasField("node_rank") else None
+    check_name("spec.host", host, limits.name_bytes)
+    if topology or node_rank is not None:
+        check_number("spec.node_rank", node_rank or 0, COUNT_MAX)
+        check_name("spec.topology", topology, limits.name_bytes)
+        node = replace(node, node_rank=node_rank, topology=topology)
+    return replace(specs, node=node, host=host, command=_command(spec))
+
+
+@functools.lru_cache(maxsize=64)
+def _shared(data: bytes, timing: Timing, limits: Limits, takeover_s: float) -> Specs:
+    """Return the options in a serialised Spec that most nodes of a job share. Raises BadRequest."""
+    spec = pb.Spec.FromString(data)
     check_options(spec)
     if not 1 <= spec.min_nodes <= spec.max_nodes:
         raise BadRequest(f"spec: need 1 <= min_nodes <= max_nodes, got {spec.min_nodes} and {spec.max_nodes}")
     check_number("spec.max_nodes", spec.max_nodes, COUNT_MAX)
     check_number("spec.max_restarts", spec.max_restarts, COUNT_MAX)
-    check_number("spec.node_rank", spec.node_rank, COUNT_MAX)
     check_number("spec.rescue_wire", spec.rescue_wire, COUNT_MAX)
     if len(spec.entry_digest) > DIGEST_BYTES:
         raise BadRequest(f"spec.entry_digest has {len(spec.entry_digest)} bytes, more than {DIGEST_BYTES}")
     if not 1 <= spec.slots <= SLOTS_MAX:
         raise BadRequest(f"spec.slots: need 1 to {SLOTS_MAX}, got {spec.slots}")
     check_name("spec.role", spec.role, limits.name_bytes)
-    check_name("spec.topology", spec.topology, limits.name_bytes)
-    check_name("spec.host", spec.host, limits.name_bytes)
     of_job = pb.Spec()
     of_job.CopyFrom(spec)
     for name in _OF_NODE:
         of_job.ClearField(name)
     of_job.DiscardUnknownFields()
     job, unfit = _job_spec(of_job.SerializeToString(), timing, limits, takeover_s)
-    node = model.NodeSpec(
-        slots=spec.slots,
-        role=spec.role,
-        node_rank=spec.node_rank if spec.HasField("node_rank") else None,
-        topology=spec.topology,
-        stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S),
-    )
+    node = model.NodeSpec(slots=spec.slots, role=spec.role, stop_grace_s=min(spec.stop_grace_ms / 1000, DURATION_MAX_S))
     entry, release = spec.entry_digest[:ENTRY_BYTES].hex(), one_line(release_of(spec.version[:VERSION_MAX]))
-    return Specs(job, node, entry, spec.host, unfit, _command(spec), release, spec.rescue_wire)
+    return Specs(job, node, entry, "", unfit, None, release, spec.rescue_wire)
 
 
 def _command(spec: pb.Spec) -> Command | None:

@@ -40,6 +40,8 @@ TICK_S = 0.001  # the pacer runs this often, so that heartbeats arrive one by on
 PHASE_BOUND_S = 120.0
 QUIET_S, QUIET_SHARE = 0.3, 0.1  # a server has done its work if it uses less of a core for this long
 OPEN_AT_ONCE = 50  # streams; the open ones send heartbeats between these portions
+DESCRIPTION = pb.Description(traits=[pb.Trait(name=f"package{it}", value="2.10.0") for it in range(12)])
+PATH = pb.Path(library="gloo", interface="eth0", address="127.0.0.1", port=1)
 
 
 @dataclass
@@ -200,8 +202,10 @@ class SwarmNode(SwarmStream):
         self._lease_ms = 0
         state.ClearField("spec")
         state.ClearField("uptime_ms")
-        self._first_offer = pb.NodeReport(offer=state.offer).SerializeToString()
-        state.ClearField("offer")
+        self._survey = pb.NodeReport(description=state.description, paths=state.paths).SerializeToString()
+        self._first_offer = pb.NodeReport(offer=state.offer).SerializeToString() + self._survey
+        for name in ("offer", "description", "paths"):
+            state.ClearField(name)
         self._identity = state.SerializeToString()
 
     def received(self, message: bytes) -> bool:
@@ -253,7 +257,9 @@ class SwarmNode(SwarmStream):
         self._apply_worker_group.phase, self._apply_worker_group.alive = phase, 0
         self._running = False
         offer = make_offer(f"{self.index}-after-{over.round_uid}", over.round_uid)
-        self._compose(pb.NodeReport(worker_group=self._apply_worker_group, offer=offer).SerializeToString())
+        self._compose(
+            pb.NodeReport(worker_group=self._apply_worker_group, offer=offer).SerializeToString() + self._survey
+        )
         self.swarm.milestones.reach(f"asked to stop round {over.round}")
 
     def _compose(self, report: bytes) -> None:
@@ -277,6 +283,8 @@ def first_state(nodes: int, index: int) -> pb.NodeReport:
         stream_no=1,
         spec=pb.Spec(min_nodes=nodes, max_nodes=nodes, max_restarts=100, slots=1, role="default", stop_grace_ms=1_000),
         offer=make_offer(f"{index}-first", ""),
+        description=DESCRIPTION,
+        paths=pb.Paths(node_name=f"sim-{index:06}", key=f"{index:016}", paths=[PATH]),
     )
 
 

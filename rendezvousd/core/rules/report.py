@@ -54,9 +54,10 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
         return job
     if job.command is None and report.command is not None:
         job = replace(job, command=report.command)
-    reported = replace(node, worker_group=report.worker_group, offer=report.offer, health=report.health)
-    job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
-    node = job.nodes.get(report.uid, node)  # its offer state may have changed
+    if job.round is not None:
+        reported = replace(node, worker_group=report.worker_group, offer=report.offer, health=report.health)
+        job = _apply_worker_group(job, reported, node.worker_group, leaves=report.leaving is not None, now=now)
+        node = job.nodes.get(report.uid, node)  # its offer state may have changed
     work_before = node.work
     node = replace(
         node,
@@ -83,8 +84,9 @@ def apply(job: Job, report: NodeReport, limits: Limits, now: float) -> Job:
     )
     fresh = node.offer_state is not OfferState.READY
     job = worker_lease.release(add_report(update_node(job, node, now), report, now), report)
-    job = work.apply(job, job.nodes[report.uid], work_before, now)
-    job = vitals.apply(job, job.nodes[report.uid], work_before, now)
+    if report.work is not work_before or report.rescue_wire:  # idle nodes share one value
+        job = work.apply(job, job.nodes[report.uid], work_before, now)
+        job = vitals.apply(job, job.nodes[report.uid], work_before, now)
     if fresh and job.nodes[report.uid].offer_state is OfferState.READY and job.running is not None:
         job = replace(job, last_arrival_at=now)  # the growth delay counts from the time when a node is ready
     if report.leaving is not None or node.leaving is not None:
@@ -173,7 +175,8 @@ def _apply_worker_group(job: Job, node: Node, before: WorkerGroupStatus | None, 
     here = worker_group is not None and worker_group.round_uid == round_.uid
     if worker_group is not None and here and node.uid not in round_.given_up:
         before = before if before is not None and before.round_uid == round_.uid else None
-        job = _failures(job, node, worker_group, before, now)
+        if worker_group.failures or worker_group.phase is WorkerGroupPhase.FAILED:
+            job = _failures(job, node, worker_group, before, now)
         job = _troubles(job, node, worker_group, before, now)
         job = hangs.apply(job, node, worker_group, now)
     if (end := _end(node, round_.uid, job.watermark.round_uid, leaves=leaves)) is None:
