@@ -20,7 +20,7 @@ NAVIGATION = {
     "Start": "tutorial wrap choosing integrations/README",
     "Scripts": "rescue rescue-messages rescue-costs rehearsal loops shards checkpoints elastic worker-api in-process",
     "Clusters": "hosting daemon-loss security gpu slurm kubernetes docker torchrun",
-    "Trouble": "operations alerts rdzvctl",
+    "Trouble": "start operations alerts rdzvctl",
     "Reference": "rdzvrun daemon cli api metrics upgrading versions ../CHANGELOG ../SECURITY",
     "Design": "design adapters glossary zygote benchmarks transcripts/README ../CONTRIBUTING ../tests/README",
 }

@@ -18,7 +18,7 @@ if os.environ["RANK"] == os.environ.get("LATE_RANK"):
     time.sleep(600)
 dist.init_process_group("gloo", timeout=datetime.timedelta(seconds=int(os.environ.get("LIMIT_S", 300))))
 dist.all_reduce(torch.ones(200000))
-print("trained with", dist.get_world_size(), flush=True)
+print("trained with", dist.get_world_size(), os.environ.get("NCCL_SOCKET_IFNAME"), flush=True)
 time.sleep(int(os.environ.get("STAY_S", 0)))
 """
 ONLY_OUR_PORTS = (
@@ -46,10 +46,10 @@ def launch(jobs, host, nnodes="2", *options, **env):
     )  # fmt: skip
 
 
-def add_network(host, address):
+def add_network(host, address, name="eth1"):
     """Give the host a second interface, which leads nowhere."""
-    run(host, f"ip link add eth1 type veth peer name end; ip addr add {address}/24 dev eth1; ip link set end up")
-    run(host, "ip link set eth1 up")
+    run(host, f"ip link add {name} type veth peer name end; ip addr add {address}/24 dev {name}; ip link set end up")
+    run(host, f"ip link set {name} up")
 
 
 def test_a_healthy_job_gets_no_warning_also_if_its_names_lead_to_another_network(jobs, hosts, tmp_path):
@@ -67,6 +67,14 @@ def test_workers_get_an_interface_that_works_if_the_name_leads_to_one_that_does_
     for node in [launch(jobs, host) for host in hosts[:2]]:
         assert node.ends() == 0
         assert node.printed(r"workers get GLOO_SOCKET_IFNAME=eth0; another node does not reach 192.168.7.\d \(eth1\)")
+
+
+def test_nodes_with_gpus_check_the_default_interface_of_nccl_too(jobs, hosts, tmp_path):
+    (tmp_path / "libnvidia-ml.so.1").touch()
+    for number, host in enumerate(hosts[:2], 1):
+        add_network(host, f"192.168.7.{number}", "ib0")
+    for node in [launch(jobs, it, "2", "--health-checks=off", LD_LIBRARY_PATH=str(tmp_path)) for it in hosts[:2]]:
+        assert (node.ends(), "trained with 2 =eth0" in node.text()) == (0, True)
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 
 from rdzv.node.cli.options import parse
+from rdzv.node.launcher import description
 from rdzv.node.launcher.description import Describer, packages, variables
 
 
@@ -25,6 +26,19 @@ def test_the_first_folder_with_a_package_gives_its_version(tmp_path):
         (tmp_path / f"{name}.dist-info").mkdir(parents=True)
     found = packages(str(tmp_path / it) for it in ("missing", "a", "b"))
     assert found == {"torch": "2.9.0+cu128", "nccl": "2.27.5", "deepspeed": "0.18"}
+
+
+def test_the_driver_and_the_visible_gpus_are_read_from_their_files(tmp_path, monkeypatch):
+    for name in ("nvidia0", "nvidia1", "nvidia2", "nvidiactl"):
+        (tmp_path / name).touch()
+    (version := tmp_path / "version").write_text(
+        "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15  Tue Mar  5"
+    )
+    monkeypatch.setattr(description, "DRIVERS", (str(tmp_path / "missing"), str(version)))
+    monkeypatch.setattr(description, "DEV", str(tmp_path))
+    for environ, count in (({}, "3"), ({"CUDA_VISIBLE_DEVICES": "0,2"}, "2"), ({"CUDA_VISIBLE_DEVICES": ""}, "0")):
+        found = Describer(parse([__file__], {}), environ).describe()
+        assert (found["driver"], found["gpus"]) == ("550.54.15", count)
 
 
 def test_an_edited_script_or_module_is_read_again_also_with_another_python(tmp_path, monkeypatch):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from rendezvousd.common.vitals import RankSpeed, Vitals
 from rendezvousd.core.oddities import oddities
 from rendezvousd.core.rules import alerts
+from rendezvousd.core.work import Work
 from tests.job_sim import JobSim
 
 USUAL = {"script": "train.py 1111", "torch": "2.9.0"}
@@ -31,6 +33,18 @@ def test_nodes_differ_in_one_alert_that_names_the_minority():
         "e has script none (not train.py 1111)"
     ]
     assert (sim.roster(), set(oddities(sim.job))) == (list("abcde"), {odd.uid, other.uid})
+
+
+def test_a_rank_that_stays_slow_makes_its_node_odd():
+    sim = JobSim("3")
+    nodes = sim.run("a", "b", "c")
+    for window in (1, 2):
+        assert oddities(sim.job) == {}
+        for rank, node in enumerate(nodes):
+            speed = RankSpeed(rank=rank, window=window, own=0.9 if rank == 1 else 0.3)
+            node.work = Work(vitals=Vitals(speeds=(speed,)))
+        sim.exchange(1)
+    assert oddities(sim.job) == {nodes[1].uid: "rank 1 is slow"}
 
 
 def test_equal_nodes_and_those_without_a_description_get_no_alert():

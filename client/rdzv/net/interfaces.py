@@ -117,7 +117,7 @@ def _interface_addresses() -> list[tuple[str, bytes]]:
                     index = _MESSAGE.unpack_from(body)[4]
                     attributes = dict(_split(body[_MESSAGE.size :], _ATTRIBUTE))
                     if (packed := attributes.get(_LOCAL, attributes.get(_ADDRESS))) is not None:
-                        label = os.fsdecode(attributes.get(_LABEL, b"").rstrip(b"\0"))
+                        label = attributes.get(_LABEL, b"").rstrip(b"\0").decode(errors="replace")
                         found.append((label or socket.if_indextoname(index), packed))
 
 

@@ -68,7 +68,9 @@ TLS_TRIES = 2
 LOOK_UP_S = 5.0  # default timeout of a resolver's first attempt
 # gRPC's text if a stream ends at the moment when this end writes. Another attempt mostly finds the reason.
 UNEXPLAINED = "Internal error from Core"
-NO_FIRST_REPLY = "the daemon is busy or stopped, or the network loses large packets (compare the MTUs)"
+# gRPC's text if the kernel gives up a connection that it had made.
+STALLED = "msg:Connection timed out"
+LOSES_PACKETS = "connected, but the first report times out; the network may lose large packets, so compare the MTUs"
 CLOSE_S = 1.0  # a half-open connection must not delay the exit
 
 # Retrying does not help a new node after these. The details are for users.
@@ -148,6 +150,7 @@ class Session:
         self._retry = asyncio.Event()  # ends the pause before the next attempt
         self._errors: dict[Endpoint, str] = {}  # the last one of each endpoint
         self._tries = 0  # in a row without a reply
+        self._has_stalled = False  # a first report has not arrived, perhaps because of its size
         self._version = 0  # of the report
         self._heartbeat_s = HEARTBEAT_S
         self._retry_given_s = retry_max_s  # overrides the daemon's limit
@@ -342,6 +345,9 @@ class Session:
             served = bool(self._leader.daemon_id)
             if self._tries >= TLS_TRIES and not self._answered and (problem := await find_tls_problem(endpoint)):
                 raise (_Left if served else _Refused)(problem) from None
+            if not self._answered and STALLED in (error.details() or ""):
+                self._has_stalled = True
+                raise _Left(LOSES_PACKETS) from None
             raise _end(error, endpoint, served=served) from None
         raise _Left("it ended the stream")
 
@@ -351,10 +357,7 @@ class Session:
             connect_s = min(CONNECT_S, timeout_s * CONNECT_SHARE)
             if not await _ends(reading, connect_s) and channel.get_state() is not grpc.ChannelConnectivity.READY:
                 raise _Unreached(f"no connection within {connect_s:.1f} s")
-            try:
-                return await _within(timeout_s - connect_s, reading)
-            except _Left as silence:
-                raise (silence if self._leader.daemon_id else _Left(f"{silence}; {NO_FIRST_REPLY}")) from None
+            return await _within(timeout_s - connect_s, reading)
 
     def _first_reply_s(self) -> float:
         several = len(self._endpoints) > 1
@@ -474,6 +477,8 @@ class Session:
             state.spec.CopyFrom(self._identity.spec)
             convert.add_survey(state, self._report)
             state.uptime_ms = max(0, round((now - self._began_at) * 1000))
+        if self._has_stalled:
+            state.ClearField("description")  # only people need it
         return state.SerializeToString(deterministic=True)
 
 

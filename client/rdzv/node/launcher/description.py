@@ -18,6 +18,7 @@ from rdzv.node.processes.interpreter import QUERY_S, workers_python
 SCRIPT, GPUS = "script", "gpus"
 SCRIPT_BYTES = 16 << 20
 VARIABLES_MAX = 32
+DRIVERS, DEV = ("/proc/driver/nvidia/version", "/sys/module/amdgpu/version"), "/dev"
 PACKAGES = (
     *("torch", "torchvision", "triton", "numpy", "transformers", "accelerate", "datasets", "tokenizers", "peft", "trl"),
     *("deepspeed", "lightning", "pytorch_lightning", "torchtitan", "megatron_core", "transformer_engine", "flash_attn"),
@@ -106,10 +107,10 @@ def _python(environ: Mapping[str, str]) -> tuple[str, list[str]]:
 def _devices(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the driver's version and the number of GPUs. The driver is not loaded, which would take seconds."""
     driver = ""
-    for path in ("/proc/driver/nvidia/version", "/sys/module/amdgpu/version"):
+    for path in DRIVERS:
         with contextlib.suppress(OSError), open(path, errors="replace") as file:
             driver = driver or next(iter(re.findall(r"\b\d+\.\d+[\d.]*", file.readline())), "")
-    count = len(glob.glob("/dev/nvidia[0-9]*") or (glob.glob("/dev/kfd") and glob.glob("/dev/dri/renderD*")))
+    count = len(glob.glob(f"{DEV}/nvidia[0-9]*") or (glob.glob(f"{DEV}/kfd") and glob.glob(f"{DEV}/dri/renderD*")))
     if count and (visible := environ.get("CUDA_VISIBLE_DEVICES")) is not None:
         count = min(count, sum(bool(it.strip()) and not it.startswith("-") for it in visible.split(",")))
     return {"driver": driver, GPUS: str(count)}
