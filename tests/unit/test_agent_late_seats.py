@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from rdzv.inprocess import before_loop
 from rdzv.node.agent.facts import DesiredStateReceived, LoopChanged, Signalled, SpawnFailed, WorkerEnded, WorkersGone
-from rdzv.node.agent.model import LoopPhase, Waiting
+from rdzv.node.agent.model import Cause, LoopPhase, Waiting
 from rdzv.node.agent.orders import Exit, LogLine, Spawn, Stop
 from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError, parse
@@ -85,6 +85,14 @@ def test_a_script_that_needs_a_round_gets_a_line_and_no_further_set_up(sim: Agen
     only(orders, Stop)
     assert none(sim.receive(WorkersGone(round_uid=UID)), Spawn)
     assert late_seat(sim) is None
+
+
+def test_a_restart_by_an_operator_starts_the_set_up_again(sim: AgentSim) -> None:
+    arrives(sim, 1)
+    spare, cause = Waiting(reason=WaitReason.SPARE), Cause(kind="RESTART_REQUESTED")
+    assert not only(sim.desired_state(spare, valid="r2", watermark=2, cause=cause), Stop).survivors
+    assert not only(sim.receive(WorkersGone(round_uid=UID)), Spawn).survivors
+    assert none(sim.desired_state(spare, valid="r2", watermark=2, cause=cause), Stop)
 
 
 def test_a_node_that_leaves_stops_its_set_up() -> None:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from rdzv.node.agent import messages, survivors
 from rdzv.node.agent.facts import RoundFact, SpawnFailed, WorkerEnded, WorkersGone
-from rdzv.node.agent.model import Assignment, LoopPhase, Waiting
-from rdzv.node.agent.orders import LogLine, Order, Spawn, Stop, Topic
+from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, DesiredState, LoopPhase, Waiting
+from rdzv.node.agent.orders import Dismiss, LogLine, Order, Spawn, Stop, Topic
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import LateSeat
 
@@ -36,6 +36,9 @@ def follow(agent: Agent, now: float) -> Step:
     has_seat = isinstance(desired.status, Assignment)
     if it.failed is not None and (has_seat or it.failed.restarts_used != agent.watermark.restarts_used):
         agent = replace(agent, set_up=(it := replace(it, failed=None)))
+    if it.uid and not it.is_stopping and _is_restarted(desired, it.round):  # the script may have been changed
+        agent, orders = _stop(replace(agent, loops={}))
+        return agent, [Dismiss(), *orders]
     if it.uid:
         return _stop(agent) if (has_seat or it.is_off) and agent.lacks_workers else (agent, [])
     waits = isinstance(desired.status, Waiting) and desired.active_round_uid and agent.away is None
@@ -83,6 +86,12 @@ def turn_off(agent: Agent, why: str) -> Step:
     return replace(agent, set_up=replace(agent.set_up, is_off=True)), [LogLine(Topic.WARN, messages.no_late_seats(why))]
 
 
+def _is_restarted(desired: DesiredState, since: int) -> bool:
+    """Return whether an operator has restarted the job's processes in the round with this number, or in a later one."""
+    broken = desired.watermark.round - bool(desired.active_round_uid)
+    return desired.cause is not None and desired.cause.kind == RESTART_REQUESTED and broken >= since
+
+
 def _begin(agent: Agent, round_number: int) -> Step:
     config, number = agent.config, agent.set_up.number + 1
     slots, kept, uid = config.nproc_per_node, survivors.waiting(agent), f"set-up-{number}"
@@ -92,7 +101,7 @@ def _begin(agent: Agent, round_number: int) -> Step:
         max_restarts=config.max_restarts, master_addr="", master_port=0, master_offer_id="",
     )  # fmt: skip
     loops = {rank: LoopPhase.OUT if rank in kept else LoopPhase.STARTS for rank in range(slots)}
-    agent = replace(agent, loops=loops, set_up=replace(agent.set_up, number=number, uid=uid))
+    agent = replace(agent, loops=loops, set_up=replace(agent.set_up, number=number, uid=uid, round=round_number))
     return agent, [LogLine(Topic.NEWS, messages.gets_ready(round_number)), Spawn(no_seat, kept)]
 
 
