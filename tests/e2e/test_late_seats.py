@@ -56,11 +56,11 @@ def test_a_set_up_that_hangs_or_fails_uses_restarts_and_breaks_no_round(jobs: Jo
     pids(jobs, 1)
     jobs.order("set-up-b", "hold")
     b = launch(jobs, "b", "--start-timeout=3", restarts=2)
-    b.prints("the set-up has failed: local rank 0 has made no progress for")
-    jobs.order("set-up-b", "fail")
     a.prints("the set-up on b has failed: local rank 0 has made no progress for .*; restart 1/2")
+    jobs.order("set-up-b", "fail")
     assert b.ends() == 1
-    a.prints("the set-up on b has failed: .*; no restart is left")
+    for node in (a, b):
+        node.prints("the set-up on b has failed: .*; no restart is left")
     assert last(jobs, "a")["round"] == 1
     finish(jobs, a)
 

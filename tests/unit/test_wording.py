@@ -41,7 +41,6 @@ LINES: dict[str, list[str]] = {
     "gets_ready": [messages.gets_ready(12)],
     "set_up_ended": [messages.set_up_ended(ENDED)],
     "set_up_hangs": [messages.set_up_hangs(7, 600)],
-    "set_up_failed": [WARNINGS + messages.set_up_failed(messages.set_up_ended(ENDED))],
     "no_late_seats": [WARNINGS + messages.no_late_seats("makes a process group at train.py:12")],
     "broke": [messages.broke(SEAT, CAUSE)],
     "no_cpu": [messages.no_cpu(messages.broke(SEAT, CAUSE), 29.4)],

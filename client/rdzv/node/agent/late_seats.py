@@ -75,8 +75,7 @@ def apply(agent: Agent, fact: RoundFact) -> Step:
     else:
         text, code = messages.set_up_ended(fact), 128 + fact.signal if fact.signal else fact.exit_code
     failed = LateSeat(failure=text, exit_code=code, restarts_used=agent.watermark.restarts_used)
-    agent, orders = _stop(replace(agent, set_up=replace(agent.set_up, failed=failed)))
-    return agent, [LogLine(Topic.WARN, messages.set_up_failed(text)), *orders]
+    return _stop(replace(agent, set_up=replace(agent.set_up, failed=failed)))  # the daemon's alert names it
 
 
 def turn_off(agent: Agent, why: str) -> Step:

@@ -63,10 +63,6 @@ def set_up_hangs(local_rank: int, idle_s: float) -> str:
     return f"local rank {local_rank} has made no progress for {idle_s:.0f} s"
 
 
-def set_up_failed(why: str) -> str:
-    return f"the set-up has failed: {why}"
-
-
 def no_late_seats(why: str) -> str:
     return f"--late-seats has no effect: the script {why}; that is before rdzv.rounds(), so all wait for a new worker"
 

@@ -33,7 +33,7 @@ class LogDir:
         self._run_id = run_id
         self.path = ""  # of this run, once it exists
 
-    def attempt(self, number: int) -> str:
+    def attempt(self, number: int | str) -> str:
         """Create and return the directory of one round. Blocks. Raises OSError."""
         if not self.path:
             self.path = self._make()
@@ -41,7 +41,7 @@ class LogDir:
         os.makedirs(directory, exist_ok=True)
         return directory
 
-    def worker(self, number: int, local_rank: int) -> str:
+    def worker(self, number: int | str, local_rank: int) -> str:
         """Create and return the directory of one worker of one round. Blocks. Raises OSError."""
         directory = os.path.join(self.attempt(number), str(local_rank))
         os.makedirs(directory, exist_ok=True)

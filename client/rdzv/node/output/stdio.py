@@ -104,13 +104,14 @@ class Stdio:
         if self._plugin is not None:
             return self._placed(self._plugin.place(envs))
         plan = routings(self._options, seat.first_rank)
-        attempt = seat.round - 1
+        own = "" if seat.is_seat else f"_{seat.round_uid}"  # several set-ups may run beside one round
+        attempt = f"{seat.round - 1}{own}"
         if seat.is_seat:
             self._mark_round(seat)
         errors, logs = [], {}
         for local_rank in range(seat.slots):
             if self.log_dir is None:
-                errors.append(os.path.join(scratch, f"{seat.round}-{local_rank}-error.json") if scratch else "")
+                errors.append(os.path.join(scratch, f"{seat.round}{own}-{local_rank}-error.json") if scratch else "")
                 continue
             directory = self.log_dir.worker(attempt, local_rank)
             errors.append(os.path.join(directory, "error.json"))
