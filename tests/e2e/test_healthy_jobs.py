@@ -57,6 +57,6 @@ def test_each_rank_ends_with_the_weights_that_it_has_without_the_flag(jobs, word
     _, wanted = run("plain", HEALTHY, words.split()[0])
     node, found = run("a", "--rescue", HEALTHY, *words.split())
     assert (found, len(found)) == (wanted, size)
-    assert node.printed(line)
+    assert re.search(line, node.text())
     assert len(re.findall(r"round \d: ", node.text())) == rounds
     assert not re.search("left no trace|bad numbers again|majority", node.text())

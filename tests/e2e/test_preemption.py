@@ -51,7 +51,7 @@ def test_own_handler_runs_once_and_the_script_ends_by_itself(jobs, kind, to_all)
         process.terminate()
     assert node.ends() == 128 + signal.SIGTERM
     assert {it.read_text() for it in jobs.directory.glob("handled-*")} == {"1"}
-    assert kind == "lightning" or node.printed("the script has saved")  # Lightning ends at the signal
+    assert kind == "lightning" or "the script has saved" in node.text()  # Lightning ends at the signal
     assert to_all or (node.printed("has rescued step") and not node.printed("exited with code 3"))
 
 

@@ -1,6 +1,7 @@
 """A job resumes from the rescues and checkpoints that a release has written, and ends as the release does."""
 
 import json
+import re
 
 import pytest
 
@@ -44,10 +45,12 @@ def test_a_requeued_job_resumes_from_the_files_of_a_release(jobs, version, kind)
     unpack_training(version, kind, jobs.directory)
     command = (str(RDZVRUN), "--standalone", "--nproc-per-node=2", "--rescue", "train.py")
     env = variables_of(kind, "resume")
-    assert jobs.start("a", *command, env=env, directory=jobs.directory / kind / "run").ends() == 0
+    node = jobs.start("a", *command, env=env, directory=jobs.directory / kind / "run")
+    assert node.ends() == 0
     released = json.loads((HERE / version / "trainings" / f"{kind}.json").read_text())
     for now, then in zip(results(kind, jobs.directory), released, strict=True):
-        assert now["steps"][0] >= 5
+        # Since 0.6, a rescue also carries the script's list of its steps.
+        assert now["steps"][0] >= 5 or re.search(r"resuming from the \w+ of step [4-9]", node.text())
         assert now["steps"] in (then["steps"], then["steps"][1:]), "only the replayed step may be left out"
         assert now["values"] == expected(version, then["values"])
 
