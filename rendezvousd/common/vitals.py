@@ -21,6 +21,7 @@ GRADIENTS = "gradients"
 HEALED = "healed"
 WEIGHTS = "weights"
 SCALER = "scaler"
+RESUME_DIFFERS = "resume-differs"
 REPLICA = "replica"
 SLOW_RANK = "slow-rank"
 BAD_NODE = "bad-node"
@@ -28,7 +29,7 @@ NETWORK = "network"
 NODES_DIFFER = "nodes-differ"
 SET_UP = "set-up"
 KINDS = (
-    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP),
+    *(NO_FIRST_STEP, NO_EXIT, LOADER, SHARED_MEMORY, CHECKPOINT, JOB_SIZE, SET_UP, RESUME_DIFFERS),
     *(GRADIENTS, HEALED, WEIGHTS, SCALER, REPLICA, SLOW_RANK, BAD_NODE, NETWORK, NODES_DIFFER),
 )
 ALERTS_MAX = 4  # in one message between a node and the daemon

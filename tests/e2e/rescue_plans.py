@@ -151,7 +151,7 @@ def differences(jobs: JobHarness, plans: Sequence[dict], *options: str) -> list[
             problems.append("other evaluations")
         found += [f"seed {seed}: {it}" for it in problems]
     lines = [line for log in jobs.directory.glob("faulty-*.log") for line in log.read_text().splitlines()]
-    found += [it for it in lines if re.search("rdzv: (step .* has|the (frozen|script does not|rescue does not))", it)]
+    found += [it for it in lines if re.search("resume differs|rdzv: the (frozen|script does not|rescue does not)", it)]
     if not any(fault["kind"] == "nan" for plan in plans for fault in plan["faults"]):
         found += [it for it in lines if re.search("warning: .*(not finite|weights of|slow|no step has|still run)", it)]
     return found + [f"{it} is left" for it in faulty.rglob("*.rescue")]

@@ -75,7 +75,7 @@ def test_a_requeued_command_repeats_no_finished_launch(jobs):
         f"{launch} one && echo between && sleep $PAUSE && {launch} two && {launch} two",
     )
     first = start(jobs, "a", *command, RENDEZVOUSD_LINEAGE="job", PAUSE="600")
-    first.prints("between")
+    jobs.until(lambda: "between" in first.text(), "the first launch has ended")
     first.send(signal.SIGTERM)
     assert first.ends() == 143
     second = start(jobs, "b", *command, RENDEZVOUSD_LINEAGE="job", PAUSE="0")

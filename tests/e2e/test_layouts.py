@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e import rescue_plans
 from tests.e2e.harness import ROOT
-from tests.e2e.layouts import differences, run, verdict
+from tests.e2e.layouts import differences, verdict
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 LOOPS = (
@@ -29,13 +29,6 @@ def test_kills_change_no_loop_with_any_layout(jobs):
 @pytest.mark.parametrize("layout", LOOPS.split())
 def test_each_layout_passes_its_rehearsal(jobs, layout):
     assert "rehearsal passed" in verdict(jobs, f"loop:{layout}", "")
-
-
-def test_an_average_that_stays_gathered_is_named(jobs):
-    jobs.daemon()
-    text = run(jobs, "job", ["loop:fsdp1+stale", "loop:fsdp2+stale"], "", "--rescue")
-    for name in ("state.average", "state.average.head"):
-        assert f"`{name}` computes with gathered weights" in text
 
 
 def test_kills_change_no_pipeline_and_no_experts_of_torchtitan_0_3(jobs, monkeypatch):

@@ -327,11 +327,11 @@ def test_a_later_job_continues_after_sigterm(jobs):
 
 
 @SLOW
-def test_snapshots_after_which_two_rounds_fail_are_dropped(jobs):
+def test_snapshots_after_which_two_rounds_fail_are_set_aside(jobs):
     jobs.daemon()
     (node,) = launch(jobs, "a", "poison", nnodes="1", nproc=2)
     assert node.ends() == 0
-    assert "the snapshots are dropped" in node.text()
+    assert "the rescue is set aside" in node.text()
     assert [min(it) for it in starts(jobs)] == [0, 5, 5, 0]
 
 

@@ -371,10 +371,10 @@ CARRIED = named(
 )
 OF_PROCESSES = named(Lazy, Reseeded, Descriptor, Reader, Counted)
 STREAMS = named(Passes, Eager)
-REFUSED = {
-    "mosaic": "`dataset.kept` of its data gets over",
-    "switching": "`dataset.made` of its data gets a new handle",
-    "advancing": "`dataset.numbers` of its data gets another position",
+LEFT_OUT = {
+    "mosaic": "`dataset.kept`",
+    "switching": "`dataset.made`",
+    "advancing": "`dataset.numbers`",
 }
 KINDS = (
     CARRIED

@@ -4,6 +4,8 @@ import os
 import threading
 from collections import Counter, defaultdict
 from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,8 +13,12 @@ from torch.utils.data import DataLoader
 
 import rdzv
 from rdzv.loops import calls
-from rdzv.rescue import launcher, resuming, run
+from rdzv.page.layout import BadNumbers, Word
+from rdzv.rescue import launcher, resuming, run, sentinel
+from rdzv.rescue.check import records
+from rdzv.rescue.folder import Folder
 from rdzv.rescue.shards import pace, slots
+from rdzv.rescue.shards.files import Files
 from rendezvousd.common.memory_file import memory_file
 
 BATCHES = 6
@@ -99,6 +105,8 @@ class Job:
         self.answer = None
         self.slots = [slots.Slot(memory_file("slot")) for _ in range(3)]
         monkeypatch.setattr(slots, "of_this_worker", lambda: self.slots)
+        self.records, self.verdicts = memory_file("records"), []
+        monkeypatch.setattr(records, "of_this_worker", lambda: self.records)
 
     def restart(self):
         if (holder := launcher._worker.holder) is not None:
@@ -113,6 +121,23 @@ class Job:
         ):
             self._monkeypatch.setattr(module, name, value)
 
+    def said(self, *words):
+        """Return the texts of these messages to the launcher, since the last failure."""
+        self.verdicts += self._messages()
+        return [text for word, _, text in self.verdicts if word in words and text]
+
+    def goes_back(self, run, script, match="goes back to its checkpoint"):
+        """Run a round whose rescue does not fit, and set that aside as the launcher would. Return its last line."""
+        with pytest.raises((SystemExit, RuntimeError), match=match) as end:
+            exec("run(script)", {"run": run, "script": script})
+        training = self.said("resumes")[-1]
+        assert self.said("unfit")
+        self.restart()
+        self.verdicts = []
+        Files(training).drop(0)
+        Folder(Path(training)).drop()
+        return str(end.value)
+
     def fail(self, run, script):
         """Run a script until it breaks, and rescue it."""
         with pytest.raises(Broken):  # as a module, or a test's `for` over rounds would count as one of the script
@@ -124,6 +149,8 @@ class Job:
             if self.answer[0] == "holds":
                 holder.answer("write")
                 assert self._messages()[-1][0] == "saved"
+        self._messages()
+        self.verdicts = []
         self.restart()
 
     def resume(self, run, breaks_at, make=Script, later=()):
@@ -137,7 +164,15 @@ class Job:
         run(second := make())
         assert second.result() == wanted
         assert "resuming from" in self._caplog.text or not self.slots, "it has only trained again from its beginning"
+        assert not self.said("differs")
         return second
+
+
+@pytest.fixture
+def gradients(monkeypatch):
+    """The launcher has asked for the check of the gradients."""
+    page = SimpleNamespace(words=defaultdict(int, {Word.BAD_NUMBERS: BadNumbers.RETRY}))
+    monkeypatch.setattr(sentinel, "mine", SimpleNamespace(page=lambda: page))
 
 
 @pytest.fixture
@@ -155,5 +190,5 @@ def job(worker, monkeypatch, caplog):
     for thread in threading._enumerate():
         if thread.name == "rdzv-shard-write":
             thread.join()
-    for it in opened:
-        os.close(it.fd)
+    for fd in (made.records, *(it.fd for it in opened)):
+        os.close(fd)

@@ -93,7 +93,7 @@ def test_an_iterator_goes_on_at_its_item_through_several_failures(job, caplog, s
 @pytest.mark.parametrize("source", mostly_slow(["schedule", "stages", "loader", "endless loader", "arrays"]))
 def test_the_checkpoint_may_be_of_the_step_of_the_rescue(job, caplog, source, has_epochs):
     job.resume(partial(train, make=SOURCES[source], has_epochs=has_epochs), ("backward", 8), later=[("backward", 10)])
-    assert ["where the script has put it" in it for it in lines(caplog)] == [True] * (source == "arrays")
+    assert lines(caplog) == []
 
 
 @pytest.mark.parametrize("source", ["schedule", "batches from a start"])
@@ -104,11 +104,11 @@ def test_a_rescue_that_the_iterator_has_passed_is_not_used(job, source):
         run(Script())
 
 
-def test_data_with_another_seed_is_named_and_keeps_the_rescue(job, caplog):
+def test_data_with_another_seed_gets_an_alert_and_keeps_the_rescue(job):
     run = partial(train, make=lambda start: (it + start for it in ROWS), has_epochs=False)
     job.fail(run, Script(("backward", 6)))
     run(Script())
-    assert "`source` may lose or repeat items" in caplog.text
+    assert "has another input" in job.said("differs")[0]
 
 
 @pytest.mark.parametrize("step", [6, 10])
@@ -122,9 +122,7 @@ def test_an_iterable_that_is_cut_at_the_checkpoint_is_not_skipped_again(job, ste
                 torch.save(script.model.state_dict(), "last.pt")
 
     job.fail(run, Script(("backward", step)))
-    with pytest.raises(RuntimeError, match="its iterable begins at another batch"):
-        run(Script(), start=4)
-    job.restart()
+    job.goes_back(partial(run, start=4), Script(), "its iterable begins at another batch")
     run(last := Script(), start=4)
     assert last.state.step == 8
 

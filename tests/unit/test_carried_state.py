@@ -26,13 +26,13 @@ from omegaconf import OmegaConf
 
 import rdzv
 from rdzv.loops.place import Loaded, LoopPlace, is_later
-from rdzv.loops.variables import Variables
+from rdzv.observer import codec, decoding, reach, statics, tables
+from rdzv.observer.variables import Variables
 from rdzv.rescue.sharing import divide
 from rdzv.state import values
 from rdzv.state.changes import checksums
-from rdzv.state.objects import codec, decoding, reach, statics, tables
 from tests.slow import mostly_slow
-from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
+from tests.unit.loop_job import Notes, Script, gradients, job  # noqa: F401  fixtures
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
 Stage = enum.Enum("Stage", "EARLY LATE")
@@ -187,7 +187,7 @@ def test_a_value_is_carried_through_two_failures(job, caplog, kind, is_declared)
 
     seen = Notes()
     job.fail(run, Script(("backward", 3)))
-    assert job.resume(run, ("backward", 9)).trained[0] == 9
+    assert job.resume(run, ("backward", 9)).trained[0] == 8
     assert len(set(seen)) == 12
     assert len(caplog.messages) == 2
 
@@ -244,7 +244,7 @@ def test_the_queue_of_a_thread_belongs_to_its_process(job):
             is_done.set(), writer.join()
         script.lines = list(lines.queue)
 
-    assert job.resume(run, ("backward", 3)).lines == [3, 4, 5]
+    assert job.resume(run, ("backward", 3)).lines == [2, 3, 4, 5]
 
 
 def with_late_hook(script, change):
@@ -262,7 +262,7 @@ def test_a_hook_of_the_first_step_is_named_before_any_failure(job, caplog):
         if not i:
             script.model.register_forward_hook(lambda *_: None)
         script.learn(batch)
-    assert "has added a hook to `state.model`" in caplog.text
+    assert "`state.model` (a new hook) is not carried" in caplog.text
 
 
 def test_a_hook_that_a_step_has_removed_stays_removed(job, caplog):
@@ -277,12 +277,10 @@ def test_a_hook_that_a_step_has_removed_stays_removed(job, caplog):
         (lambda model, _: model[0].weight.register_hook(lambda it: it.tril()), "state.model.0.weight"),
     ],
 )
-def test_a_rescue_is_not_used_without_a_hook_that_a_step_has_added(job, caplog, add, owner):
+def test_a_rescue_is_not_used_without_a_hook_that_a_step_has_added(job, gradients, caplog, add, owner):
     job.fail(run := partial(with_late_hook, change=add), Script(("backward", 5)))
     assert [it.split("`")[1] for it in caplog.messages] == [owner]
-    with pytest.raises(RuntimeError, match=r"has other hooks than before\. The next round goes on without it"):
-        run(Script())
-    job.restart()
+    assert f"The likely cause is `{owner}`" in job.goes_back(run, Script())
     run(third := Script())
     assert third.trained == list(range(6))
 
@@ -318,7 +316,7 @@ def test_an_optimizer_is_found_in_its_wrapper(job):
             script.trained.append(script.state.step)
             script.learn(batch)
 
-    assert job.resume(run, ("backward", 3)).trained[0] == 3
+    assert job.resume(run, ("backward", 3)).trained[0] == 2
 
 
 def test_an_undeclared_optimizer_keeps_its_gradients_and_a_late_scheduler_its_place(job):
@@ -372,7 +370,7 @@ def test_a_log_that_the_loop_opens_belongs_to_its_process(job, caplog):
             log.file.close()
 
     job.resume(run, ("backward", 3))
-    assert ["`log.is_open` is not carried" in it for it in caplog.messages] == [True, False, True]
+    assert ["`log.is_open` (it seems to belong to a log" in it for it in caplog.messages] == [True, False]
 
 
 def test_two_places_of_a_new_handle_keep_their_own_values(job):

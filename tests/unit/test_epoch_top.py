@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, Subset, WeightedRandomSampler
 from tqdm import tqdm
 
 import rdzv
-from rdzv.loops import top_codec
+from rdzv.observer import results_codec
 from rdzv.rescue import launcher
 from rdzv.worker import JOB_UID, RESCUE_JOB
 from tests.slow import mostly_slow, slow
@@ -46,10 +46,9 @@ def test_what_the_top_of_an_epoch_has_computed_from_the_weights_is_put_back(job,
 
 
 def test_a_result_that_is_too_large_for_that_is_compared(job, monkeypatch):
-    monkeypatch.setattr(top_codec, "KEPT_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(lambda it: with_results_of_the_top(it, 30_000), Script(("backward", 8)))
-    with pytest.raises(RuntimeError, match="has made another `above` than before"):
-        with_results_of_the_top(Script(), 30_000)
+    assert "`above`" in job.goes_back(lambda it: with_results_of_the_top(it, 30_000), Script())
 
 
 def test_another_number_of_batches_is_not_trained(job):
@@ -61,8 +60,7 @@ def test_another_number_of_batches_is_not_trained(job):
                 script.learn(batch)
 
     job.fail(run, Script(("backward", 4)))
-    with pytest.raises(RuntimeError, match=r"has made another `the iterable of batches\(\)` than before"):
-        run(Script())
+    assert "the iterable of batches()" in job.goes_back(run, Script())
 
 
 @dataclass
@@ -138,16 +136,15 @@ def test_rows_that_the_weights_have_decided_are_put_back(job, caplog, kind):
 
 @pytest.mark.parametrize("kind", ["texts", *map(slow, ["old and new", "tuple", "dict", "set", "deque", "tensors"])])
 def test_rows_that_are_too_many_for_that_are_compared_whole(job, monkeypatch, kind):
-    monkeypatch.setattr(top_codec, "KEPT_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     job.fail(run := with_rows(kind), Script(("backward", 9)))
-    with pytest.raises(RuntimeError, match="has made another `rows` than before"):
-        run(Script())
+    assert "`rows`" in job.goes_back(run, Script())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["old and new", "tuple", "dict", "set", "deque", "tensors", "datasets"])
 def test_too_many_rows_that_are_the_same_again_are_trained(job, caplog, monkeypatch, kind):
-    monkeypatch.setattr(top_codec, "KEPT_BYTES", 1000)
+    monkeypatch.setattr(results_codec, "KEPT_BYTES", 1000)
     monkeypatch.setitem(MADE, kind, (lambda old, _, make=MADE[kind][0]: make(old, 0.3), MADE[kind][1]))
     job.resume(with_rows(kind), ("backward", 9))
     assert len(caplog.messages) == 1
@@ -315,8 +312,8 @@ def test_a_later_job_with_more_data_goes_on_and_never_drops_the_rescue(job, capl
     words = []
     monkeypatch.setattr(launcher, "send", lambda word, *_, **__: words.append(word))
     run(second := Script(), 7)
-    assert (second.trained[0], "resumes" in words) == (9, False)
-    assert "has made another `the iterable of batches()` than before" in caplog.text
+    assert (second.trained[0], "resumes" in words) == (8, False)
+    assert "the iterable of batches() (the top of its epoch has made another)" in caplog.text
 
 
 class Output(dict):

@@ -11,8 +11,8 @@ import pytest
 import torch
 
 import rdzv
-from rdzv.state.objects import codec, flags, statics, uses
-from rdzv.state.objects.graph import GraphPart, ObjectGraph
+from rdzv.observer import codec, flags, statics, uses
+from rdzv.observer.graph import GraphPart, ObjectGraph
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -116,15 +116,15 @@ def test_an_assignment_is_carried(job, run, caplog, hook):
 @pytest.mark.parametrize(
     ("hook", "line"),
     [
-        ("by = 2; CHANGE = lambda it: it * by", "`helpers.CHANGE` gets a new function"),
-        ("KNOWN['same'] = lambda it, by=2: it", "`helpers.KNOWN.same` gets a new function"),
-        ("LATER = Shift(torch.rand(4), io.StringIO())", "`helpers.LATER` gets a new Shift"),
-        ("from plugin import double as LATER", "`helpers.LATER` gets a value from a late import of plugin"),
+        ("by = 2; CHANGE = lambda it: it * by", "`helpers.CHANGE` (a new function)"),
+        ("KNOWN['same'] = lambda it, by=2: it", "`helpers.KNOWN.same` (a new function)"),
+        ("LATER = Shift(torch.rand(4), io.StringIO())", "`helpers.LATER` (a new Shift)"),
+        ("from plugin import double as LATER", "`helpers.LATER` (a value from a late import of plugin)"),
     ],
 )
 def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, caplog, hook, line):
     run(Script(), hook)
-    assert [f"cannot save this training: {line}" in it for it in lines(caplog)] == [True]
+    assert [f"{line} is not carried" in it for it in lines(caplog)] == [True]
 
 
 @pytest.mark.parametrize(
@@ -142,9 +142,9 @@ def test_an_assignment_that_cannot_be_carried_is_named_before_any_failure(run, c
 )
 def test_each_process_sets_up_its_handles_and_gets_all_other_flags(job, run, caplog, set_up):
     job.fail(script := partial(run, hook="IS_READY = True", set_up=set_up), Script(("backward", 3)))
-    assert "`helpers.IS_SET` is not carried" in caplog.text
+    assert "`helpers.IS_SET` (it seems to belong to a log" in caplog.text
     job.resume(script, ("backward", 5))
-    assert {it.split("`")[1] for it in lines(caplog)} - {"helpers.LATER", "helpers.KNOWN[0]"} == {"helpers.IS_SET"}
+    assert set(lines(caplog)[0].split("`")[1::2]) - {"helpers.LATER", "helpers.KNOWN[...]"} == {"helpers.IS_SET"}
 
 
 @pytest.mark.parametrize("assign", ["global LEVEL; LEVEL = 1", "Settings.level = 1"])
@@ -162,9 +162,9 @@ def test_a_module_or_class_that_only_code_reaches_is_followed(monkeypatch, tmp_p
     monkeypatch.syspath_prepend(tmp_path)
     helpers, graph = begin()
     helpers.hook()
-    saved = graph.capture(GraphPart.OBJECTS, is_audit=False)
+    saved = graph.capture_part(GraphPart.OBJECTS, is_audit=False)
     helpers, graph = begin()
-    graph.put({"objects": saved})
+    graph.put_parts({"objects": saved})
     forget()
     assert helpers.level() == 1
 
@@ -202,8 +202,13 @@ def test_a_new_result_of_a_compiled_extension_is_named_before_any_failure(job, c
     assert ["KDTree, which a rescue cannot make again" in it for it in lines(caplog)] == [True]
 
 
-def test_the_next_round_of_a_refused_training_does_not_blame_a_lost_shard(job, run, worker):
-    script = partial(run, hook="by = 2; CHANGE = lambda it: it * by")
+def test_the_next_round_of_a_refused_training_does_not_blame_a_lost_shard(job, worker):
+    def script(it):
+        for i, batch in rdzv.batches(it.state, it.loader):
+            it.learn(batch)
+            if i == 1:
+                it.optimizer.state[it.model[0].bias]["rest"] = (it for it in batch)
+
     job.fail(script, Script(("backward", 4)))
     script(Script())
     assert ["could not save this training" in it[2] for it in worker.messages() if it[0] == "not resumed"] == [True]

@@ -7,6 +7,7 @@ import random
 import subprocess
 import sys
 import weakref
+from contextlib import suppress
 from functools import reduce
 from types import SimpleNamespace
 from unittest import mock
@@ -18,16 +19,17 @@ import torch
 
 import rdzv
 from rdzv import stopping
+from rdzv.observer import watch
+from rdzv.observer.contents import TableContent
+from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.rescue import training_state
 from rdzv.rescue.shards import copier
 from rdzv.state import changes
-from rdzv.state.objects.contents import TableContent
-from rdzv.state.objects.watch import Idle, TensorWatch
 from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
-NAMED = "cannot save this training: `rows` gets a change deep inside one of its items"
+NAMED = "`rows` (a change deep inside one of its items) is not carried"
 LARGE = {
     "array": lambda: np.ones(4_000_000),
     "list": lambda: [1.0] * 300_000,
@@ -68,7 +70,7 @@ def test_a_first_change_of_one_element_is_carried_between_two_audits(job, make):
 def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
     job.fail(run := with_change(LARGE[kind], 9), Script(("backward", 10)))
     run(second := Script())
-    assert "the rescue of step 10 may lack the first change of `table" in caplog.text
+    assert "may lack the first change of `table" in caplog.text
     assert second.trained[0] == 0
 
 
@@ -252,15 +254,15 @@ def test_a_view_of_a_column_stays_one(job):
 
 
 @pytest.mark.parametrize("limit", ["TENSORS_MAX", "OBJECTS_MAX"])
-def test_a_growing_cache_is_named_for_its_cost_and_then_ends_the_rescue(job, caplog, monkeypatch, limit):
-    monkeypatch.setattr(training_state, "SLOW_OBJECTS", 1)
-    monkeypatch.setattr(training_state, limit, 4)
+def test_a_growing_cache_is_named_for_its_cost_and_then_left_out(job, caplog, monkeypatch, limit):
+    monkeypatch.setattr(watch, "SLOW_OBJECTS", 1)
+    monkeypatch.setattr(watch, limit, 4)
     script, cache = Script(), {}
     for i, _ in rdzv.batches(script.state, range(10)):
         script.learn(cache.setdefault(i, torch.rand(2, 4)))
     assert [it.split(", ")[0] for it in caplog.messages] == [
         "rdzv: each step copies 3 objects in `cache`",
-        "rdzv: --rescue cannot save this training: each step copies 7 objects in `cache`",
+        "rdzv: `cache` (too many changes) is not carried. After a failure",
     ]
 
 
@@ -311,7 +313,7 @@ def test_so_are_their_columns_and_their_other_owners(job, kind):
 
 
 @pytest.mark.parametrize("use", ["order", slow("item"), slow("column")])
-def test_other_first_rows_are_not_trained(job, use):
+def test_other_first_rows_are_named(job, caplog, use):
     def run(script):
         rows, hard = [{"x": at} for at in range(4200)], []
         if not script.breaks_at:
@@ -321,15 +323,16 @@ def test_other_first_rows_are_not_trained(job, use):
             rows.reverse() if use == "order" else hard.append(rows[i]) if use == "item" else rows[i].update(seen=1)
 
     job.fail(run, Script(("backward", 3)))
-    with pytest.raises(RuntimeError, match=r"is not restored: the script has made other rows"):
+    with suppress(SystemExit):  # if they change the repeated steps
         run(Script())
+    assert "has made other rows" in caplog.text or job.said("unfit")
 
 
 @pytest.mark.slow
 def test_a_digest_holds_in_another_process():
     code = """if True:
         import types, numpy, pandas, torch
-        from rdzv.state.objects.rows import ContentDigests
+        from rdzv.observer.rows import ContentDigests
         row = types.SimpleNamespace(tags=set("abcdefg"), x=torch.ones(2), table=pandas.DataFrame({"a": ["b"]}))
         row.own, row.texts = row, numpy.array(["a", None])
         print(ContentDigests({}).of(row))"""

@@ -263,16 +263,16 @@ def test_the_validation_gets_the_same_loaders(resumes_exactly, options):
 
 
 @pytest.mark.parametrize(
-    ("make", "line"),
+    "make",
     [
-        (lambda model, _: Rows(model.net(torch.ones(4)).sum().item()), "reads weights"),
-        (lambda model, _: Rows(model.net.bias.data.numpy()[0]), "reads weights"),
-        (lambda model, data: shard(model, data) if model.stage == 1 else data.rows, "uses `rows` of an earlier call"),
+        lambda model, _: Rows(model.net(torch.ones(4)).sum().item()),
+        lambda model, _: Rows(model.net.bias.data.numpy()[0]),
+        lambda *_: Rows(rows=list(os.urandom(8))),
     ],
 )
-def test_an_input_that_no_rescue_has_is_named_before_any_failure(job, caplog, make, line):
-    train(make)
-    assert [f"cannot save this training: train_dataloader() {line}" in it for it in lines(caplog)] == [True]
+def test_other_data_than_before_sends_the_job_back(job, make):
+    job.fail(run := lambda at: train(make, at), 6)
+    assert "the result of train_dataloader()" in job.goes_back(run, None)
 
 
 def test_an_only_loader_keeps_its_epoch_and_its_datamodule_keeps_its_state(resumes_exactly):
@@ -295,13 +295,9 @@ def test_the_data_set_of_a_validation_keeps_its_changes(resumes_exactly, variant
     resumes_exactly("epoch", (2, 4, 9, 10, 17), every=0, variant=variant, limit_val_batches=2, **options)
 
 
-@pytest.mark.parametrize("stops", [False, True])
-def test_a_larger_change_turns_the_rescue_off_if_a_metric_steers_the_training(job, caplog, stops):
-    from lightning.pytorch.callbacks import EarlyStopping
-
-    train(MAKERS["epoch"], every=0, variant="hoards", limit_val_batches=2, more=[EarlyStopping("loss")] * stops)
-    (line,) = lines(caplog)
-    assert ("Hoarding" in line, "cannot save this training" in line) == (True, stops)
+def test_a_larger_change_is_named(job, caplog):
+    train(MAKERS["epoch"], every=0, variant="hoards", limit_val_batches=2)
+    assert ["`val_dataset.last` (too many changes)" in it for it in lines(caplog)] == [True]
 
 
 def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):
@@ -311,12 +307,3 @@ def test_a_loader_that_the_script_replaces_by_itself_is_named(job, caplog):
 
     train(make, every=0)
     assert ["cannot save this training: it gets a new loader" in it for it in lines(caplog)] == [True]
-
-
-def test_other_data_ends_the_round(job):
-    def make(*_):
-        return Rows(rows=list(os.urandom(8)))
-
-    job.fail(lambda at: train(make, at), 6)
-    with pytest.raises(RuntimeError, match=r"train_dataloader\(\) returns other data than before"):
-        train(make)

@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from rdzv.loops.variables import Variables, live_at
+from rdzv.observer.variables import Variables, live_at
 
 
 def points(found):

@@ -10,10 +10,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 import rdzv
-from rdzv.rescue.data import data_state, processes
-from rdzv.state.errors import Refused
+from rdzv.observer import data_state
+from rdzv.rescue.data import processes
 from tests.slow import slow
-from tests.unit.data_sets import CARRIED, KINDS, OF_PROCESSES, REFUSED, ROWS, end_loader_processes, stacked
+from tests.unit.data_sets import CARRIED, KINDS, LEFT_OUT, OF_PROCESSES, ROWS, end_loader_processes, stacked
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -123,13 +123,12 @@ def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
     assert ["resuming" in it for it in caplog.messages] == [True] * 2
 
 
-@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*REFUSED, "shared", "sharedcounts"]))
-def test_what_cannot_be_carried_is_named_and_leaves_no_rescue(job, caplog, kind, is_persistent):
+@pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*LEFT_OUT, "shared", "sharedcounts"]))
+def test_what_cannot_be_carried_is_named_and_sends_the_job_back(job, caplog, kind, is_persistent):
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 19)))
-    run(Script())
-    named = REFUSED.get(kind, "`dataset.calls` is shared between the loader's processes")
-    assert f"--rescue cannot save this training: {named}" in caplog.messages[0]
-    assert "resuming" not in caplog.text
+    assert (named := LEFT_OUT.get(kind, "`dataset.calls`")) in caplog.messages[0]
+    assert "not carried" in caplog.text
+    assert named in job.goes_back(run, Script())
 
 
 @pytest.mark.slow
@@ -200,8 +199,8 @@ def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
     state = data_state.DataState({"dataset": {"rows": (rows := np.zeros(9999))}}, is_process=True)
     assert state.read(is_audit=True) == b""
     rows[:100] = 1
-    with pytest.raises(Refused, match=r"`dataset\.rows` of its data gets other elements"):
-        state.read(is_audit=False)
+    state.read(is_audit=False)
+    assert list(state.left_out) == ["dataset.rows"]
 
 
 @pytest.mark.slow
@@ -379,15 +378,15 @@ def test_a_collator_that_is_a_method_of_the_model_has_the_attributes_that_it_use
     assert model.collate() == wanted
 
 
-def test_a_change_deep_in_nested_rows_is_carried_or_gets_its_cure(monkeypatch):
+def test_a_change_deep_in_nested_rows_is_carried_or_named(monkeypatch):
     rows, other = KINDS["chats"](), KINDS["chats"]()
     state = data_state.DataState({"dataset": rows}, is_process=True)
     rows.rows[7]["turns"][3]["text"] = "other"
     monkeypatch.setattr(state, "_bytes_max", 1000)
     data_state.DataState({"dataset": other}, is_process=True).put(state.read_whole())
     assert other.rows == rows.rows
-    with pytest.raises(Refused, match=r"Copy a row before a load changes it\. Otherwise give Chats state_dict"):
-        state.read(is_audit=True)
+    state.read(is_audit=True)
+    assert [it[:12] for it in state.left_out] == ["dataset.rows"]
 
 
 def test_a_loader_that_keeps_its_iterator_for_all_epochs_is_named(job, caplog):

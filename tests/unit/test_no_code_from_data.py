@@ -20,12 +20,12 @@ ALLOWED = {
     ("client/rdzv/inprocess/tracker.py", "pickle"),
     *((f"client/rdzv/state/{name}.py", "pickle") for name in ("exchange", "values")),
     # Its unpickler makes only tensors and plain values.
-    ("client/rdzv/state/objects/decoding.py", "pickle"),
+    ("client/rdzv/observer/decoding.py", "pickle"),
     # Its unpickler finds only the types of tables, and what makes them. It reads what workers of the job have written.
-    ("client/rdzv/state/objects/tables.py", "pickle"),
+    ("client/rdzv/observer/tables.py", "pickle"),
     # Only for an exception, and for checksums. They load nothing.
-    *((f"client/rdzv/state/objects/{name}.py", "pickle") for name in ("codec", "digests", "rows")),
-    ("client/rdzv/state/objects/rows.py", "marshal"),
+    *((f"client/rdzv/observer/{name}.py", "pickle") for name in ("codec", "digests", "rows")),
+    ("client/rdzv/observer/rows.py", "marshal"),
     # In a rehearsal, a launcher reads what its own workers have written to a folder that only their user can open.
     ("client/rdzv/rescue/rehearsal/recorder.py", "pickle"),
     ("client/rdzv/node/launcher/rehearsal/node.py", "pickle"),

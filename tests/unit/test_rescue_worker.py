@@ -27,6 +27,8 @@ from rdzv.state.errors import Refused
 from rdzv.state.tensors import SMALL, is_finite
 from tests.unit.test_exchange import Crowd
 
+UNCHECKED = "rdzv: the script has resumed at the right step by its own code, so no step is compared"
+
 
 class Worker:
     def __init__(self, path, channel):
@@ -295,7 +297,7 @@ def test_steps_without_an_update_after_a_rescue_are_no_jump(worker, caplog):
     for worker.step in (6, 7):  # a GradScaler skips them
         rdzv.rescue_point(worker.path, model=worker.model, optimizer=worker.optimizer, step=worker.step)
     worker.train(2)
-    assert caplog.text == ""
+    assert caplog.messages == [UNCHECKED]
 
 
 def test_the_rescue_of_another_experiment_in_the_folder_is_ignored(worker, monkeypatch, caplog):
@@ -311,7 +313,7 @@ def test_a_loop_that_continues_from_its_rescue_gets_no_warning(worker, caplog):
     rescued(worker, 5)
     worker.restart()
     worker.train(2)
-    assert caplog.text == ""
+    assert caplog.messages == [UNCHECKED]
 
 
 @pytest.mark.parametrize(

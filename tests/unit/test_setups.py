@@ -3,7 +3,6 @@
 # ruff: noqa: F811
 import importlib
 import re
-import sys
 from functools import partial
 from pathlib import Path
 
@@ -85,19 +84,17 @@ def test_the_next_round_opens_the_log_again_and_gets_all_other_flags(job, run, c
     "more",
     [
         "@mean = batch.mean(0)",
-        "script.optimizer.param_groups[0]['lr'] = 0.05",
+        "script.optimizer.param_groups[0]['lr'] /= 2",
         "@log.write(str(script.model(torch.randn(2, 4))))",
         "torch.manual_seed(1)",
     ],
 )
 @pytest.mark.parametrize("test", mostly_slow(["@log is None:", "not @is_set: @is_set = True;"]))
-def test_a_set_up_that_changes_the_training_turns_the_rescue_off(job, run, caplog, test, more):
+def test_a_set_up_that_changes_the_training_is_caught_by_the_check(job, run, test, more):
     run = partial(run, code=f"if {test} {OPEN}; {more}\n{WRITE}")
     job.fail(run, Script(("backward", 4)))
-    (line,) = lines(caplog)
-    assert re.search(r"cannot save this training: the `if` at helpers.py:\d+ opens `\S*log` and also", line)
     run(Script())
-    assert "resuming from" not in caplog.text
+    assert re.search("The likely cause is (a set-up|.*is_set`)", job.said("differs")[0])
 
 
 @pytest.mark.parametrize(
@@ -111,11 +108,3 @@ def test_a_set_up_that_changes_the_training_turns_the_rescue_off(job, run, caplo
 )
 def test_a_set_up_with_harmless_lines_keeps_the_rescue(job, run, more):
     job.resume(partial(run, code=f"if @log is None: {OPEN}; {more}\n{WRITE}"), ("backward", 4))
-
-
-@pytest.mark.parametrize("more", ["@mean = batch.mean().item()", "@log.write(str(script.model(batch)))"])
-def test_a_set_up_that_does_more_is_named_before_any_failure(run, caplog, more):
-    run(Script(), f"if @log is None: {OPEN}; {more}\n{WRITE}")
-    (line,) = lines(caplog)
-    number = int(re.search(r"at helpers.py:(\d+) runs again to open `\S*log`", line)[1])
-    assert "log is None" in Path(sys.modules["helpers"].__file__).read_text().splitlines()[number - 1]

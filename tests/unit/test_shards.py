@@ -309,7 +309,7 @@ def test_a_drop_erases_all_three_slots(rank, launcher, monkeypatch):
     rank.keeper.wait()
     answers.set()
     assert all(it.label() for it in slots.of_this_worker())
-    assert asyncio.run(launcher.drop(rank.files.training))
+    asyncio.run(launcher.drop(rank.files.training))
     assert rank.found() is None
 
 

@@ -38,28 +38,28 @@ def read(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("refused_at", [3, BATCHES - 1, BATCHES, BATCHES + 2])
 def test_a_refused_loop_reports_steps_and_evaluations_and_no_drain_waits_for_it(job, read, caplog, refused_at):
-    script, source = Script(), iter(range(99))
+    script = Script()
     for _ in rdzv.epochs(script.state, range(3)):
         for _, batch in rdzv.batches(script.state, script.loader):
-            script.learn(batch + next(source))
+            script.learn(batch)
             assert (read().step, read().phase, read().done) == (script.state.step, "", False)
             if script.state.step == refused_at:
-                source = (it for it in range(99))
+                script.optimizer.state[script.model[0].bias]["rest"] = (it for it in range(99))
             script.model.eval()
             assert read().phase == "evaluation"
             script.model.train()
         assert read().phase == "evaluation"
-    assert "`source` gets a new iterator" in caplog.text
+    assert "cannot save this training" in caplog.text
     assert any(it.calls for it in read[:])
     assert (read().calls, read().done, read().phase) == (0, True, "")
 
 
 def test_a_refused_loop_that_asks_for_stops_itself_keeps_its_count(job, read, caplog):
-    script, source = Script(), iter(range(99))
+    script = Script()
     for _, batch in rdzv.batches(script.state, script.loader):
         rdzv.should_stop()
-        script.learn(batch + next(source))
-        source = (it for it in range(99))
+        script.learn(batch)
+        script.optimizer.state[script.model[0].bias]["rest"] = (it for it in range(99))
     assert "cannot save this training" in caplog.text
     assert read().calls == BATCHES
 

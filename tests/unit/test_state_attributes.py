@@ -11,9 +11,9 @@ import numpy as np
 import pytest
 import torch
 
+from rdzv.layer_attributes import Attributes
 from rdzv.rescue import reading
 from rdzv.state import plain
-from rdzv.state.attributes import Attributes
 from rdzv.state.changes import Probe
 from rdzv.state.errors import Refused
 

@@ -12,11 +12,10 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, Sampler, Subset
 
 from rdzv import stopping
+from rdzv.observer.data_state import DataState
 from rdzv.rescue import launcher
-from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.trainer_data import SAMPLERS
-from rdzv.state.errors import Refused
-from tests.unit.data_sets import CARRIED, KINDS, REFUSED, ROWS, Curriculum, end_loader_processes, stacked
+from tests.unit.data_sets import CARRIED, KINDS, LEFT_OUT, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -280,16 +279,17 @@ def test_other_loaders_of_lightning_go_on(job, monkeypatch, caplog, framework, l
 
 
 @pytest.mark.parametrize("framework", ["transformers"], indirect=True)
-def test_a_step_that_changes_a_stream_is_named(job, caplog, framework):
-    Script("stream", 0).train(framework)
-    assert ["cannot save this training: a step changes `dataset.level`" in it for it in lines(caplog)] == [True]
+@pytest.mark.parametrize("kind", ["stream", "taught"], ids=["a step changes the stream", "a load runs the model"])
+def test_the_check_catches_data_that_depends_on_the_steps(job, framework, kind):
+    def train(breaks_at):
+        script = Script(kind, 0, breaks_at=breaks_at)
+        if kind == "taught":
+            script.net.append(torch.nn.Linear(4, 1)).append(script.rows.teacher)
+        script.train(framework)
 
-
-@pytest.mark.parametrize("framework", ["transformers"], indirect=True)
-def test_a_load_that_runs_the_trained_model_ahead_of_its_update_is_named(job, caplog, framework):
-    (script := Script("taught", 0)).net.append(torch.nn.Linear(4, 1)).append(script.rows.teacher)
-    script.train(framework)
-    assert ["cannot save this training: its loader reads weights" in it for it in lines(caplog)] == [True]
+    job.fail(train, 3)
+    train(None)
+    assert "has another batch" in job.said("differs")[0]
 
 
 @pytest.mark.parametrize("kind", ["mixup", "curriculum"])
@@ -305,10 +305,10 @@ def test_a_sampler_with_its_own_generator_keeps_its_order(job, monkeypatch, capl
 
 
 @pytest.mark.parametrize("workers", [0, 2])
-@pytest.mark.parametrize("kind", REFUSED)
+@pytest.mark.parametrize("kind", LEFT_OUT)
 def test_what_cannot_be_carried_is_named_before_any_failure(job, caplog, framework, kind, workers):
     Script(kind, workers).train(framework)
-    assert [f"cannot save this training: {REFUSED[kind]}" in it for it in lines(caplog)] == [True]
+    assert [LEFT_OUT[kind] in it and "not carried" in it for it in lines(caplog)] == [True]
 
 
 def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, framework):
@@ -330,7 +330,7 @@ def test_a_stop_waits_for_a_step_that_is_not_in_doubt(job, monkeypatch, caplog, 
     assert (lines(caplog), "resuming from the rescue of step 5" in caplog.text) == ([], True)
 
 
-def test_an_earlier_state_undoes_later_changes_of_tensors_or_is_refused():
+def test_an_earlier_state_undoes_later_changes_of_tensors_or_names_them():
     (rows := Curriculum()).labels = [torch.zeros(2) for _ in range(100)]
     rows.scores, rows.images = np.zeros(100_000), np.zeros(3_000_000)
     state = DataState({"dataset": rows})
@@ -340,8 +340,8 @@ def test_an_earlier_state_undoes_later_changes_of_tensors_or_is_refused():
     assert (rows.labels[99][0], rows.scores[5]) == (0, 0)
     rows.images[5] = 1
     state.read_whole()
-    with pytest.raises(Refused, match="too large to undo"):
-        state.put(b"")
+    state.put(b"")
+    assert state.left_out["dataset.images"].what == "too large to undo its changes"
 
 
 def test_at_another_size_a_data_set_keeps_only_its_numbers():
@@ -352,7 +352,7 @@ def test_at_another_size_a_data_set_keeps_only_its_numbers():
     (old, saved), (new, state) = make(0, 2), make(2, 4)
     old.level = 3
     old.share.reverse()
-    assert state.put_numbers(saved.read(is_audit=True), SAMPLERS) == "`dataset.share`"
+    assert state.put_numbers(saved.read(is_audit=True), SAMPLERS) == "dataset.share"
     assert (new.level, new.share) == (3, [2, 6])
 
 
@@ -360,14 +360,5 @@ def test_at_another_size_a_data_set_keeps_only_its_numbers():
 def test_a_new_object_with_a_part_of_its_process_is_no_open_file(make):
     state = DataState({"dataset": (rows := Curriculum())})
     rows.made = make()
-    with pytest.raises(Refused, match="gets a new handle"):
-        state.read(is_audit=True)
-
-
-@pytest.mark.parametrize("shares", [[1, 1], np.ones(2)])
-def test_a_change_inside_a_stream_is_noticed(shares):
-    (rows := Stream()).shares = shares
-    find = DataState({"dataset": rows}).watch_members()
-    assert not find()
-    shares[1] = 2
-    assert find().startswith("`dataset.shares")
+    state.read(is_audit=True)
+    assert list(state.left_out) == ["dataset.made"]

@@ -129,7 +129,6 @@ LINES: dict[str, list[str]] = {
     "killed_beside_slots": [WARNINGS + messages.killed_beside_slots(10**9, has_trained=it) for it in (False, True)],
     "shards_not_written": [WARNINGS + messages.shards_not_written(messages.STALLED)],
     "torn_save": [WARNINGS + messages.torn_save("out/last.pt")],
-    "rescue_dropped": [WARNINGS + messages.rescue_dropped("out/.rescue/ckpt.pt.dropped")],
     "only_warns_of_hang": [WARNINGS + messages.only_warns_of_hang(63, 120)],
     "traced": [WARNINGS + messages.traced(63)],
     "bug": [WARNINGS + messages.bug(AttributeError("no attribute 'spawned'"))],

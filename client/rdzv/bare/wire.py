@@ -41,6 +41,7 @@ CHANGED = b"changed"
 RESCUE_SOCKET = "RENDEZVOUSD_RESCUE"
 # DESCRIPTOR:INODE,... of the memory in which the launcher holds the shards of a worker.
 RESCUE_SLOTS = "RENDEZVOUSD_RESCUE_SLOTS"
+RESCUE_RECORDS = "RENDEZVOUSD_RESCUE_RECORDS"  # one more such file; see rdzv.rescue.check.records
 _encode = json.JSONEncoder(separators=(",", ":")).encode  # a preloaded module may replace json.dumps
 
 

@@ -6,13 +6,11 @@ there. No step is replayed, and none makes a collective of ours in the script's 
 calls.py      the two iterators, and which training they belong to
 loop.py       its adapter: the epochs and passes of one training, and its points
 way_back.py   brings it back to a point
-epoch_top.py  what the top of an epoch has computed; top_codec.py encodes that
 place.py      where a point is, and whether the script has loaded a later state; pure
 saved_counts.py  how far its iterators were at the script's checkpoints
 steps.py      notices its forward passes and updates
 points.py     its `Run`: agrees on each point with the other ranks, and stores it, in a thread
 channel.py    that thread, and its own process group
-variables.py  the variables of the script that a later line reads, and the arguments of its iterable
 declared.py   the models and optimizers of its `rdzv.State`
 released.py   resumes from a rescue of release 0.5
 """

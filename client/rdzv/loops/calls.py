@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import traceback
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
@@ -14,12 +15,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from rdzv.loops import variables
 from rdzv.loops.declared import DeclaredTraining
 from rdzv.loops.loop import ResumableLoop
+from rdzv.observer import outer_counters
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description
 from rdzv.rescue.points.driver import all_ranks_come
+from rdzv.rescue.recognition import COUNTER
 from rdzv.rescue.run import outermost
 from rdzv.state import exchange
 from rdzv.state.declared import State
@@ -106,7 +108,7 @@ def _batches(
 @contextmanager
 def _training(state: State, iterable: object, caller: FrameType, *, has_epochs: bool) -> Iterator[ResumableLoop | None]:
     """Yield a new training. None: the script is inside another one, or this one cannot be followed."""
-    if _inside and _inside[0].is_abandoned(list(variables.stack())):
+    if _inside and _inside[0].is_abandoned([it for it, _ in traceback.walk_stack(None)]):
         _inside.pop().leave()
     if _inside or (loop := _choose(state, iterable, caller)) is None:
         yield None
@@ -168,7 +170,7 @@ def _describe(declared: DeclaredTraining, iterable: object, caller: FrameType) -
         output=os.path.join(os.getcwd(), name),
         home=os.getcwd(),
         settings=settings,
-        details=_details_of(caller, iterable) | variables.outer_counters(caller),
+        details=_details_of(caller, iterable) | {COUNTER + name: it for name, it in outer_counters(caller).items()},
         has_loaded_end=isinstance(iterable, range) and not iterable,
     )
 

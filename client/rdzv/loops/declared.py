@@ -59,11 +59,8 @@ class DeclaredTraining:
             return LAZY
         if self.engine is not None:
             return deepspeed.obstacle(self.engine)
-        return (
-            ""
-            if self.weights and self.models
-            else "its rdzv.State needs a torch optimizer, and the model that it trains"
-        )
+        is_whole = self.weights and self.models
+        return "" if is_whole else "its rdzv.State needs a torch optimizer, and the model that it trains"
 
     def objects(self) -> Objects:
         models = {f"state.{name}": it for name, it in self.models.items()}

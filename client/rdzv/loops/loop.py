@@ -13,9 +13,8 @@ import functools
 import inspect
 import os
 import sys
-import weakref
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from itertools import islice
 from types import FrameType
@@ -26,31 +25,29 @@ from torch.utils.data import DataLoader
 
 from rdzv import reporting
 from rdzv.loops.declared import DeclaredTraining
-from rdzv.loops.epoch_top import ITERABLE, EpochTop
-from rdzv.loops.place import Loaded, LoopPlace, is_later, range_in
+from rdzv.loops.place import Loaded, LoopPlace, is_later, may_be_later, range_in
 from rdzv.loops.points import LoopRun
 from rdzv.loops.released import ReleasedWayBack
 from rdzv.loops.saved_counts import SAVES_MAX, SavedCounts
 from rdzv.loops.steps import StepWatch
-from rdzv.loops.variables import Arguments, Variables
-from rdzv.loops.way_back import SKIPS_TWICE, WayBack
+from rdzv.loops.way_back import SKIPS_TWICE, WayBack, beginning_file
+from rdzv.observer import Arguments, EpochTop, GraphPart, LeftOut, Variables, beginning, detached
 from rdzv.rescue import launcher, rehearsal, room, torn_saves
 from rdzv.rescue.adapter import Description, Objects
+from rdzv.rescue.check.steps import INPUT
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass, fetching, sources_of
 from rdzv.rescue.run import outermost
 from rdzv.rescue.torch_hooks import TorchHooks
-from rdzv.state import exchange, loader_private, tensors
+from rdzv.state import exchange, loader_private, tensors, values
 from rdzv.state.changes import is_audit
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange
-from rdzv.state.objects import codec
-from rdzv.state.objects.graph import GraphPart
-from rdzv.state.objects.reach import Leftover
 
 ADVICE = "--rescue-from would use it"
 OUTER, INNER = "^", "@"  # the ends of the names of objects that the variables of a training, and of a pass, reach
+ITERABLE = EpochTop.ITERABLE
 ARGUMENTS = "batches()"  # the beginning of the names of objects that only the iterable has
 SAVES_EARLY = (
     "the script saves at the beginning of an epoch that resumes in its middle, so this checkpoint has later weights. "
@@ -75,7 +72,8 @@ class ResumableLoop:
         self._uncarried: dict[str, tuple[str, object]] = {}  # at the beginning of the epoch, which may make these again
         self._position: dict[str, Any] = {}  # of the last point
         self._fetched: set[tuple[str, str]] = set()  # the members that fetches change
-        self._expected: dict[str, Any] | None = None  # the position that this round has begun at
+        self._expected: list[Any] | None = None  # a sample of the batch that this round begins with
+        self._has_beginning = False
         self._points = self._steps_before = 0  # of this round; before the present pass
 
     def identity(self) -> Description:
@@ -97,7 +95,7 @@ class ResumableLoop:
         }
 
     def seek(self, position: dict[str, Any]) -> None:
-        self._expected, self._fetched = position, set(position["fetched"])
+        self._expected, self._fetched = position.get("batch"), set(position["fetched"])
         self.steps.put_back(position["buckets"])
 
     # ------------------------------------------------------------------------------------------------ the training
@@ -144,6 +142,9 @@ class ResumableLoop:
     def leave(self, *, has_run_out: bool = False) -> None:
         """The script has left the loop, maybe with an exception."""
         self.end_pass(self.present)
+        if has_run_out or _breaks(self.caller):
+            rehearsal.note(rehearsal.END)
+            self.run.check.note_pause()
         if has_run_out:
             self._drop_way_back()
         self._stack.close()
@@ -176,6 +177,7 @@ class ResumableLoop:
             run.forget_rescue("the script has loaded a later state")
         elif way is not None:
             self.way_back, way.place.reads_model = way, any(it[2] for it in rows)
+            way.has_later_values = may_be_later(loaded, way.place, way.step)
             self.steps.numbers_steps = not any(Exchange().values(run.record.fields.get("has_ended")))
         return loaded
 
@@ -197,6 +199,8 @@ class ResumableLoop:
         self.place = replace(self.place, epoch=number, epoch_item=item, earlier=[], reads_model=False)
         self.steps.has_used_model = False
         self._outer.read()
+        self._keep_beginning(self._outer)
+        rehearsal.note(rehearsal.EPOCH)
         if (way := self.way_back) is not None:
             way.put_epoch(self._outer, self._read_small(GraphPart.OUTER))
         else:
@@ -222,6 +226,7 @@ class ResumableLoop:
         if way is not None and not is_earlier:
             iterable = way.begin_pass(iterable)
         self.run.at_top()
+        self.run.check.note_pause()
         draws, numbers = Draws(self.run.folder), range_in(iterable)
         draws.begin_epoch(self.place.passes, is_replayed=way is not None)
         self.place.index, self.place.start = 0, None if numbers is None else numbers.start
@@ -258,6 +263,7 @@ class ResumableLoop:
         batch = present.fetch()
         self._require_batch(present, batch)
         if batch is END:
+            run.check.note_pause(ends_step=True)
             return None
         if before is not None:
             after = run.state.graph.changes()
@@ -265,9 +271,12 @@ class ResumableLoop:
         if self.way_back is None:
             run.after_fetch(is_point=is_point)
         steps.begin_body()
-        self._note_input("batch", batch, is_first=is_point)
-        if is_point and self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
-            self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
+        if is_point:
+            self._position["batch"] = batch_marks.sample_of(batch)
+        if self._steps_before != steps.count:  # otherwise this pass may be an evaluation of one rank
+            run.check.note_batch(batch)
+            if is_point:
+                self._confirm_point(waits=steps.has_seen_forward and run.is_copied)
         return present.index - 1, batch
 
     def end_pass(self, present: Pass | None) -> None:
@@ -299,10 +308,10 @@ class ResumableLoop:
         with run.reading():
             self._sources = tuple(sources_of(iterable))
             self._arguments = Arguments(None if self._outer is None else iterable, self._inner.values)
-            graph.leftovers = {id(it[1]): self._left_over(name, *it) for name, it in self._uncarried.items()}
             self._made = {it.shape for part in GraphPart for it in graph.new_large(part).values()}
             self._name_variables()
-            state.require_carried({name: it for name, it in self._uncarried.items() if id(it[1]) in graph.names})
+            kept = graph.names.keys() | graph.followers.keys()  # the top has not made these again
+            run.left_out.note({name: LeftOut(what) for name, (what, it) in self._uncarried.items() if id(it) in kept})
             self.steps.find_models()
             if self._outer is None:
                 run.watch_loaders()
@@ -311,7 +320,9 @@ class ResumableLoop:
                     self._hooks.replace(type(loader), "__iter__", self._follow_iterator)
             for loader in filter(loader_private.keeps_iterator, () if self._outer is None else self._sources):
                 raise Refused(f"its {type(loader).__name__} keeps one iterator for all epochs. Use a plain DataLoader")
-        self._uncarried, graph.leftovers = {}, {}
+        self._uncarried = {}
+        if self._outer is None:  # an iterable that the script has cut at its checkpoint counts from there
+            self._keep_beginning(self._inner, with_variables=range_in(iterable) is not None)
         self._keep_top()
 
     def _name_variables(self) -> None:
@@ -329,14 +340,14 @@ class ResumableLoop:
             own = {graph.names.get(id(it)) for it in self._inner.values.values()}
             graph.tensors.carry(it for it in names if it in own and _may_be_result(found[it]))
 
-    def _left_over(self, name: str, what: str, iterator: Any) -> Leftover:
-        def refuse() -> None:
-            if (run := weak()) is not None:
-                with run.reading():
-                    run.state.require_carried({name: (what, None)})
-
-        weak = weakref.ref(self.run)
-        return Leftover(iterator, refuse)
+    def _keep_beginning(self, variables: Variables, *, with_variables: bool = True) -> None:
+        """Record the beginning that all points are differences from, or go back to it."""
+        run, has_beginning, self._has_beginning = self.run, self._has_beginning, True
+        if not has_beginning and self.way_back is not None:
+            self.way_back.put_beginning(variables, with_variables=with_variables)
+        elif not has_beginning:
+            with run.reading(), suppress(OSError):
+                beginning_file(run.folder).write_bytes(values.encode(beginning.read(run.state.graph)))
 
     def _keep_top(self) -> None:
         def read() -> EpochTop:
@@ -362,6 +373,7 @@ class ResumableLoop:
             run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
+                run.left_out.note(top.left_out)
                 self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
             # The skip changes these as the last round has, so no point needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])
@@ -388,21 +400,18 @@ class ResumableLoop:
         run, steps, place = self.run, self.steps, self.place
         self._points += 1
         self._counts.at_boundary(steps.count)
-        place.span, place.index, place.updates = (
-            max(place.span, present.index - place.index),
-            present.index,
-            steps.updates,
-        )
+        place.span = max(place.span, present.index - place.index)
+        place.index, place.updates = present.index, steps.updates
         with run.reading():
             self._inner.read()
             steps.read_gradients()
-            self._position = {"pass": codec.detached(present.position())}
+            self._position = {"pass": detached(present.position())}
         run.must_compare_all |= steps.count == self._steps_before + 1  # the top of the epoch has made new objects
         remade = {f"{name}.{key}" for name, key in self._fetched}
         run.take(steps.count, (place.epoch, place.passes, place.index), remade, is_audit=is_audit(self._points))
 
     def _confirm_point(self, *, waits: bool = False) -> None:
-        """The iteration of the point that was taken trains. `waits`: for the input of its forward pass."""
+        """The iteration of the point that was taken trains. `waits`: its copy begins with the forward pass."""
         if self.run.taken is not None and self.steps.has_updated:
             self.steps.has_updated = self.steps.has_seen_forward = False
             self.run.between_steps(self.steps.count)
@@ -420,31 +429,22 @@ class ResumableLoop:
         rehearsal.after_step(self.steps.count, bool)
 
     def _before_forward(self, inputs: Any) -> None:
-        self._note_input("input", inputs, is_first=self.run.taken is not None)
         self._confirm_point()
+        self.run.check.note_batch(inputs, INPUT)
 
     def _at_update(self, has_ended: bool) -> None:
-        self._expected = None
         self._confirm_point()
+        self.run.check.note_update(self.run.state.optimizers)
         if isinstance(way := self.way_back, ReleasedWayBack) and self.present is not None:
             way.at_update(self.present.index - 1, has_ended=has_ended)
 
     def _require_batch(self, present: Pass, batch: object) -> None:
         """Raises RuntimeError if the script has skipped to its own checkpoint, and the round has skipped again."""
-        if (before := (self._expected or {}).get("batch")) is not None and self.run.iterators.has_checkpoint:
+        before, self._expected = self._expected, None
+        if before is not None and self.run.iterators.has_checkpoint:
             is_cut = type(present.iterable) in (zip, islice, enumerate)
             if batch is END or (is_cut and not batch_marks.is_sample_of(before, batch)):
                 self.run.reject(SKIPS_TWICE)
-
-    def _note_input(self, kind: str, value: Any, *, is_first: bool) -> None:
-        """Record the batch or the model's input that follows a point, or compare it with that of the last round."""
-        if is_first:
-            self._position[kind] = batch_marks.sample_of(value)
-        elif (before := (self._expected or {}).pop(kind, None)) is not None and not batch_marks.is_sample_of(
-            before, value
-        ):
-            self._expected = None
-            launcher.log.warning("rdzv: %s", batch_marks.other_input(self.steps.count + 1, exchange.rank()))
 
     # ------------------------------------------------------------------------------------- stand-ins for torch's
 
@@ -461,9 +461,8 @@ class ResumableLoop:
         return fetching[-1].iterate(loader, begin) if fetching else begin()
 
     def _follow_iterator(self, stock: Callable[..., Any], loader: Any) -> Any:
-        return (
-            self.run.iterators.follow(loader, "") if not fetching and _calls_iter(sys._getframe(2)) else stock(loader)
-        )
+        is_kept = not fetching and _calls_iter(sys._getframe(2))
+        return self.run.iterators.follow(loader, "") if is_kept else stock(loader)
 
     def _save(self, stock: Callable[..., None], obj: Any, f: Any, *more: Any, **named: Any) -> None:
         """Record the weights of a checkpoint. On the way back, keep the one that the epoch's beginning has written."""
@@ -478,6 +477,7 @@ class ResumableLoop:
                 last = dict(list(saves.items())[-SAVES_MAX:])
                 self.run.record.update(saves=last | {self.declared.fingerprint(): self.steps.count})
             self._counts.at_save(self.steps.count)
+        self.run.check.note_pause(more=1)  # an iterator that reads ahead cannot go back to its checkpoint
         with torn_saves.noted(self.run.folder, f):
             stock(obj, f, *more, **named)
 
@@ -485,6 +485,11 @@ class ResumableLoop:
 def _may_be_result(tensor: torch.Tensor) -> bool:
     """Indexes and large tables are data, which the top of an epoch must split again at another size."""
     return bool(tensor.is_floating_point() and tensors.is_small(tensor))
+
+
+def _breaks(frame: FrameType) -> bool:
+    """Return whether the script leaves its loop with `break` or `return`, and not with an exception."""
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]].startswith(("POP_", "RETURN_"))
 
 
 def _calls_iter(frame: FrameType) -> bool:

@@ -62,3 +62,8 @@ def is_later(loaded: Loaded, place: LoopPlace, step: int, *, has_epochs: bool) -
     if loaded.step is not None:
         return loaded.step > step + REPEATED_MAX * starts_later
     return starts_later or loaded.updates > place.updates
+
+
+def may_be_later(loaded: Loaded, place: LoopPlace, step: int) -> bool:
+    """Return whether the script's own state may have changes that the point of this step has not had yet."""
+    return loaded.step >= step if loaded.step is not None else loaded.updates >= max(1, place.updates)

@@ -24,6 +24,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv.loops.channel import SideChannel, open_channel
+from rdzv.observer import GraphPart
 from rdzv.rescue import launcher, resuming, run
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -38,7 +39,6 @@ from rdzv.state import exchange, nccl, torch_private, values
 from rdzv.state.changes import Probe, Sampler
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import RankStates
-from rdzv.state.objects.graph import GraphPart
 
 PATIENCE_S = 3.0  # of an update, for ranks that have not reached its point. It then goes on without that point
 APART = "its ranks make different updates. Let all of them skip the same ones"
@@ -84,12 +84,11 @@ class LoopRun(run.Run):
         places = (step, *place), (step, *place[:-1], torch_private.collectives())
         point = self.taken = Point(step=step, places=places, is_audit=is_audit)
         self._processes.mark()
+        self.check.begin_step(step + 1)
         if self._submitted is not None and not self._submitted[0].is_read.is_set():
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
-            small = self._read_step(step, PARTS, is_audit=is_audit)
-            uncarried = self.state.graph.uncarried(PARTS).items()
-            self.state.require_carried({name: it for name, it in uncarried if name not in remade})
+            small = self._read_step(step, PARTS, is_audit=is_audit, remade=remade)
             point.large, point.probe = self.state.settled(keeps_addresses=self.is_copied)
             point.small = small
             if is_audit or self._needs_comparison(point.large):
@@ -155,6 +154,8 @@ class LoopRun(run.Run):
         self._was_own = self.resumed.is_of_this_job
         self._stored, self.resumed, self._chosen = self.resumed.step, None, replace(self._chosen, search=None)
         self.iterators.resumes = False
+        self.left_out.note(self.state.lost)
+        self.check.begin_step(self._stored + 1)
         self._make_room()
 
     def reject(self, why: str) -> None:
@@ -166,12 +167,14 @@ class LoopRun(run.Run):
         """The script has loaded a later state by itself."""
         launcher.not_resumed(f"{why}, so the rescue is not used after all")
         self.resumed = None
+        self.check.forget()
         self._processes.begin(None)
         self.record.update(has_ended=False, last_point=sys.maxsize)
 
     def leave(self, *, has_run_out: bool) -> None:
         """The script has left its loop. Its last point stays in the slots until another training needs them."""
         self.taken = None
+        self.check.close()
         self._processes.close()
         self.release_weights()
         if self._submitted is not None and self._submitted[0].has_met.is_set():
@@ -289,6 +292,7 @@ class LoopRun(run.Run):
         is_due = point.is_audit or point.step % COMPARED_STEPS == 0
         rows = self.store.gather(read, lambda: is_due or self._needs_comparison(point.large))
         point.has_met.set()
+        self.left_out.print_new(rows)
         self._began = (point.began, own["began"], rows) if is_new_pass else self._began
         is_usable, has_drifted = self._agree_on(point)
         if is_usable and (rows.is_flagged or has_drifted):
@@ -309,9 +313,8 @@ class LoopRun(run.Run):
                 self._copied.found = sharing.copied_here(point.large)
                 self.store.mark()
             if self._common[0] is not point.large or self._common[1] is not sharing:
-                keys = (
-                    sorted(point.large.keys() - sharing.own - set(self._vote.outvoted)) if exchange.size() > 1 else ()
-                )
+                shared = point.large.keys() - sharing.own - set(self._vote.outvoted)
+                keys = sorted(shared) if exchange.size() > 1 else []
                 self._common = point.large, sharing, Sampler(locals_of(point.large[it] for it in keys))
             common = self._common[2].take().digest()
         is_void = point.small is None or not point.probe.holds_quickly()

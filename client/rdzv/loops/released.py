@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from rdzv.loops.variables import Variables
 from rdzv.loops.way_back import WayBack
+from rdzv.observer import Variables
 from rdzv.rescue.data.passes import Pass
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.state import exchange, generators, plain, values

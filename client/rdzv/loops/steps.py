@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-import traceback
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from typing import Any, TypeVar
@@ -17,6 +15,7 @@ from rdzv import reporting
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.loops.declared import LAZY, DeclaredTraining
 from rdzv.loops.points import LoopRun
+from rdzv.rescue.check.steps import infers_shapes
 from rdzv.rescue.evaluations import Evaluations
 from rdzv.rescue.torch_hooks import TorchHooks
 from rdzv.state import modules, torch_private
@@ -136,6 +135,7 @@ class StepWatch:
     def _before_mode(self, module: Module, mode: bool = True) -> None:
         if self.is_in_body and id(module) in self._models and module.training and not mode:
             self._run.release_weights()
+            self._run.check.note_pause()
 
     def _before_forward(self, module: Module, /, *args: Any, **named: Any) -> None:
         if id(module) not in self._models or not self.is_followed:
@@ -143,7 +143,7 @@ class StepWatch:
         self.has_used_model = True
         if self._has_resumed and isinstance(wrapper := getattr(module, "_orig_mod", module), DistributedDataParallel):
             _sort_before_evaluation(wrapper)
-        if self.is_in_body and torch.is_grad_enabled() and module.training and not _infers_shapes():
+        if self.is_in_body and torch.is_grad_enabled() and module.training and not infers_shapes():
             if (wrapper := getattr(module, "_orig_mod", module)) in self._wrappers.values():
                 torch_private.sort_buckets(wrapper)  # as this very call would
             with self._declared.on_device():
@@ -171,10 +171,8 @@ class StepWatch:
                 self._run.before_update()
 
     def _after_update(self, optimizer: Any) -> None:
-        self._is_forward_last, self.updates = (
-            False,
-            self.updates + (optimizer not in self._stepped or self._is_forward_last),
-        )
+        self.updates += optimizer not in self._stepped or self._is_forward_last
+        self._is_forward_last = False
         if self.is_in_body and not self._stepped:
             self.count, self.has_updated, self._has_reported = self.count + 1, True, True
             reporting.report_step(self.count if self.numbers_steps else None)
@@ -189,17 +187,7 @@ class StepWatch:
 def _sort_before_evaluation(wrapper: DistributedDataParallel) -> None:
     """DDP sorts its buckets in the second step of each round, with a collective before its broadcast of the buffers. A
     rank that evaluates alone in that step would begin with the broadcast."""
-    if (
-        not (torch.is_grad_enabled() or torch_private.has_sorted_buckets(wrapper))
-        and wrapper.will_sync_module_buffers()
-    ):
+    is_due = not (torch.is_grad_enabled() or torch_private.has_sorted_buckets(wrapper))
+    if is_due and wrapper.will_sync_module_buffers():
         with torch.inference_mode(False):
             torch_private.sort_buckets(wrapper)
-
-
-def _infers_shapes() -> bool:
-    """A stage of torch's pipelines begins each process with a forward pass of made-up inputs."""
-    if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
-        return False
-    frames = traceback.walk_stack(sys._getframe())
-    return any(it.f_globals is vars(stage) and it.f_code.co_name.endswith("_inference") for it, _ in frames)

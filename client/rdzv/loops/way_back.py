@@ -8,26 +8,29 @@ from pathlib import Path
 from typing import Any
 
 from rdzv.loops.declared import DeclaredTraining
-from rdzv.loops.epoch_top import EpochTop
 from rdzv.loops.place import LoopPlace, range_in
 from rdzv.loops.points import LoopRun
-from rdzv.loops.variables import Variables
+from rdzv.observer import EpochTop, GraphPart, LeftOut, Variables, attached, beginning, unpacked
 from rdzv.rescue import launcher
 from rdzv.rescue.data import iterations
 from rdzv.rescue.data.cursors import bounds_of
 from rdzv.rescue.data.iterators import ITERABLE
 from rdzv.rescue.data.passes import Pass
+from rdzv.rescue.folder import Folder
 from rdzv.rescue.restore import Restore, SavedStep, small_in
 from rdzv.state import exchange, generators
 from rdzv.state.errors import Refused
-from rdzv.state.objects import decoding
-from rdzv.state.objects.graph import GraphPart
-from rdzv.state.objects.nodes import Node
 
+OF_TOP = LeftOut("the top of its epoch has made another")
+LOADED = LeftOut("it may have the values of a later checkpoint", has_changed=False)
 SKIPS_TWICE = (
     "its iterable begins at another batch after the script's checkpoint. Give rdzv.batches() the whole loader, or "
     "range(start, n) with next() in the loop"
 )
+
+
+def beginning_file(folder: Folder) -> Path:
+    return folder.file(f".draws-{exchange.rank()}-begin")
 
 
 class WayBack:
@@ -37,8 +40,24 @@ class WayBack:
     def __init__(self, run: LoopRun, saved: SavedStep, declared: DeclaredTraining) -> None:
         self._run, self._saved, self._declared, self.step = run, saved, declared, saved.step
         self._before: dict[str, Any] | None = None
+        self._loaded: dict[str, Any] | None = None  # the beginning of this round
+        self.has_later_values = False  # from the script's checkpoint
         self.position, self.began = self._read()
         self.place = LoopPlace(**self.position["place"])
+
+    def put_beginning(self, variables: Variables, *, with_variables: bool) -> None:
+        """Take back what the script has loaded from its checkpoint, as far as the point would not replace it."""
+        if not self.has_later_values or self._saved.size != exchange.size():
+            return
+        graph = self._run.state.graph
+        try:
+            saved = unpacked(beginning_file(self._run.folder).read_bytes())
+        except Exception:  # noqa: BLE001  release 0.6 has no such file, and a kill may have torn it
+            return
+        self._loaded = beginning.read(graph)
+        other = beginning.put(graph, saved, () if with_variables else {id(variables.values)})
+        self._run.left_out.note(dict.fromkeys(sorted(set(other) - self._saved.names()), LOADED))
+        variables.write()
 
     def put_epoch(self, variables: Variables, before: dict[str, Any]) -> None:
         """`before`: the present small state."""
@@ -54,17 +73,18 @@ class WayBack:
                 if self.place.reads_model:
                     raise Refused("the script passes over its epoch")
             self._put(self._before, variables)
+            if self._loaded is not None:
+                beginning.put(self._run.state.graph, self._loaded)
+                variables.write()
 
     def put_top(self, top: EpochTop, path: Path, again: Callable[[], EpochTop]) -> bytes | int | None:
         """Put back what the top of the epoch had computed, and return its record. None: the present results count."""
         record: bytes | int | None = self.began.get("top") if self._saved.size == exchange.size() else None
         if record is None or not (other := top.put(record, path, again, may_resize=self._saved.is_of_this_job)):
             return record
-        why = f"the top of its epoch has made another {other[0]} than before"
-        with self._run.restoring():
-            if self._saved.is_of_this_job:
-                raise Refused(f"{why}. Make it at the end of the epoch before")
-        launcher.log_on_rank_0(f"{why}, so this epoch may repeat or leave out some samples")
+        # A script that skips to its own checkpoint has another iterable, and the check shows whether that is right.
+        is_skip = other == [EpochTop.ITERABLE] and self._run.iterators.has_checkpoint
+        self._run.left_out.note(dict.fromkeys(other, OF_TOP), is_quiet=is_skip)
         return None
 
     def put_start(self, variables: Variables) -> None:
@@ -100,20 +120,18 @@ class WayBack:
 
         def put_meters() -> None:
             """A generator that logs reads what the body has changed. It changes its own members by itself."""
-            self._run.state.graph.put({GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared)
+            self._run.state.graph.put_parts({GraphPart.OBJECTS.value: small["parts"][GraphPart.OBJECTS.value]}, spared)
             variables.write()
 
-        def spared(node: Node) -> Iterable[Any]:
+        def spared(node: Any) -> Iterable[Any]:
             if node.place is variables.values:
                 return [key for name, key in self.position["fetched"] if name == node.name]
             stems = tuple(stem for name, _ in self.position["fetched"] if (stem := name.rstrip("@^")))
-            return (
-                [None, *node.place]
-                if node.name.startswith(stems) and node.is_mapping
-                else [None] * node.name.startswith(stems)
-            )
+            if not node.name.startswith(stems):
+                return []
+            return [None, *node.place] if node.is_mapping else [None]
 
-        self._skip(present, decoding.attached(self.position["pass"]), put_meters)
+        self._skip(present, attached(self.position["pass"]), put_meters)
         variables.read()
         with self._run.restoring():
             restore = Restore(self._saved, self._run.state)
@@ -123,7 +141,7 @@ class WayBack:
         variables.write()
 
     def _read(self) -> tuple[dict[str, Any], dict[str, Any]]:
-        return decoding.unpacked(self._saved.position), decoding.unpacked(self._saved.row["began"])
+        return unpacked(self._saved.position), unpacked(self._saved.row["began"])
 
     def _skip(self, present: Pass, position: dict[str, Any], after_first: Any = bool) -> None:
         place, sizes = self.place, (self._saved.size, exchange.size())
@@ -136,7 +154,7 @@ class WayBack:
                 self.began["pass"], position, lambda it: place.index_at(it, sizes), after_first, can_skip=can_skip
             )
         if sizes[0] != sizes[1]:
-            self.position |= {"batch": None, "input": None}
+            self.position |= {"batch": None}
             places = (place.index, place.length), (present.index, present.length)
             old, new = (f"batch {at}" + (f" of {length}" if length and at < length else "") for at, length in places)
             launcher.log_on_rank_0(

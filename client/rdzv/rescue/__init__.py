@@ -1,6 +1,6 @@
 """`rdzvrun --rescue` in a worker: keep the last finished step, and resume from it. See docs/rescue.md.
 
-rdzv.state describes the state, and rdzv.integrations has what is particular to a framework.
+rdzv.observer finds what a training changes, and rdzv.integrations has what is particular to a framework.
 
 launcher.py        messages to and from the launcher
 writer.py          writes and checks the files
@@ -33,6 +33,7 @@ divergence.py      lets the script deal with one that returns in the retry
 replicas.py        finds a replica that differs from the others
 speed_probe.py     times a fixed piece of work
 
+check/             compares a repeated step with its record
 stores/            where the last finished step is kept
 shards/            the copies in the launcher's memory
 data/              lets the data go on where it was

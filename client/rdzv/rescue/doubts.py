@@ -12,8 +12,8 @@ import time
 import weakref
 from contextlib import suppress
 
+from rdzv.observer import Watch, spelled
 from rdzv.rescue.folder import Folder
-from rdzv.state.objects.graph import ObjectGraph, spelled
 
 LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
 
@@ -21,7 +21,7 @@ LAST_LOOK_S = 2.0  # the launcher waits 10 s for an answer
 class Doubts:
     """Writes a line of `NAME.doubts` for each late change: the first and the last step in doubt, and its name."""
 
-    def __init__(self, folder: Folder, graph: ObjectGraph) -> None:
+    def __init__(self, folder: Folder, graph: Watch) -> None:
         self._folder, self._graph = folder, weakref.ref(graph)  # the script may free its model
         self._steps = range(0)  # that were read since the last audit
         self._overlooked: list[str] | None = None  # by the last step. None: that is not known

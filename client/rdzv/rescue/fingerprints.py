@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import DataLoader, Dataset
 
+from rdzv.layer_attributes import outline
 from rdzv.state import modules, shards, tensors, values
-from rdzv.state.attributes import outline
 
 SETTINGS_MAX = 200
 TIME_STAMP = 1e8  # a greater number is a time, an id or a random seed

@@ -14,7 +14,7 @@ NAME.batch    the global batch of a trainer
 NAME.job      see rdzv.node.launcher.leftovers
 NAME.shards   the snapshots of a sharded model; see rdzv.rescue.shards.files
 NAME.generation-*  see rdzv.rescue.shards.generations
-NAME.draws-*  see rdzv.rescue.data.draws, rdzv.loops.epoch_top and rdzv.integrations.lightning.reloads
+NAME.draws-*  see rdzv.rescue.data.draws, rdzv.observer.results and rdzv.integrations.lightning.reloads
 NAME.saving-* the file that a rank is saving; see rdzv.rescue.torn_saves
 NAME.torn     such a file was removed, and the script has not saved since
 NAME.*.tmp    a rescue that is being written

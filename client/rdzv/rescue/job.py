@@ -27,6 +27,7 @@ class Job:
     trainings: tuple[Path, ...]  # the stems that earlier rounds have used
     adopted: tuple[str, ...] = ()  # the uids of the jobs that `--rescue-from` continues
     write_interval_s: float | None = None  # of `--rescue-write-interval`; None: auto
+    is_inexact: bool = False  # `--rescue-inexact`
     lacks_memory: bool = False  # the kernel has killed a worker of this node while its slots were full
 
     @property
@@ -54,6 +55,7 @@ def present() -> Job:
         trainings=tuple(map(Path, given.get("trainings", ()))),
         adopted=tuple(given.get("adopted", ())),
         write_interval_s=given.get("write_interval_s"),
+        is_inexact=given.get("is_inexact", False),
         lacks_memory=given.get("lacks_memory", False),
     )
 

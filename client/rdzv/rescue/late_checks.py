@@ -46,7 +46,7 @@ class LateChecks:
     """The checks whose results are not read yet. Any thread may call `settle`."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._open: dict[numbers.GpuCheck, Callable[[], None]] = {}
+        self._open: dict[numbers.Norms, Callable[[], None]] = {}
         self._hooks = TorchHooks(stack)
         self._thread = os.getpid(), threading.get_ident()
         self._audit = self._before_event  # it must outlive a call in which the hook becomes idle
@@ -55,7 +55,7 @@ class LateChecks:
         stack.callback(self._close)
         stack.callback(atexit.unregister, atexit.register(stack.close))  # rescue points have no end
 
-    def add(self, check: numbers.GpuCheck, refuse: Callable[[], None]) -> None:
+    def add(self, check: numbers.Norms, refuse: Callable[[], None]) -> None:
         """`refuse` is called if the check fails, and never returns."""
         self._open[check] = refuse
         for owner, name in _USING:

@@ -1,7 +1,8 @@
 """What a worker and its launcher send each other under `rdzvrun --rescue`.
 
 The launcher sends `hold` and `write`. The worker's words are those of RescueWord in rdzv.node.agent.facts, and `uses`,
-`snapshots`, `victim`, `alert`, `sum` and `refused`. rdzv.node.launcher.rescues is the other end.
+`snapshots`, `victim`, `checked`, `differs`, `alert`, `sum` and `refused`.
+rdzv.node.launcher.rescues is the other end.
 """
 
 from __future__ import annotations
@@ -107,6 +108,11 @@ def not_resumed(why: str) -> None:
     """Say why this round does not continue from the last state. Rank 0 calls this."""
     log_on_rank_0(why)
     send("not resumed", text=why)
+
+
+def not_checked(why: str) -> None:
+    """Say why this rank cannot compare a repeated step. The launcher prints one line for all its workers."""
+    send("checked", 0, f"the resume is not checked, because {why}")
 
 
 def report_snapshots(steps: tuple[int, int] | None) -> None:

@@ -11,9 +11,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.hooks import RemovableHandle
 
-from rdzv.rescue import launcher
-from rdzv.state.objects import reach
-from rdzv.state.objects.graph import spelled
+from rdzv.observer import policy, spelled
 
 Hook: TypeAlias = tuple[str, str]  # the names of its owner and of its function
 
@@ -29,21 +27,16 @@ class LayerHooks:
         self._tables: list[tuple[str, dict[int, Any]]] = []  # that have had a hook of the script
         self._searched = -1  # the number of the next hook, at the last search
         self._first: Counter[Hook] | None = None
-        self._has_warned = False
+        self.added: list[str] = []  # the owners of hooks that steps have added
 
     def follow(self, owners: Mapping[str, Module | Tensor]) -> None:
         self._owners, self._searched = weakref.WeakValueDictionary(owners), -1
 
     def read(self) -> list[Hook]:
-        """Return the present ones. Print a line if the first call has not found them all."""
+        """Return the present ones, and note those that the first call has not found."""
         found = [hook for hook, *_ in self._present()]
         self._first = Counter(found) if self._first is None else self._first
-        if found and not self._has_warned and (added := Counter(found) - self._first):
-            self._has_warned = True
-            launcher.log_on_rank_0(
-                f"the training has added a hook to `{min(added)[0]}`. Unless a restart adds it again, a failure goes "
-                "back to the last checkpoint. Add it before the training, and let a variable turn it on"
-            )
+        self.added = [owner for owner, _ in Counter(found) - self._first] if found else []
         return found
 
     def put(self, saved: list[Hook], *, may_remove: bool) -> list[str]:
@@ -71,5 +64,5 @@ class LayerHooks:
 def _name_of(hook: Any) -> str:
     """Empty: it is one of a framework."""
     module = getattr(function := getattr(hook, "func", hook), "__module__", None)
-    is_foreign = reach.is_foreign(module) or module == "torch.nn.modules.lazy"
+    is_foreign = policy.is_foreign(module) or module == "torch.nn.modules.lazy"
     return "" if is_foreign else getattr(function, "__qualname__", type(function).__name__)

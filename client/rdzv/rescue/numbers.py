@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import cmath
+import math
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -20,51 +21,58 @@ def is_capturing() -> bool:
 def are_finite(given: Iterable[Tensor], *, may_mask: bool = False) -> bool:
     """Return whether this worker's elements of these tensors are finite. It reads one number from each GPU.
     `may_mask`: only NaN counts, because a mask or a bound may be infinite."""
-
-    def is_finite(it: Tensor) -> bool:
-        return not it.isnan().any() if may_mask else bool(it.isfinite().all())
-
-    with torch.no_grad():
-        for found in _by_device(given):
-            # On a CPU, sums are quickest. But finite elements may have a sum that overflows.
-            total = sum(it.sum().item() for it in found) if found[0].is_cpu else _greatest(found).item()
-            if not cmath.isfinite(total) and not all(map(is_finite, found)):
-                return False
-    return True
+    given = list(given)
+    return Norms(given).is_finite() or (may_mask and not any(it.isnan().any() for it in _readable(given)))
 
 
-class GpuCheck:
-    """Begins a check of tensors on GPUs. Its result arrives during a wait that the caller has anyway."""
+class Norms:
+    """Begins to compute a norm of each tensor. A GPU's result arrives during a wait that the caller has anyway."""
 
     def __init__(self, given: list[Tensor]) -> None:
+        self._norms, self._events, self._on_cpu = list[Tensor](), list[Any](), list[list[Tensor]]()
         with torch.no_grad():
-            self._results = [
-                (_greatest(it).to("cpu", non_blocking=True), torch.cuda.current_stream(it[0].device).record_event())
-                for it in _by_device(given)
-            ]
+            for device, found in _by_device(given).items():
+                # The greatest magnitude cannot overflow. On a CPU, it would take several times as long.
+                norms = torch.stack(torch._foreach_norm(found, 2 if device.type == "cpu" else torch.inf))
+                self._norms.append(norms.to("cpu", non_blocking=device.type == "cuda"))
+                self._events += [torch.cuda.current_stream(device).record_event()] if device.type == "cuda" else []
+                self._on_cpu.append(found if device.type == "cpu" else [])
+
+    def query(self) -> bool:
+        return all(it.query() for it in self._events)
+
+    def synchronize(self) -> None:
+        for it in (it for it in self._events if not it.query()):
+            it.synchronize()
+
+    def values(self) -> list[float]:
+        """Return the norms. This waits only if a GPU has not reached them."""
+        self.synchronize()
+        return [number for it in self._norms for number in it.tolist()]
 
     def is_finite(self) -> bool:
-        """Return the result. This waits only if a GPU has not reached the check."""
-        for _, event in self._results:
-            if not event.query():
-                event.synchronize()
-        return all(cmath.isfinite(it.item()) for it, _ in self._results)
+        """On a CPU, finite elements may have a norm that overflows."""
+        self.synchronize()
+        for norms, on_cpu in zip(self._norms, self._on_cpu, strict=True):
+            if not math.isfinite(sum(norms.tolist())) and not (on_cpu and all(it.isfinite().all() for it in on_cpu)):
+                return False
+        return True
 
 
 def are_on_gpus(given: list[Tensor]) -> bool:
     return bool(given) and all(it.is_cuda for it in given)
 
 
-def _greatest(found: list[Tensor]) -> Tensor:
-    """Unlike a sum, the greatest magnitude cannot overflow. A NaN counts as the greatest."""
-    inexact = [it for it in found if it.is_floating_point() or it.is_complex()]
-    return torch.stack(torch._foreach_norm(inexact, torch.inf)).max() if inexact else found[0].new_zeros(())
-
-
-def _by_device(given: Iterable[Tensor]) -> Iterable[list[Tensor]]:
-    found = defaultdict(list)
+def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
     for it in map(shards.local_of, given):
         dense = it._values() if it.is_sparse else it
-        if tensors.is_readable(dense) and dense.itemsize > 1 and dense.numel():
-            found[dense.device].append(dense)
-    return found.values()
+        is_inexact = dense.is_floating_point() or dense.is_complex()
+        if tensors.is_readable(dense) and is_inexact and dense.itemsize > 1 and dense.numel():
+            yield dense
+
+
+def _by_device(given: Iterable[Tensor]) -> dict[torch.device, list[Tensor]]:
+    found = defaultdict(list)
+    for it in _readable(given):
+        found[it.device].append(it)
+    return found

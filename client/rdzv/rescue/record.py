@@ -4,7 +4,7 @@ identity     its fingerprints; see rdzv.rescue.recognition
 owner        changes when another job takes the training over. A rescue has that of its writer
 launchers    of the last round, and `lineage`; see rdzv.rescue.job
 origin       the checkpoint that its script first asked for
-checkpoints  its last regular ones, each with its stamp, whether it is finite, and the batch of the step after it
+checkpoints  its last regular ones, each with its stamp, and whether it is finite
 begun        the paths and steps of the last saves that it has begun
 at_begin     fingerprints of the frozen weights and of the optimizer
 has_shards   it may have snapshots; see rdzv.rescue.shards
@@ -20,7 +20,7 @@ has_ended, final_weights
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -62,14 +62,6 @@ class Record:
         finite = [it for it in others if it["is_finite"]]  # a long run of NaN must not push them out
         kept = [it for it in others if it in finite[-CHECKPOINTS_MAX:] or it in others[-CHECKPOINTS_MAX:]]
         self.update(checkpoints=[*kept, new])
-
-    def add_batch(self, paths: Sequence[str], marks: Sequence[Any]) -> None:
-        """Record the batch of the step that follows these checkpoints. That of earlier ones is dropped."""
-        self.update(next_batch={"paths": list(paths), "marks": list(marks)})
-
-    def batch_after(self, path: str) -> list[Any]:
-        found = self.fields.get("next_batch", {})
-        return list(found["marks"]) if path in found.get("paths", ()) else []
 
     def end(self, weights: str) -> None:
         """A trainer that resumes from its last checkpoint makes more steps, so that is no longer offered."""

@@ -11,12 +11,13 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv import layer_attributes as attributes
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.restore import SavedStep
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
-from rdzv.state import attributes, exchange, generators, modules, plain, shards, tensors, values
+from rdzv.state import exchange, generators, modules, plain, shards, tensors, values
 from rdzv.state.modules import ModuleTensors
 from rendezvousd.common.text import listed
 

@@ -28,15 +28,13 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
+from rdzv.observer import DataState, GraphPart, Members
 from rdzv.page.layout import RESCUE
 from rdzv.publishing import flush
-from rdzv.rescue import launcher, reading, resuming, room
+from rdzv.rescue import launcher, reading, rehearsal, resuming, room
 from rdzv.rescue.adapter import Adapter
-from rdzv.rescue.data import batch_marks, samplers
-from rdzv.rescue.data.batch_marks import BatchMarks
-from rdzv.rescue.data.data_state import DataState
+from rdzv.rescue.data import samplers
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
-from rdzv.rescue.data.weight_reads import WeightReads
 from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -52,8 +50,6 @@ from rdzv.state.errors import Refused, reason
 from rdzv.state.exchange import RankStates
 from rdzv.state.link import is_secondary
 from rdzv.state.modules import ModuleTensors
-from rdzv.state.objects.graph import GraphPart
-from rdzv.state.objects.reach import Members
 
 STEPS_WITHOUT_UPDATE = 8  # a trainer may begin a step, and then find that its epoch has ended
 NO_UPDATE = "the hook for the updates of its trainer was not called"
@@ -97,7 +93,6 @@ class TrainerRun(Run):
         """`put_shared` gets the `SavedStep.shared` in the replayed step, when all else is restored."""
         super().__init__(adapter)
         self._ranks.waits_before_steps = False  # `_read_row` does
-        self.batches = BatchMarks()  # the framework notes each batch of the training there
         self.end: dict[str, Any] | None = None  # of `keep_end`, while it repeats a training that had ended
         self.reloads: Reloading | None = None
         self._stage, self._put_shared = _Stage.STEPPING, put_shared
@@ -112,8 +107,6 @@ class TrainerRun(Run):
         self._was_copied = False
         self._step, self._batch = 0, ""  # as `begin_step` has got them
         self._guards, self._skipping = ExitStack(), ExitStack()  # until the end; until the first step
-        self._saves: list[str] = []  # regular checkpoints since the last update
-        self._earlier_batch: list[Any] = []  # of each rank, if an earlier round has made the next step too
 
     @property
     def is_replaying(self) -> bool:
@@ -126,13 +119,8 @@ class TrainerRun(Run):
 
     def resume(self, asked: str | None, *, asks_newest: bool, advice: str) -> str | None:
         checkpoint = super().resume(asked, asks_newest=asks_newest, advice=advice)
-        if (saved := self.resumed) is not None:
-            self._stage, marks = _Stage.REPLAYING, self._ranks.values(saved.row.get("batch"))
-            self._earlier_batch = marks if self.record.is_kept and saved.size == exchange.size() else []
-        elif checkpoint is not None:
-            self._earlier_batch = self.record.batch_after(os.path.abspath(checkpoint))
-        if saved is not None or checkpoint is not None:
-            self.batches.watch_draws()
+        self._stage = self._stage if self.resumed is None else _Stage.REPLAYING
+        if self.resumed is not None or checkpoint is not None:
             self._guards.enter_context(self._skipping).callback(loader_private.before_each_fetch(reporting.note_skip))
         if self.has_ended_before and self._ranks.values(self.folder.file(".end").exists())[0]:
             self.end = reading.read(self.folder.file(".end"), mmap=True)
@@ -159,20 +147,14 @@ class TrainerRun(Run):
         graph = self.state.graph
         with self.restoring():
             self._restore.put_earlier(small)
-        graph.capture(GraphPart.OBJECTS, is_audit=False)
+        graph.capture_part(GraphPart.OBJECTS, is_audit=False)
         for name, it in (graph.new_large(GraphPart.OBJECTS) | graph.tensors.all).items():
             if name in large and large[name].shape == it.shape:
                 tensors.writable(it).copy_(large[name])
 
-    def follow_data(
-        self,
-        loaders: list[Any],
-        parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS,
-        *,
-        reads_ahead: bool = False,
-    ) -> None:
+    def follow_data(self, loaders: list[Any], parts_of: Callable[[Any], Iterable[str]] = lambda _: PARTS) -> None:
         """Call this after `begin` with the training's loaders, and again when it has made new ones. `parts_of`: see
-        `TrainerData.follow`. `reads_ahead`: the trainer loads the batch of the next step before an update."""
+        `TrainerData.follow`."""
         if not self.is_armed:
             return
         roots, names, saved = {id(it) for _, it in self.state.objects.others}, self.state.graph.names, self.resumed
@@ -184,13 +166,12 @@ class TrainerRun(Run):
             is_resized = saved is not None and saved.size != exchange.size()
             self._data = TrainerData(
                 None if saved is None else saved.data,
-                self.restoring_data,
                 DataState({}, is_foreign=is_foreign, carried=names),
                 is_resized=is_resized,
             )
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
-        self._data.follow(loaders, parts_of, WeightReads(self._model.parameters()) if reads_ahead else None)
+        self._data.follow(loaders, parts_of)
 
     def forget_loaders(self, loaders: list[Any]) -> None:
         """Call this before the trainer replaces them."""
@@ -198,6 +179,8 @@ class TrainerRun(Run):
 
     def begin_epoch(self) -> bool:
         """Call this after the hooks for that. Return whether they, or earlier steps, have changed the data."""
+        self.check.note_pause()
+        rehearsal.note(rehearsal.EPOCH)
         return self._data is not None and self._data.begin_epoch()
 
     def gather(self, mine: Any) -> list[Any]:
@@ -225,6 +208,7 @@ class TrainerRun(Run):
     def begin_update(self) -> None:
         self._skipping.close()
         if self.is_armed:
+            self.check.note_update(self.state.optimizers)
             if self.state.objects.masters is None:  # otherwise the update is over
                 self._sentinel.look_ahead()
             self.state.before_update()
@@ -239,14 +223,14 @@ class TrainerRun(Run):
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
                 self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large()))
-        if "batch" not in self._own:
-            self.batches.take()
+        if self._rows is not None:
+            self.check.flush()
+            self.left_out.print_new(self._rows)
 
     def end_update(self, step: int) -> None:
         """`step`: the number of finished steps."""
         rows, is_replayed, self._rows, self._update = self._rows, self.is_replaying, None, None
-        if rows is not None and (self._earlier_batch or self._saves):
-            self._compare_batches(step, [it["batch"] for it in rows])
+        self.check.begin_step(step + 1)
         if self._restore is not None and is_replayed:
             with self.restoring():
                 self._restore.put_optimizer()
@@ -277,8 +261,7 @@ class TrainerRun(Run):
         """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
         `begin_update`."""
         if self.store is not None and self.store.is_armed:
-            if is_update:
-                self.state.before_update()
+            (self.state.before_update if is_update else self.check.note_pause)()
             self.store.release_weights(is_update=is_update)
 
     def swap(self, swap: Callable[[], None]) -> None:
@@ -305,12 +288,12 @@ class TrainerRun(Run):
             self.record.add_checkpoint(
                 path, is_finite=are_finite(trained, may_mask=True) if is_finite is None else is_finite
             )
-            self._saves = [*self._saves, path] if self.is_armed else []
 
     def finish(self) -> None:
         """Save the last step, before the framework loads the best model. A restart runs the script from its first
         line, so a failure in a later training or evaluation would repeat this one. The launcher removes the file."""
         self._require_replay()
+        rehearsal.note(rehearsal.END)
         self._stage, self._was_copied = _Stage.ENDED, self.is_copied
         self._record_end()
         if self.record.is_kept and self.end is None:
@@ -379,24 +362,14 @@ class TrainerRun(Run):
         if self._data is not None:
             self._data.put_update()
         with self.reading():
-            caches = [] if self._data is None else self._data.caches
-            if caches := [it for it in caches if id(it) in self.state.graph.names]:
-                self.state.graph.hide(caches)  # a datamodule or a callback may reach them too
             found["drawn"] = self._processes.position()
             found["data"] = None if self._data is None else self._data.at_update(is_audit=is_audit(self._steps))
+            if self._data is not None:
+                self.left_out.note(self._data.state.left_out)
+                if refused := [it for it in self._data.state.refused if id(it) in self.state.graph.names]:
+                    self.state.graph.hide(refused)  # a datamodule or a callback may reach them too
         self._processes.mark()
         return found
-
-    @contextmanager
-    def restoring_data(self) -> Iterator[None]:
-        """A later job, or another size, may have other data."""
-        with self.restoring():
-            try:
-                yield
-            except Refused as why:
-                if self.resumed is None or self.resumed.is_of_this_job:
-                    raise
-                launcher.log_on_rank_0(str(why))
 
     def _close_data(self) -> None:
         self._processes.close()
@@ -416,6 +389,7 @@ class TrainerRun(Run):
             self._restore.put_large(is_last=is_last)
         if is_last:
             self._put_shared(self.resumed.shared)
+            self.left_out.note(self.state.lost)
             self.resumed = self._restore = None
             self._stage, self._chosen = _Stage.REFRESHING, replace(self._chosen, search=None)
             self._ranks.values(None)  # all ranks have read the file
@@ -427,13 +401,6 @@ class TrainerRun(Run):
         found = {name: it.detach() for name, it in model.parameters.items() if graph.names.get(id(it)) not in idle}
         return found | model.buffers(small=True) | model.buffers(small=False)
 
-    def _compare_batches(self, step: int, marks: list[batch_marks.BatchMark]) -> None:
-        if line := batch_marks.difference(step, self._earlier_batch, marks):
-            launcher.log_on_rank_0(line)
-        if self._saves:
-            self.record.add_batch(self._saves, marks)
-        self._earlier_batch, self._saves = [], []
-
     def _read_row(self, fetch: Callable[[object], None], with_buffers: bool) -> dict[str, Any]:
         """Raises Refused."""
         if self.problem:
@@ -441,13 +408,9 @@ class TrainerRun(Run):
         if self.reloads is not None:
             self._own["loaders"] = self.reloads.read()
         position = self._adapter.position()
-        others = position, self.batches.leaves
         small = self._read_step(
-            self._step, [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, others))
+            self._step, [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, position))
         )
-        if "batch" not in self._own:  # a table that is too large is read again
-            self._own["batch"] = self.batches.take()
-        self.state.require_carried(self.state.graph.uncarried([GraphPart.OBJECTS]))
         self._own |= packed_row(small) | {"framework": position}
         if self._steps == TRIAL_STEP:
             reading.check_readable(self._own["framework"])
@@ -468,7 +431,7 @@ class TrainerRun(Run):
         with self.reading():
             if is_first:
                 update.updated = state.parts(UPDATED, is_audit=is_audit(self._steps))
-                state.require_carried(state.graph.uncarried(UPDATED))
+                self.left_out.note(state.left_out(UPDATED))
             elif state.graph.new_large(GraphPart.OBJECTS):  # a hook may have replaced them
                 state.parts([GraphPart.OBJECTS], is_audit=False)
             self._large, probe = state.settled(keeps_addresses=self.is_copied)

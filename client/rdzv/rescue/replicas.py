@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from torch import Tensor
 from torch.nn.parallel import DistributedDataParallel
 
+from rdzv.observer import spelled
 from rdzv.page import mine
 from rdzv.page.layout import BadNumbers, Word
 from rdzv.rescue import launcher
@@ -23,7 +24,6 @@ from rdzv.rescue.fingerprints import digest
 from rdzv.rescue.shards.parts import OTHER, WEIGHT, Key
 from rdzv.state import exchange, torch_private
 from rdzv.state.exchange import Exchange
-from rdzv.state.objects.graph import spelled
 from rendezvousd.common.text import listed
 from rendezvousd.common.vitals import REPLICA
 

@@ -1,8 +1,8 @@
 """The format of a saved step, and how it is put into the objects of a new round. No other module knows its keys.
 
 step, job, is_final, place   see rdzv.rescue.resuming
-writer   the uid of its job
-ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; its "batch";
+writer   the uid of its job, and "round" that of its round
+ranks    for each rank: "state" and "buffers", which are packed data; its adapter's "framework"; what is "left out";
          what its loader processes have "drawn"; the "data" of a trainer, and how it has made its "loaders"
 updated  packed captures of the optimizers, if "state" does not have them
 more     what the adapter knows for all ranks
@@ -13,6 +13,7 @@ tensors  in a file, the large ones. A snapshot has them in its shards, and "copi
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +23,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from rdzv.rescue import job, launcher, reading, sharing
+from rdzv.observer import GraphPart, LeftOut, Positioned, Restoring, attached, spelled, unpacked
+from rdzv.rescue import job, reading, sharing
 from rdzv.rescue.shards import image
 from rdzv.rescue.shards.finding import Resumed
 from rdzv.rescue.shards.parts import MOMENT, OTHER, WEIGHT, Key
@@ -30,8 +32,6 @@ from rdzv.rescue.training_state import TrainingState
 from rdzv.state import exchange, fsdp, generators, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.objects import decoding
-from rdzv.state.objects.graph import GraphPart, Restoring, spelled
 from rendezvousd.common.text import listed
 
 
@@ -41,7 +41,7 @@ def packed_row(small: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def small_in(row: Mapping[str, Any]) -> dict[str, Any]:
-    return {**decoding.unpacked(row["state"]), "buffers": decoding.unpacked(row["buffers"])}
+    return {**unpacked(row["state"]), "buffers": unpacked(row["buffers"])}
 
 
 @dataclass(frozen=True)
@@ -102,6 +102,11 @@ class SavedStep:
         return self.fields.get("writer")
 
     @property
+    def round(self) -> str:
+        """The uid of the round that has saved it."""
+        return str(self.fields.get("round", ""))
+
+    @property
     def is_of_this_job(self) -> bool:
         """Whether the script must make the same objects again. A later job, or another size, may have other ones."""
         return self.size == exchange.size() and self.writer == job.present().uid
@@ -119,7 +124,7 @@ class SavedStep:
         """Return the names of its large tensors."""
         if self.snapshot is None or self.is_released:
             return {key[0] for key in self.fields["tensors"]}
-        return {key[0] for key in (*self.snapshot.own.table, *decoding.unpacked(self.fields["copiers"]))}
+        return {key[0] for key in (*self.snapshot.own.table, *unpacked(self.fields["copiers"]))}
 
 
 class Restore:
@@ -127,6 +132,7 @@ class Restore:
 
     def __init__(self, saved: SavedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
+        self._weights: set[str] = set()  # the saved ones
         self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large())
 
     def put_weights(self) -> None:
@@ -142,8 +148,7 @@ class Restore:
 
     def put_small(self, small: Mapping[str, Any]) -> None:
         """Put back a result of `TrainingState.small`. Objects with large tensors wait for `put_large`."""
-        self._put(small["parts"])
-        self._state.graph.tensors.put(tensors.unpack([*small["tensors"], *small["buffers"]]))
+        self._note(self._state.graph.restore(small))
         self._state.put_learning(small["learning"])
         if "hooks" in small:
             other = self._state.hooks.put(small["hooks"], may_remove=self._saved.is_of_this_job)
@@ -159,14 +164,14 @@ class Restore:
 
     def put_optimizer(self) -> None:
         if "updated" in self._saved.fields:
-            self._put(decoding.unpacked(self._saved.fields["updated"]))
+            self._note(self._state.graph.put_parts(unpacked(self._saved.fields["updated"])))
         self._fill(self._left.large, (MOMENT,))
 
     def put_large(self, *, is_last: bool) -> None:
         """`is_last`: all hooks have run that had run before the rescue, so nothing may be missing."""
         graph, left = self._state.graph, self._left
         if not left.loads:  # hooks may have replaced tensors
-            graph.capture(GraphPart.OBJECTS, is_audit=False)
+            graph.capture_part(GraphPart.OBJECTS, is_audit=False)
             left.large |= graph.new_large(GraphPart.OBJECTS)
         names = self._fill(left.large | graph.tensors.all, (WEIGHT, OTHER))
         left.finish()
@@ -175,19 +180,18 @@ class Restore:
             graph.collect()
             if lacking := sorted((self._state.required - names) & graph.tensors.large.keys()):
                 raise Refused(f"it does not have {listed(lacking)}")
-            if unplaced := sorted(names - self._known - left.large.keys()):
-                raise Refused(f"the script has not made {listed(unplaced)}")
-            for name, why in list(left.lost.items())[:3]:
-                text = f"{spelled(name)} is not restored: {spelled(why).strip('`')}"
-                if self._saved.is_of_this_job:
-                    raise Refused(text)
-                launcher.log.warning("rdzv: %s", text)
+            unplaced = sorted(names - self._known - left.large.keys())
+            if weights := [it for it in unplaced if it in self._weights]:
+                raise Refused(f"the script has not made {listed(weights)}")
+            lost = dict.fromkeys(unplaced, "the script has not made it") | left.lost
+            self._state.lost |= {name: LeftOut(spelled(why).strip("`")) for name, why in lost.items()}
             self._resize()
 
-    def _put(self, captures: Mapping[str, Any]) -> None:
-        left = self._state.graph.put(captures)
-        if name := next((it for it in left.lost if it.startswith("optimizer")), None):
-            raise Refused(f"it has another {name}: {left.lost[name]}")
+    def _note(self, left: Restoring) -> None:
+        for name, why in left.lost.items():
+            is_position = self._saved.is_of_this_job and isinstance(self._state.graph.named.get(name), Positioned)
+            if is_position or re.match(r"optimizer\d*\.(state|param_groups)", name):
+                raise Refused(f"{spelled(name)} is not restored: {spelled(why).strip('`')}")
         if not left.large:
             left.finish()
             left.loads = []
@@ -208,9 +212,10 @@ class Restore:
             for key in keys:
                 _overwrite(targets.get(key[0]), reading.fetch(fields["tensors"][key]), key)
         else:
-            copiers = {key: it for key, it in decoding.unpacked(fields["copiers"]).items() if key[1] in kinds}
+            copiers = {key: it for key, it in unpacked(fields["copiers"]).items() if key[1] in kinds}
             keys = [key for key in {**snapshot.own.table, **copiers} if key[1] in kinds]
             self._fill_from(snapshot, {key: targets[key[0]] for key in keys if key[0] in targets}, copiers)
+        self._weights |= {name for name, kind in keys if kind == WEIGHT}
         state.graph.tensors.carry(names := [name for name, _ in keys], as_large=True)
         if WEIGHT in kinds and state.objects.masters is not None:
             state.objects.masters.refresh()
@@ -245,7 +250,7 @@ class Restore:
             rows |= reading.read(io.BytesIO(it.small))["ranks"]
         found = [small_in(rows[at])["resized"] for at in range(saved.size)]
         for name, resize in wanted.items():
-            content = resize([decoding.attached(it[name]) for it in found], exchange.rank(), exchange.size())
+            content = resize([attached(it[name]) for it in found], exchange.rank(), exchange.size())
             vars(declared)[name] = values.fill_content(vars(declared)[name], content)
 
 

@@ -8,18 +8,21 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
-from rdzv import reporting, stopping
+from rdzv import reporting, stopping, worker
+from rdzv.observer import GraphPart, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
 from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.check import left_out, records
+from rdzv.rescue.check.steps import StepCheck
 from rdzv.rescue.data.iterators import Iterators
 from rdzv.rescue.data.processes import ProcessStates
 from rdzv.rescue.doubts import Doubts
@@ -42,7 +45,6 @@ from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, shards, values
 from rdzv.state.errors import NoRoom, Refused, reason
 from rdzv.state.exchange import Exchange
-from rdzv.state.objects.graph import GraphPart, spelled
 from rendezvousd.common.text import listed
 
 SENT_BYTES = 3 << 20  # of a rank's small state in each step. A larger one stays in the slots of its rank
@@ -86,6 +88,7 @@ class Run:
         self.must_compare_all = False  # in the next step, also if that is no audit
         self._has_put_off = False  # a stop
         self._may_be_set_aside = False
+        self.check, self.left_out = StepCheck(self._on_difference), left_out.LeftOutValues()
 
     @property
     def is_armed(self) -> bool:
@@ -146,6 +149,8 @@ class Run:
         self._may_be_set_aside = is_ours and not is_named
         if self._may_be_set_aside:
             launcher.send("resumes", int(self.resumed is not None), str(self.folder.stem))
+        if self.resumed is not None:
+            rehearsal.note(rehearsal.RESUME)
         self._processes.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
@@ -174,6 +179,7 @@ class Run:
             launcher.name_obstacle(str(why))
             self._processes.close()
             return
+        self._begin_check()
         if not self.is_shared and self.resumed is None:
             unshared.name_cost()
         if self.record.is_kept:
@@ -192,6 +198,7 @@ class Run:
             batch=batch,
             store=lambda: self.store,
             writes=self._vote.writes,
+            on_gradients=self.check.note_gradients,
         )
         return Sentinel(guarded)
 
@@ -220,6 +227,7 @@ class Run:
 
     def save_now(self) -> bool:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
+        self.check.note_pause()
         with reporting.phase(RESCUE):
             if self.is_armed and self._is_in_doubt():
                 launcher.log_on_rank_0("this step may lack the first change of large data, so it is not rescued")
@@ -270,11 +278,43 @@ class Run:
 
     def close(self) -> None:
         self.look_once_more()
+        self.check.close()
         self._processes.close()
         if self.store is not None:
             self.store.close()
         self.store = self.resumed = None
         self._copied.found, self._copied.verify = {}, bool
+
+    def _begin_check(self) -> None:
+        """Find the records of the steps that this round repeats. All ranks call this."""
+        saved, training = self.resumed, str(self.folder.stem)
+        origin, earlier = "" if saved is None else saved.round, list[records.StepRecord]()
+        if saved is not None:
+            own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == self._size]
+            own = [it for it in own if 0 < it.step - saved.step <= 2 and it.values]
+            moved = [vars(it) for it in own if it.rank != exchange.rank()]
+            rows = self._ranks.values((moved, saved.row.get(left_out.KEY, {})))
+            own += (records.StepRecord(**it) for row in rows for it in row[0])
+            earlier = [it for it in own if it.rank == exchange.rank()]
+            self.left_out.resume(saved.row, {name: it for row in rows for name, it in row[1].items()})
+            if not earlier and not saved.is_final:
+                is_resized = saved.size != self._size
+                launcher.not_checked("the job has another size" if is_resized else "no later step has left a record")
+        self.check.begin(training, earlier, origin)
+
+    def _on_difference(self, difference: str) -> None:
+        """Raises SystemExit to go back to the last checkpoint. A script may catch any other exception."""
+        self.left_out.note(self._processes.left_out())
+        text = f"the resume differs: {difference}. {self.left_out.as_cause()}"
+        if self.left_out.has_changed and self._may_be_set_aside and not self._job.is_inexact:
+            launcher.send("unfit", text="its resume differs")
+            raise SystemExit(f"rdzv: {text}. The job goes back to its checkpoint; --rescue-inexact would train on")
+        launcher.send("differs", text=text)
+
+    def _at_break(self) -> None:
+        with suppress(Exception, SystemExit):  # such as a sticky error of CUDA
+            self.check.flush()
+        self._doubts.look_once_more()
 
     def _is_in_doubt(self) -> bool:
         """Return whether the last step may lack a change on any rank. All ranks call this."""
@@ -282,18 +322,29 @@ class Run:
         return self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
 
     def _read_step(
-        self, step: int, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
+        self,
+        step: int,
+        parts: Collection[GraphPart],
+        *,
+        is_audit: bool,
+        fetch: Callable[[object], object] = id,
+        remade: Container[str] = (),
     ) -> dict[str, Any]:
-        """See `TrainingState.of_step`."""
+        """See `TrainingState.of_step`. `remade`: the names of members that the next round gets by skipping to it."""
         is_audit, self.must_compare_all = is_audit or self.must_compare_all, False
         small = self.state.of_step(parts, is_audit=is_audit, fetch=fetch)
         self._doubts.after_read(step, is_audit=is_audit)
+        found = self.state.left_out(parts) | self._processes.left_out()
+        self.left_out.note({name: it for name, it in found.items() if name not in remade})
         return small
 
     def _keep(self) -> bool:
         """Later checkpoints are not recorded, so the next round takes this step."""
+        if self.is_armed:
+            rehearsal.handles[:] = self.state.graph.handles()
         is_kept = self.store is not None and self.store.is_armed and self._in_store(self.store.keep)
         self.record = Record(None)
+        self.check.close()
         return is_kept
 
     def _in_store(self, call: Callable[[], bool]) -> bool:
@@ -322,7 +373,7 @@ class Run:
 
     def _replace_store(self, make: Callable[[], StepStore]) -> None:
         old, self.store = self.store, make()
-        self.store.look_once_more = self._doubts.look_once_more
+        self.store.look_once_more = self._at_break
         if old is not None:
             old.close()
 
@@ -332,8 +383,8 @@ class Run:
         sizes = {name: len(row[name]) for name in packed}
         has_no_room = self._size * (sum(sizes.values()) - sizes.get("buffers", 0)) > exchange.TABLE_BYTES_MAX // 2
         self._is_apart |= self._size > 1 and (has_no_room or sum(sizes.values()) > SENT_BYTES)
-        left_out = packed if self._is_apart or self._size == 1 else [] if with_buffers else ["buffers"]
-        return {name: it for name, it in row.items() if name not in left_out}
+        unsent = packed if self._is_apart or self._size == 1 else [] if with_buffers else ["buffers"]
+        return {name: it for name, it in row.items() if name not in unsent} | self.left_out.row()
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
         return self.sharing is None or large.keys() != self._compared[0] or self._is_apart != self._compared[1]
@@ -375,7 +426,7 @@ class Run:
     def _contents(self, fields: dict[str, Any], row_of: Callable[[int], Any], large: dict[Key, Tensor]) -> Contents:
         """Return a saved step; see rdzv.rescue.restore."""
         saved = {reading.FORMAT: reading.VERSION, "job": self._chosen.owner, "place": self.place, **fields}
-        saved["writer"] = self._job.uid
+        saved |= {"writer": self._job.uid, "round": os.environ[worker.ROUND_UID]}
         if self.is_copied:
             ranks = {at: row_of(at) for at in self._copied.replicas}
             return Contents({"": saved | self._layout | {"ranks": ranks}}, ())

@@ -56,6 +56,7 @@ class Guarded:
     batch: Callable[[], str] = str  # of that step, for people
     store: Callable[[], StepStore | None]
     writes: replicas.Writes | None = None  # follows the updates
+    on_gradients: Callable[[numbers.Norms], object] = id  # before each update whose gradients are checked
 
 
 class Sentinel:
@@ -67,7 +68,7 @@ class Sentinel:
         self._stack.callback(self._own.close)
         self._rank = int(os.environ.get("RANK", "0"))
         self._is_followed: weakref.WeakKeyDictionary[Optimizer, bool] = weakref.WeakKeyDictionary()
-        self._early: dict[Optimizer, tuple[object, numbers.GpuCheck]] = {}  # with the stamps of their gradients
+        self._early: dict[Optimizer, tuple[object, numbers.Norms]] = {}  # with the stamps of their gradients
         self._late, self._divergence = LateChecks(self._stack), divergence.of_process
         self._divergence.trainings += 1
         self._stack.callback(self._divergence.leave_training)
@@ -91,7 +92,7 @@ class Sentinel:
         """Call this before a wait for the GPU that precedes an update. The check then needs no wait of its own."""
         if self.retries and torch.cuda.is_initialized() and not numbers.is_capturing():
             found = ((it, _gradients(it)) for it, is_followed in self._is_followed.items() if is_followed)
-            self._early = {of: (_stamps(it), numbers.GpuCheck(it)) for of, it in found if numbers.are_on_gpus(it)}
+            self._early = {of: (_stamps(it), numbers.Norms(it)) for of, it in found if numbers.are_on_gpus(it)}
 
     def close(self) -> None:
         self._early = {}
@@ -140,13 +141,15 @@ class Sentinel:
         # A retry is among the early updates. NaN weights could make it fail in another way before the result is read.
         may_be_late = applies_all and self._updates >= EARLY_UPDATES and numbers.are_on_gpus(found)
         may_be_late &= not self._leaves_to_script(step)
-        if early is not None and stamps == _stamps(found):
-            self._is_doubtful = not early.is_finite()
-        elif may_be_late and isinstance(store, EachStep) and store.is_armed:
+        is_ready = early is not None and stamps == _stamps(found)
+        norms = early if early is not None and is_ready else numbers.Norms(found)
+        if not is_ready and may_be_late and isinstance(store, EachStep) and store.is_armed:
             store.before_copy = self._late.settle
-            self._late.add(numbers.GpuCheck(found), partial(self._halt_at(step), store))
+            self._late.add(norms, partial(self._halt_at(step), store))
         else:
-            self._is_doubtful = not numbers.are_finite(found)
+            self._is_doubtful = not norms.is_finite()
+        if not self._is_doubtful:
+            self._guarded.on_gradients(norms)
         if self._is_doubtful and applies_all:
             self.refuse(step, _weights(optimizer), is_untouched=step != self._last)
 

@@ -7,8 +7,7 @@ the next update. Those that are seen to change earlier, like a queue in the forw
 from __future__ import annotations
 
 import math
-import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import chain
 from operator import attrgetter, is_
 from typing import Any
@@ -19,6 +18,7 @@ from torch.nn import Module, Parameter
 from torch.utils.data import DataLoader
 from torch.utils.data import Sampler as IndexSampler
 
+from rdzv.observer import GraphPart, LeftOut, Positioned, Watch, detached, spelled
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.layer_hooks import LayerHooks
@@ -27,16 +27,8 @@ from rdzv.state import fsdp, generators, modules, shards, tensors, torch_private
 from rdzv.state.changes import Probe, Sampler, checksums
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
-from rdzv.state.objects import codec, statics
-from rdzv.state.objects.columns import CHANGED_ITEM
-from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
-from rdzv.state.objects.reach import Positioned
-from rdzv.state.objects.setups import LATE_IMPORT
-from rendezvousd.common.text import size_text
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
-SLOW_OBJECTS, TENSORS_MAX, OBJECTS_MAX = 2048, 16384, 32768  # new ones in one place, which each step copies
-SLOW_BYTES = 8 << 20  # of a table
 SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order
 MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is staged
 _LEARNS = attrgetter("requires_grad")
@@ -62,14 +54,15 @@ class TrainingState:
     """Follows the objects of one training from its beginning. Only the training thread calls it."""
 
     def __init__(self, objects: Objects, follow: Callable[[Any, str], Positioned]) -> None:
-        """`follow`: see `ObjectGraph`. Raises Refused."""
+        """`follow`: see `Watch`. Raises Refused."""
         self.objects, models = objects, objects.models.values()
         for model in models:
             reshard(model)
         extra = [it for model in models for it in model.modules() if _has_extra_state(it)]
         self._stateful = [*objects.stateful, *([_ExtraStates(extra)] if extra else [])]
         derived = [it for model in models for it in model.parameters() if it.requires_grad and objects.masters]
-        self.graph = ObjectGraph(follow, hidden=derived + statics.of_main() * (objects.declared is not None))
+        self.graph = Watch(follow, hidden=derived, hides_main=objects.declared is not None)
+        self.lost: dict[str, LeftOut] = {}  # by a restore
         self._masters = [] if objects.masters is None else objects.masters.tensors()
         self.check_masters: Callable[[], object] = bool  # of the last `settled`. On a GPU, the copy's thread calls it
         self._trained: set[str] = set()
@@ -80,7 +73,6 @@ class TrainingState:
         self._steps = 0
         self._addresses: list[int] = []
         self._moved: set[str] = set()
-        self._named_setups: set[str] = set()
         self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
@@ -91,7 +83,6 @@ class TrainingState:
         self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
             raise Refused("it has a model without its outermost wrapper of FSDP1")
-        self._gathered = fsdp.GatheredWeights(self.of_kind(Module))
         kinds = set(map(type, self.of_kind((Module, torch.optim.Optimizer, Tensor)).values()))
         for package in sorted(_UNTESTED.intersection(it.__module__.partition(".")[0] for it in kinds)):
             launcher.name_untested(package)
@@ -109,7 +100,7 @@ class TrainingState:
     def add(
         self, roots: Iterable[tuple[str, Any, GraphPart]], tag: str = "", *, with_globals: bool = False
     ) -> list[str]:
-        """Follow more objects; see `ObjectGraph.add`."""
+        """Follow more objects; see `Watch.add`."""
         declared = [it for it in self._declared().values() if _declares_state(it)]
         names = self.graph.add(roots, [*self._stateful, *declared], tag, with_globals=with_globals)
         self._lenders = fsdp.lenders(self.of_kind(Module).values())
@@ -118,14 +109,14 @@ class TrainingState:
         for group in (group for it in self.optimizers for group in it.param_groups):
             if (node := self.graph.node_of(group)) is not None:
                 node.force()
-        self._parameters = self.of_kind(Parameter)
-        self.hooks.follow(self.of_kind(Module) | self._parameters)
+        self._parameters = self._find_parameters()
+        self.hooks.follow(self.of_kind(Module) | self.of_kind(Parameter))
         return names
 
     def remove(self, roots: list[object], names: list[str]) -> None:
         """Take back an `add`."""
         self.graph.remove(roots, names)
-        self._parameters = self.of_kind(Parameter)
+        self._parameters = self._find_parameters()
 
     def of_kind(self, kind: Any) -> dict[str, Any]:
         return {name: it for name, it in self.graph.named.items() if issubclass(type(it), kind)}
@@ -165,106 +156,46 @@ class TrainingState:
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
         """Return a copy of this rank's small state in these parts, as data. `fetch`: see `tensors.fetching`."""
-        self.graph.tensors.follow_shards()
-        if is_audit and (stale := self._gathered.first_stale()) is not None:
-            self._gathered = fsdp.GatheredWeights({})
-            launcher.log_on_rank_0(
-                f"{spelled(stale)} computes with gathered weights that differ from its shards, and a restart keeps "
-                "only the shards. Reshard it after each forward pass"
-            )
-        found, watch = self.parts(parts, is_audit=is_audit), self.graph.tensors
-        copy, count = self._with_tensors(found), len(watch.small)
-        watch.look(is_audit=is_audit, fetch=lambda samples: fetch((samples, copy)))
-        return copy if count == len(watch.small) else self._with_tensors(found)
+        found = self.graph.capture(parts, is_audit=is_audit, apart=self._buffers, fetch=fetch)
+        resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
+        return found | {
+            "random": generators.read(),
+            "learning": bytes(map(_LEARNS, self._parameters.values())),
+            "resized": {it: detached(values.read_content(self._declared()[it])) for it in resized if resized[it]},
+        }
 
     def of_step(
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id
     ) -> dict[str, Any]:
-        """The same for a step that may be saved. Raises Refused."""
-        if is_audit:
-            self._check_cost()
-        small = self.small(parts, is_audit=is_audit, fetch=fetch)
-        self._name_setups()
-        return small | {"hooks": self.hooks.read()}
-
-    def _name_setups(self) -> None:
-        """Raises Refused."""
-        sections = list(map(self.graph.section, GraphPart))
-        for place, (name, effect) in (pair for it in sections for pair in it.effects.items()):
-            raise Refused(
-                f"the `if` at {place} opens {spelled(name)} and also {effect}, which a restart would repeat. "
-                "Move it before the training, or give the other lines their own `if`"
-            )
-        lines = {
-            spelled(name): f"{spelled(name)} is not carried, because it seems to belong to a log, a file or a client. "
-            "If it affects the weights, set that up before the training"
-            for it in sections
-            for name in it.guesses
-        } | {
-            place: f"after a failure, the `if` at {place} runs again to open {spelled(name)}. If it also changes the "
-            "training or draws random numbers, move it before the training. --rehearse shows whether it does"
-            for it in sections
-            for place, name in it.repeated.items()
-        }
-        for key in sorted(lines.keys() - self._named_setups):
-            self._named_setups.add(key)
-            launcher.log_on_rank_0(lines[key])
-
-    def _check_cost(self) -> None:
-        """Name what has made the last step slow. Raises Refused if that has grown too much."""
-        section = self.graph.section(GraphPart.OBJECTS)
-        objects, (size, table) = section.costliest(), section.largest_table()
-        if (count := len(objects)) <= SLOW_OBJECTS and size <= SLOW_BYTES:
-            return
-        what, name = (
-            (f"{count:,} objects", list(objects)[count // 2]) if count > SLOW_OBJECTS else (size_text(size), table)
-        )
-        name = spelled(re.split(r"\[\d", name)[0])
-        line = (
-            f"each step copies {what} in {name}, which slows it down. Keep what changes in one tensor, "
-            "and a cache in functools.cache"
-        )
-        if count > OBJECTS_MAX or sum(it[0] == "tensor" for it in objects.values()) > TENSORS_MAX:
-            raise Refused(line)
-        if not self._has_named_cost:
+        """The same for a step that may be saved."""
+        if is_audit and (slow := self.graph.limit_cost()) and not self._has_named_cost:
             self._has_named_cost = True
-            launcher.log_on_rank_0(line)
+            launcher.log_on_rank_0(
+                f"each step copies {slow}, which slows it down. Keep what changes in one tensor, and a cache in "
+                "functools.cache"
+            )
+        return self.small(parts, is_audit=is_audit, fetch=fetch) | {"hooks": self.hooks.read()}
 
-    def _with_tensors(self, found: dict[str, Any]) -> dict[str, Any]:
-        small = self.graph.tensors.small.items()
-        resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
-        return {
-            "random": generators.read(),
-            "parts": found,
-            "learning": bytes(map(_LEARNS, self._parameters.values())),
-            "tensors": tensors.pack({name: it for name, it in small if name not in self._buffers}),
-            "buffers": tensors.pack({name: it for name, it in small if name in self._buffers}),
-            "resized": {
-                name: codec.detached(values.read_content(self._declared()[name])) for name in resized if resized[name]
-            },
-        }
+    def left_out(self, parts: Collection[GraphPart]) -> dict[str, LeftOut]:
+        """Return what the last captures of these parts lack. Raises Refused if that is the state of an optimizer."""
+        for name, (what, _) in self.graph.uncarried({GraphPart.MOMENTS}.intersection(parts)).items():
+            raise Refused(f"{spelled(name)} of its optimizer gets {what}, which a rescue cannot make again")
+        return self.graph.left_out(parts) | self.lost | dict.fromkeys(self.hooks.added, LeftOut("a new hook"))
 
     def put_learning(self, learning: bytes) -> None:
-        for it, learns in zip(
-            self._parameters.values(), learning * (len(learning) == len(self._parameters)), strict=False
-        ):
+        found = list(self._parameters.values())
+        if len(found) != len(learning):  # release 0.6 has left out the sharded ones
+            found = [it for it in found if issubclass(type(it), Parameter)]
+        for it, learns in zip(found, learning * (len(learning) == len(found)), strict=False):
             if it.requires_grad != bool(learns):
                 it.requires_grad_(bool(learns))
 
     def parts(self, parts: Iterable[GraphPart], *, is_audit: bool) -> dict[str, Any]:
-        return {it.value: self.graph.capture(it, is_audit=is_audit) for it in parts}
+        return {it.value: self.graph.capture_part(it, is_audit=is_audit) for it in parts}
 
-    def require_carried(self, uncarried: Mapping[str, tuple[str, object]]) -> None:
-        """Raise Refused for a result of `ObjectGraph.uncarried`."""
-        for name, (what, _) in uncarried.items():
-            cure = "Make it before the training. If it never changes, return it from a function with functools.cache"
-            if what == CHANGED_ITEM:
-                cure = "Keep such values in a tensor"
-            elif what.startswith(LATE_IMPORT):
-                cure = "Import that module before the training"
-            elif self.objects.declared is not None:
-                cure += ". Or keep it in a value of the rdzv.State that has state_dict() and load_state_dict()"
-            raise Refused(f"{spelled(name)} gets {what}, which a rescue cannot make again. {cure}")
+    def _find_parameters(self) -> dict[str, Any]:
+        """A sharded one has the class DTensor."""
+        return {name: it for name, it in self.of_kind(Tensor).items() if isinstance(it, Parameter)}
 
     def large(self) -> dict[Key, Tensor]:
         """Return the large tensors themselves, as the last captures have found them."""

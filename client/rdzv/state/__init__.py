@@ -8,8 +8,6 @@ plain.py          a small value as plain data, which a file can have without pic
 tensors.py        the elements of a tensor
 shards.py         a tensor as a part of a whole; a replica is the part that covers it
 modules.py        the tensors and modes of modules, and the groups of optimizers
-attributes.py     what a layer keeps outside of its `state_dict()`, for rdzv.inprocess
-objects/          all that a step changes in any object, for rdzv.rescue
 generators.py     the random state of torch, Python and numpy
 fsdp.py           flat parameters and gathered weights, with the private names of FSDP
 

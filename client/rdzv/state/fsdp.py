@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable
 from typing import Any
 
-import torch
 from torch import Tensor
 from torch.nn import Module
 
-from rdzv.state import shards, tensors
+from rdzv.state import tensors
 
 
 def flat_of(value: object) -> Any:
@@ -36,33 +35,6 @@ def drop_gathered(layers: Iterable[Module]) -> None:
         show_shards(it)
         if _gathered(flat_of(it)) is not None:
             it._handle.reshard(True)
-
-
-class GatheredWeights:
-    """Finds layers that compute with other weights than their shards. Make it while they show their shards."""
-
-    def __init__(self, layers: Mapping[str, Module]) -> None:
-        self._wrappers = {name: it for name, it in layers.items() if flat_of(it) is not None}
-        self._shards = [
-            (name, layer, key, it)
-            for name, layer in layers.items()
-            for key, it in layer._parameters.items()
-            if shards.is_chunk(it)
-        ]
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def first_stale(self) -> str | None:
-        """Return the name of such a layer. This waits for a GPU if any weights are gathered."""
-        return next((name for name, own, used in self._pairs() if not tensors.same_bits(own.to(used), used)), None)
-
-    def _pairs(self) -> Iterator[tuple[str, Tensor, Tensor]]:
-        for name, it in self._wrappers.items():
-            if (whole := _gathered(flat := flat_of(it))) is not None:
-                yield name, shards.local_of(flat), whole.chunk(it.world_size)[it.rank]
-        for name, layer, key, it in self._shards:
-            if tensors.is_readable(whole := layer._parameters.get(key)) and whole.shape == it.shape:
-                shard = shards.shard_of(key, it)
-                yield name, shard.local, whole[tuple(slice(*ends) for ends in shard.region or ())]
 
 
 def _gathered(flat: Tensor | None) -> Tensor | None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import weakref
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache, partial, partialmethod
@@ -270,18 +270,8 @@ class Load:
         self.data, self.collator = fetcher.dataset, fetcher.collate_fn
         self.is_stream = hasattr(fetcher, "dataset_iter")
 
-    def __call__(self, indexes: object, on_samples: Callable[[list[object]], object] = id) -> object:
-        """`on_samples` gets what the data set has returned, before the collator does."""
-
-        def collate(found: Any) -> object:
-            on_samples(found if self._fetcher.auto_collation and type(found) is list else [found])
-            return self.collator(found)
-
-        self._fetcher.collate_fn = collate
-        try:
-            return self._stock(self._fetcher, indexes)
-        finally:
-            self._fetcher.collate_fn = self.collator
+    def __call__(self, indexes: object) -> object:
+        return self._stock(self._fetcher, indexes)
 
     def begin_again(self) -> None:
         """Make a new iterator of a stream."""
@@ -298,19 +288,6 @@ def around_loads(call: Callable[[Load, object], object]) -> Callable[[], None]:
             del calls[process]
 
     return end
-
-
-@contextmanager
-def other_loads(data_sets: Container[int], call: Callable[[Load, object], object]) -> Iterator[None]:
-    """Replace the function of `around_loads` during the block, for the data sets with these ids."""
-    earlier = _load_hooks().get(os.getpid())
-    end = around_loads(lambda load, it: (call if id(load.data) in data_sets else earlier or Load.__call__)(load, it))
-    try:
-        yield
-    finally:
-        end()
-        if earlier is not None:
-            around_loads(earlier)
 
 
 @cache

@@ -11,6 +11,7 @@ from typing import Any
 from rdzv.integrations.accelerate.private import NAMES
 from rdzv.integrations.deepspeed import rescue as deepspeed
 from rdzv.integrations.private_names import wrap_method
+from rdzv.observer import GraphPart
 from rdzv.rescue import launcher, sharing
 from rdzv.rescue.adapter import Objects
 from rdzv.rescue.points.continuation import PointCounters
@@ -24,7 +25,6 @@ from rdzv.state import tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
 from rdzv.state.modules import ModuleTensors
-from rdzv.state.objects.graph import GraphPart
 
 NAME = "accelerate"
 

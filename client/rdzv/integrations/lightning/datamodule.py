@@ -9,20 +9,18 @@ from typing import Any
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from rdzv.rescue.training_state import SLOW_OBJECTS
+from rdzv.observer import Members, Watch, policy
 from rdzv.state import tensors
-from rdzv.state.objects import reach
-from rdzv.state.objects.graph import ObjectGraph
 
 DEPTH = 4  # of data sets in data sets
 NAME = "datamodule"
 
 
-def attributes_of(datamodule: Any) -> reach.Members:
-    return reach.Members(vars(datamodule), lambda name, _: name != "trainer")
+def attributes_of(datamodule: Any) -> Members:
+    return Members(vars(datamodule), lambda name, _: name != "trainer")
 
 
-def leave_out_data(graph: ObjectGraph, loaders: list[Any]) -> None:
+def leave_out_data(graph: Watch, loaders: list[Any]) -> None:
     """Stop following the data sets and samplers of these loaders, if only the datamodule has led to them.
     `TrainerData` carries those of the training, and `ValidationData` those of the validation."""
     if data := [it for it in data_of(loaders) if graph.names.get(id(it), "").startswith(f"{NAME}.")]:
@@ -30,7 +28,7 @@ def leave_out_data(graph: ObjectGraph, loaders: list[Any]) -> None:
 
 
 def make_validation(
-    graph: ObjectGraph, owners: Iterable[object], make: Callable[[], None], loaders: Callable[[], list[Any]]
+    graph: Watch, owners: Iterable[object], make: Callable[[], None], loaders: Callable[[], list[Any]]
 ) -> None:
     """Call `make`, and leave out the attributes of the `owners` to which it assigns parts of the new `loaders`."""
     before = [(node, dict(node.place)) for it in owners if (node := graph.node_of(it)) is not None]
@@ -53,7 +51,7 @@ def _is_among(value: Any, data: dict[int, object]) -> bool:
     """A list or a dictionary counts if it has nothing else."""
     if id(value) in data or type(value) not in (dict, list, tuple) or not value:
         return id(value) in data
-    return all(id(it) in data for it in islice(value.values() if type(value) is dict else value, SLOW_OBJECTS))
+    return all(id(it) in data for it in islice(value.values() if type(value) is dict else value, policy.SLOW_OBJECTS))
 
 
 def parts_of(found: Iterable[Any]) -> dict[str, object]:
@@ -71,6 +69,6 @@ def parts_of(found: Iterable[Any]) -> dict[str, object]:
 
 def _members_of(value: Any) -> Iterable[tuple[object, object]]:
     if type(value) in (list, tuple):
-        is_of_parts = 0 < len(value) <= SLOW_OBJECTS and isinstance(value[0], Dataset | Tensor)
+        is_of_parts = 0 < len(value) <= policy.SLOW_OBJECTS and isinstance(value[0], Dataset | Tensor)
         return enumerate(value if is_of_parts else ())
     return dict(getattr(value, "__dict__", {})).items()

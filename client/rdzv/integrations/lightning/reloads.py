@@ -11,29 +11,22 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
-from operator import length_hint
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 from torch.nn import Parameter
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset
 
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
-from rdzv.rescue.data.weight_reads import WeightReads
+from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, unpacked
 from rdzv.rescue.replay import TrainerRun
 from rdzv.rescue.shards.parts import OTHER
-from rdzv.rescue.training_state import SLOW_OBJECTS
 from rdzv.state import exchange, generators, tensors, values
-from rdzv.state.errors import Refused
-from rdzv.state.objects import codec, decoding, tables
-from rdzv.state.objects.graph import GraphPart, ObjectGraph
-from rdzv.state.objects.rows import ContentDigests
 
 LARGE_BYTES = 64 << 20  # of the tensors that are kept for a call
-_CURE = "Compute its input in on_train_epoch_end(), and keep that in an attribute of the module"
 _Call = dict[str, Any]  # the inputs of a call, as data
 _Place = tuple[int, str]  # the number of an owner, and its attribute
 
@@ -47,10 +40,8 @@ class _Source:
     setup: Callable[[], None]
     early: list[_Call] = field(default_factory=list)  # before the training
     last: bytes = b""  # the last one since
-    problem: str = ""  # of that
     count: int = 0  # of the calls since
     lasting: dict[str, object] = field(default_factory=dict)  # the parts that all its loaders have had
-    left_out: list[object] = field(default_factory=list)  # results of the last call that no step carries
 
     @property
     def loaders(self) -> list[Any]:
@@ -83,7 +74,7 @@ class Reloads:
             NAMES.replace(stack, it.loop, "setup_data", lambda it=it: self._setup(it))
 
     def resume(self, saved: bytes) -> None:
-        self._saved = decoding.unpacked(saved)
+        self._saved = unpacked(saved)
 
     def prepare(self) -> None:
         """Call this before the run begins. A resumed trainer leaves out the call for its sanity check."""
@@ -92,13 +83,13 @@ class Reloads:
                 self._setup_early(it)
 
     def begin(self) -> None:
-        """Call this when the run follows the first loaders. Raises RuntimeError if it cannot make the saved ones."""
+        """Call this when the run follows the first loaders."""
         self._has_begun = True
         for it in self._sources:
             it.lasting = parts_of(it.loaders)
         if not self._saved:
             return
-        calls = [(decoding.unpacked(last), it) for it in self._sources if (last := self._saved[it.name]["last"])]
+        calls = [(unpacked(last), it) for it in self._sources if (last := self._saved[it.name]["last"])]
         for call, it in sorted(calls, key=lambda it: it[0]["counters"]):
             self._repeat(it, call)
         for it in self._sources:
@@ -106,13 +97,11 @@ class Reloads:
 
     def begin_epoch(self) -> None:
         if (it := self._validation).is_due:  # its present loaders get no further use
-            it.last, it.problem = b"", ""
+            it.last = b""
             self._run.forget_loaders(it.loaders)
 
     def read(self) -> bytes:
-        """Return what the next round needs to replay this step. Raises Refused."""
-        if problem := self._train.problem or self._validation.problem:
-            raise Refused(problem)
+        """Return what the next round needs to replay this step."""
         owners = self._owners()
         held = [(at, key) for (at, key), it in self._held.items() if vars(owners[at]).get(key) is it]
         found = {
@@ -166,17 +155,13 @@ class Reloads:
             run.put_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
             has_moved = self._put_position_of_data(it)
             self._make(it)
-        with run.restoring_data():
-            if run.resumed.size == exchange.size() and not has_moved and self._digest(it) != call["digest"]:
-                raise Refused(f"{it.name}_dataloader() returns other data than before. {_CURE}")
+        if run.resumed.size == exchange.size() and not has_moved and self._digest(it) != call["digest"]:
+            run.left_out.note({f"the result of {it.name}_dataloader()": LeftOut("it is other data than before")})
 
     def _make(self, it: _Source) -> None:
-        run, before, reads = self._run, self._attributes(), WeightReads(self._trainer.lightning_module.parameters())
+        run, before = self._run, self._attributes()
         run.forget_loaders(it.loaders)
-        with ExitStack() as stack:
-            NAMES.wrap(stack, it.loop._data_source, "dataloader", reads.watch)
-            it.setup()
-        it.problem = f"{it.name}_dataloader() reads weights that later steps change. {_CURE}" * reads.has_any
+        it.setup()
         with run.reading():
             self._sort_results(it, before)
         if it is self._train:
@@ -186,18 +171,11 @@ class Reloads:
         """The next round makes the data of a call again, so no step needs to copy it."""
         graph, parts = self._run.state.graph, set(map(id, parts_of(source.loaders).values()))
         source.lasting = {name: it for name, it in source.lasting.items() if id(it) in parts}
-        if kept := [key for (_, key), it in before.items() if id(it) in parts and id(it) in map(id, source.left_out)]:
-            source.problem = (
-                f"{source.name}_dataloader() uses `{kept[0]}` of an earlier call, which a rescue does not have. "
-                "Make it in each call"
-            )
         new = {place: it for place, it in self._attributes().items() if id(it) not in graph.names}
-        source.left_out = []
         for (at, key), it in new.items():
             is_result = before.get((at, key)) is not it and (id(it) in parts or isinstance(it, Dataset | DataLoader))
-            if is_result and _is_costly(it, graph) and (node := graph.node_of(self._owners()[at])) is not None:
+            if is_result and graph.is_costly(it) and (node := graph.node_of(self._owners()[at])) is not None:
                 node.accept({key: it})
-                source.left_out.append(it)
         if source is self._train:
             followed = set(map(id, parts_of(filter(loaders.is_mapped, source.loaders)).values()))
             self._held = {place: it for place, it in new.items() if id(it) in followed}
@@ -208,7 +186,7 @@ class Reloads:
         found = [[getattr(it, name, None) for name in ("dataset", "collate_fn", "batch_size")] for it in source.loaders]
         samplers = [getattr(it, "sampler", None) for it in source.loaders]
         found += [[getattr(it, name, None) for name in ("weights", "indices")] for it in samplers]
-        return ContentDigests(names).of(found)
+        return digest_of(found, names)
 
     def _owners(self) -> list[Any]:
         trainer = self._trainer
@@ -227,16 +205,16 @@ class Reloads:
                 data = trainer.datamodule.state_dict()
         return {
             "counters": (trainer.current_epoch, trainer.global_step),
-            "declared": values.encode((metrics, codec.detached(data))),
+            "declared": values.encode((metrics, detached(data))),
         }
 
     @contextmanager
     def _as_at(self, source: _Source, call: _Call) -> Iterator[None]:
         """Give the trainer a result of `_inputs`. Only the last loaders get their saved position, later."""
-        trainer, (metrics, data) = self._trainer, decoding.unpacked(call["declared"])
+        trainer, (metrics, data) = self._trainer, unpacked(call["declared"])
         fit, device = trainer.fit_loop, trainer.strategy.root_device
         steps = fit.epoch_loop.automatic_optimization.optim_progress.optimizer.step.total
-        if data := decoding.attached(data):
+        if data := attached(data):
             trainer.datamodule.load_state_dict(data)
         source.epoch = float("-inf")
         with ExitStack() as stack:
@@ -280,19 +258,5 @@ class Reloads:
     def _read_large(self, source: _Source, checksum: int | None, rank: int) -> dict[str, Tensor]:
         with suppress(OSError):
             if zlib.crc32(data := self._path(source, rank).read_bytes()) == checksum:
-                return dict(decoding.unpacked(data))
+                return dict(unpacked(data))
         return {}
-
-
-def _is_costly(value: Any, graph: ObjectGraph) -> bool:
-    """Return whether a step cannot or should not copy this. Tensors and lists of numbers are cheap."""
-    if isinstance(value, DataLoader | IterableDataset) or tables.is_dataset(value) or tables.is_table(value):
-        return True
-    has_rows = isinstance(value, Dataset) or (type(value) is list and value and type(value[0]) not in (int, float))
-    if has_rows and length_hint(value) > SLOW_OBJECTS:
-        return True
-    try:
-        (encoder := codec.Encoder(graph.named, graph.names, codec.is_large)).encode(value, "")
-    except codec.Uncarried:
-        return True
-    return encoder.result.has_code or len(encoder.result.table) > SLOW_OBJECTS

@@ -8,7 +8,7 @@ import os
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -22,8 +22,8 @@ from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.batch import skip_trained
 from rdzv.integrations.lightning.private import NAMES, OF_SAVER
 from rdzv.integrations.lightning.reloads import Reloads
-from rdzv.integrations.lightning.sanity import SanityChanges
 from rdzv.integrations.lightning.validation import ValidationData
+from rdzv.observer import SanityChanges
 from rdzv.rescue import fingerprints, launcher
 from rdzv.rescue.adapter import Description, Objects
 from rdzv.rescue.replay import TrainerRun, start_workers
@@ -194,7 +194,7 @@ class LightningAdapter:
 
     def on_train_batch_start(self, trainer: Any, _: Any, batch: Any, *__: Any) -> None:
         if self.run.is_armed:
-            self.run.batches.note(batch, trainer.fit_loop._combined_loader.flattened)
+            self.run.check.note_batch(batch)
 
     def on_before_optimizer_step(self, *_: Any) -> None:
         if self._closure is not None:
@@ -230,7 +230,7 @@ class LightningAdapter:
             "summed": [key for key, it in self._epoch._results.items() if it.meta.on_epoch and not it.has_reset],
             "metrics": {name: _states(it) for name, it in self._metrics},
             "has_validated": self._has_validated,
-            "validation": self._validation.read() or None,  # `torch.load` refuses empty bytes
+            "validation": self._validation.read(self.run) or None,  # `torch.load` refuses empty bytes
             "loaded_in": self._trainer.fit_loop._last_train_dl_reload_epoch,
         }
 
@@ -241,8 +241,7 @@ class LightningAdapter:
                 callback.load_state_dict(state)
         saved = self.run.resumed
         assert saved is not None
-        with self.run.restoring_data():
-            self._validation.put(own.get("validation") if saved.size == trainer.world_size else None)
+        self._validation.put(own.get("validation") if saved.size == trainer.world_size else None)
         # The checkpoints of a training that has ended are written, and a later one may have removed them.
         savers = saved.shared["savers"] if saved.is_final else own["savers"]
         for saver, (state, private) in zip(self._savers(), savers, strict=False):
@@ -478,7 +477,6 @@ class LightningAdapter:
             self.run.begin(self._follow_data)
         if self.run.is_armed:
             self.run.state.graph.imported -= self._check.imported
-            self._validation.after_sanity_check()
         self._must_resume = self.run.resumed is not None
         if self._makes_loaders and self.run.resumed is not None:
             self._load_datamodule(own := self.run.resumed.position)
@@ -559,8 +557,8 @@ class LightningAdapter:
 
     def _validate(self, stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
         self.run.release_weights()
-        with self._validation.loading() if self.run.is_armed else nullcontext():
-            return stock(*more, **named)
+        self._validation.note_validation()
+        return stock(*more, **named)
 
     def _save(self, stock: Callable[..., None], filepath: Any, *more: Any, **named: Any) -> None:
         if self.run.is_replaying:

@@ -136,7 +136,7 @@ class TitanAdapter:
 
     def _noted(self, batches: Iterator[Any]) -> Iterator[Any]:
         for batch in batches:
-            self._run.batches.note(batch, [self._trainer.dataloader])
+            self._run.check.note_batch(batch)
             yield batch
 
     # ------------------------------------------------------------------------------------ stand-ins for methods

@@ -176,7 +176,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             deepspeed.around_updates(trainer.model_wrapped, self._stack, partial(run.release_weights, is_update=True))
         own = run.resumed.position if run.resumed is not None else {}
         self._arguments = _settings(args)
-        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)], reads_ahead=True)
+        run.follow_data([loader := getattr(train_dataloader, "base_dataloader", train_dataloader)])
         start_workers([train_dataloader] if own else ())  # the rest of this epoch has another loader
         if own.get("has_evaluated") and args.dataloader_persistent_workers:
             names = trainer.eval_dataset if isinstance(trainer.eval_dataset, dict) else [None]
@@ -207,7 +207,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         def fetch(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
             found = stock(*more, **named)
             for batch in found[0]:
-                run.batches.note(batch, [loader])
+                run.check.note_batch(batch)
             return found
 
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
@@ -272,7 +272,6 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
 
     def on_epoch_end(self, *_: Any, **__: Any) -> None:
         self._epoch, self._epoch_steps = self._epoch + 1, 0
-        self.run.batches.take()  # a stream may end within a step, and a replay begins with the next epoch
         self.run.release_weights()
 
     def identity(self) -> Description:

@@ -430,10 +430,8 @@ def _gave_up(text: str, worker_group: WorkerGroup | None) -> Exit:
 NO_RESTART = "a failed worker will end this job after its rescue; with --max-restarts=N the job resumes by itself"
 NO_ANSWER = "a worker did not answer"
 NO_NEW_STEP = "the workers had made no step since their last save"
-DROPPED = "the last rescue was dropped, because two rounds failed without a new step"
 LEFT_AT_ONCE = "a node with the state had to stop its workers at once"
 STALLED = "the write has stalled"
-SNAPSHOTS_DROPPED = "the snapshots are dropped: two rounds failed without a new step"
 NO_WRITER = "no daemon has named a writer (one before 0.4 cannot)"
 
 
@@ -490,10 +488,6 @@ def drop_not_recorded(why: str) -> str:
 
 def torn_save(path: str) -> str:
     return f"removed {path}; a worker ended inside torch.save and left it incomplete"
-
-
-def rescue_dropped(path: str) -> str:
-    return f"the last rescue is dropped: two rounds failed without a new step; it is now {path}"
 
 
 def only_warns_of_hang(rank: int, idle_s: float) -> str:

@@ -12,7 +12,16 @@ from rdzv.node.agent.orders import LogLine, Order, Topic
 from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import NOT_FINITE
 from rendezvousd.common.text import cut, one_line
-from rendezvousd.common.vitals import ALERT_BYTES, ALERTS_MAX, HEALED, WEIGHTS, Alert, RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import (
+    ALERT_BYTES,
+    ALERTS_MAX,
+    HEALED,
+    RESUME_DIFFERS,
+    WEIGHTS,
+    Alert,
+    RefusedUpdate,
+    ReplicaSum,
+)
 
 PRINTED_MAX = 64
 
@@ -39,7 +48,8 @@ def follow(agent: Agent, _: float) -> tuple[Agent, list[Order]]:
 
 def reservation(agent: Agent) -> str:
     """Return what must follow the words "job succeeded". Empty: nothing."""
-    found = (it for it in agent.alerts_printed if it.kind == WEIGHTS and it.round == agent.watermark.round)
+    last = agent.watermark.round
+    found = (it for it in agent.alerts_printed if it.kind == RESUME_DIFFERS or (it.kind, it.round) == (WEIGHTS, last))
     return next((f", but {it.text}" for it in found), "")
 
 

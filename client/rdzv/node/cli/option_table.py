@@ -242,6 +242,12 @@ GROUPS: dict[str, tuple[Argument, ...]] = {
             ours=True,
         ),
         Argument(
+            "rescue-inexact",
+            None,
+            "train on if a resume differs because a value was left out, instead of going back to the last checkpoint",
+            ours=True,
+        ),
+        Argument(
             "rehearse",
             None,
             "train a few steps with --rescue, kill the workers, resume, and exit with 0 if the training is the same",

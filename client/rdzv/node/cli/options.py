@@ -83,6 +83,7 @@ class Options(NodeOptions):
     warns_of_size: bool = True
     rescue_dir: str = ""  # absolute; empty: the workers choose
     rescue_from: str = ""  # absolute
+    rescue_inexact: bool = False
     rescue_write_interval_s: float | None = None  # None: auto
     rescue_command: str = ""  # see JobClaim in rdzv.node.launcher.leftovers
     rehearse: bool = False
@@ -220,6 +221,7 @@ def _with_workers(options: Options, line: CommandLine, environ: Mapping[str, str
         rescue=rescue,
         rescue_dir=_rescue_dir(line),
         rescue_from=_rescue_from(line),
+        rescue_inexact=line.flag("rescue_inexact"),
         rescue_write_interval_s=_write_interval_s(line),
         module=module,
         no_python=no_python,
@@ -278,8 +280,8 @@ def _rescue(line: CommandLine) -> bool:
         raise UsageError(
             "--rescue and --recovery=inprocess exclude each other: survivors keep their state with the second"
         )
-    for name in ("rescue_dir", "rescue_from", "rescue_write_interval"):
-        if line.text(name) and not rescue:
+    for name in ("rescue_dir", "rescue_from", "rescue_write_interval", "rescue_inexact"):
+        if (line.flag(name) if name == "rescue_inexact" else line.text(name)) and not rescue:
             line.given[name].refuse("it is for --rescue; add that option")
     return rescue
 

@@ -22,6 +22,7 @@ from rdzv.net.run_blocking import run_blocking
 from rdzv.node.agent import facts, messages, orders
 from rdzv.node.agent.rescue import is_fault_of_script, sits_out
 from rdzv.node.launcher import leftovers
+from rdzv.node.launcher.checks import Checks
 from rdzv.node.launcher.lineage_file import LineageFile
 from rdzv.node.launcher.slots import Slots
 from rdzv.node.launcher.worker_links import WorkerLinks
@@ -32,7 +33,7 @@ from rendezvousd.common import aio
 from rendezvousd.common.model import Progress, Snapshots
 from rendezvousd.common.releases import REPORTS_WIRE, is_before
 from rendezvousd.common.trainings import remember
-from rendezvousd.common.vitals import RefusedUpdate, ReplicaSum
+from rendezvousd.common.vitals import RESUME_DIFFERS, RefusedUpdate, ReplicaSum
 
 if TYPE_CHECKING:
     from rdzv.bare.wire import Body
@@ -60,7 +61,7 @@ class Rescues:
         self._options, self._node_uid = options, node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
-        self.slots = Slots(warn, inform)
+        self.slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
         self._snapshots: Snapshots | None = None  # of the present round
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
@@ -84,7 +85,7 @@ class Rescues:
         it = self._options
         job = {"launcher": self._node_uid, "dir": it.rescue_dir, "lineage": it.lineage, "continues": it.continues}
         job |= {"adopted": list(self._adopted.values()), "lacks_memory": self.slots.lacks_memory}
-        job |= {"write_interval_s": it.rescue_write_interval_s}
+        job |= {"write_interval_s": it.rescue_write_interval_s, "is_inexact": it.rescue_inexact}
         # All ranks or none must know of rescue points, and an old daemon does not pass them to a new node.
         is_common = it.max_nodes == 1 or not self._has_old_daemon
         trainings = [path for path in self._of_job if is_common or not Path(path).name.startswith(POINTS)]
@@ -176,7 +177,8 @@ class Rescues:
         self.ended(local_rank)
         self._snapshots, self._round_uid, self.has_begun = None, round_uid, False
         fds = self._links.connect(local_rank, env, partial(self._received, round_uid, local_rank), after=after)
-        return fds + self.slots.connect(local_rank, env, after=after + len(fds))
+        fds += self.slots.connect(local_rank, env, after=after + len(fds))
+        return fds + self._checks.connect(local_rank, env, after=after + len(fds))
 
     def with_snapshots(self, progress: Progress | None) -> Progress | None:
         return progress if progress is None or self._snapshots is None else replace(progress, snapshots=self._snapshots)
@@ -293,6 +295,7 @@ class Rescues:
     def close(self) -> None:
         self._links.close()
         self.slots.close()
+        self._checks.close()
 
     def _received(self, round_uid: str, local_rank: int, body: Body) -> None:
         if (word := body["is"]) == "uses":
@@ -304,8 +307,10 @@ class Rescues:
             self._snapshots = Snapshots(in_memory=body["number"], in_folder=int(body["text"])) if body["text"] else None
             if self._snapshots is not None:
                 self.slots.note_agreed(self._snapshots.in_memory)
-        elif word == "alert":
-            self._on_fact(facts.Alerted(body["fields"]["kind"], body["text"]))
+        elif word == "checked":
+            self._checks.note(local_rank, body["number"], body["text"])
+        elif word in ("alert", "differs"):
+            self._on_fact(facts.Alerted(body["fields"]["kind"] if word == "alert" else RESUME_DIFFERS, body["text"]))
         elif word == "sum":
             self._on_fact(facts.Measured(round_uid, convert(body["fields"], ReplicaSum)))
         elif word == "refused":

@@ -5,10 +5,8 @@ iterators.py    stands for an iterator that the script advances by itself; curso
 iterations.py   begins the loaders inside such an iterator again
 samplers.py     what decides the order of a DataLoader
 draws.py        the random numbers of a stream
-data_state.py   what a data set and its collator have changed, without their caches.py
-trainer_data.py reads that at the moments that a trainer needs
+trainer_data.py reads what a data set and its collator have changed, at the moments that a trainer needs
 processes.py    the same for the processes of a loader, in which loader_process.py runs
 forks.py        what those were forked with
-weight_reads.py notices data that depends on trained weights
 batch_marks.py  the fingerprint of a step's input
 """

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from rdzv.rescue.data.data_state import DataState, is_shared
-from rdzv.state.errors import Refused
-from rdzv.state.objects import reach
+from rdzv.observer import DataState, LeftOut, Members
 
 
 class Forks:
@@ -22,24 +20,25 @@ class Forks:
         if loader.num_workers and id(loader.dataset) not in self._states:
             self._states[id(loader.dataset)] = DataState(
                 {"dataset": loader.dataset, "collate_fn": loader.collate_fn},
-                is_foreign=lambda it: is_shared(it) or type(it) is reach.Members or is_foreign(it),
+                is_foreign=lambda it: type(it) is Members or is_foreign(it),
+                is_for_forks=True,
             )
 
     def read(self, data_set: object) -> bytes | None:
-        """None: it is not watched. Raises Refused."""
+        """None: it is not watched."""
         state = self._states.get(id(data_set))
         return None if state is None else state.read(is_audit=True, may_be_late=True)
 
     def lend(self, data_set: object, saved: bytes | None) -> None:
-        """Give the data a result of `read` until `take_back`. Raises RuntimeError if that does not fit."""
+        """Give the data a result of `read` until `take_back`."""
         if saved is None or (state := self._states.get(id(data_set))) is None:
             return
-        try:
-            if (present := state.read_whole()) != saved:
-                self._present.append((state, present))
-                state.put(saved)
-        except Refused as why:
-            raise RuntimeError(f"rdzv: cannot start the loader's processes as before: {why}") from None
+        if (present := state.read_whole()) != saved:
+            self._present.append((state, present))
+            state.put(saved)
+
+    def left_out(self) -> dict[str, LeftOut]:
+        return {name: it for state in self._states.values() for name, it in state.left_out.items() if it.has_changed}
 
     def take_back(self) -> None:
         while self._present:

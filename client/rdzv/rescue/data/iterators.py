@@ -15,19 +15,16 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from rdzv import reporting
-from rdzv.rescue import fingerprints, launcher
+from rdzv.observer import Positioned, Uncarried
+from rdzv.rescue import fingerprints
 from rdzv.rescue.data import batch_marks, samplers
 from rdzv.rescue.data.cursors import cursor_of, origin_of
 from rdzv.rescue.data.draws import Draws
 from rdzv.rescue.data.passes import END, Pass
 from rdzv.rescue.folder import Folder
 from rdzv.state import generators, loader_private
-from rdzv.state.objects.codec import Uncarried
-from rdzv.state.objects.graph import spelled
-from rdzv.state.objects.reach import Positioned
 
 MISSED = "after the script's checkpoint, it does not get to its last item again"
-UNCHECKED = "goes on where the script has put it, so it is only as exact as the script's own resume"
 ITERABLE = "batches()"  # among the names of iterators
 SEARCHED = 1024  # batches of a loader beyond the expected one. A search loads each
 WATCHED = 64  # items in a step, up to which the random state is read for each
@@ -78,12 +75,8 @@ class FollowedIterator(Positioned):
             self._draws.rest_if_idle()
         self._read_at = it.index
         known: dict[str, Any] = {"cursors": [*self._cursors, self._cursor()], "first": self._first, "last": self._last}
-        known |= {
-            "index": it.index - len(self._ahead),
-            "taken": self._taken,
-            "before_last": self._previous,
-            "can_skip": it.can_skip,
-        }
+        known |= {"index": it.index - len(self._ahead), "taken": self._taken}
+        known |= {"before_last": self._previous, "can_skip": it.can_skip}
         return known | it.position() | {"began": it.began if self.source is not None else {"random": {}, "own": {}}}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
@@ -99,8 +92,6 @@ class FollowedIterator(Positioned):
             self._ahead = []
             if index > self._pass.index:
                 self._pass.resume(saved["began"], saved, lambda _: index, can_skip=saved["can_skip"])
-                if self._name and self._pass.skipped and not batch_marks.are_equal(saved["last"], self._pass.skipped):
-                    self._miss(is_fatal=False)
             self._first, self._cursors = saved["first"], saved["cursors"][:2]
         elif self._is_shifted and not self._owner.is_before_point:  # it may have passed an earlier position
             self._search(saved)
@@ -147,18 +138,15 @@ class FollowedIterator(Positioned):
         elif (due or 0) < 0 and cursor != self._cursor():  # only its loaders have gone back
             raise Uncarried(MISSED)
         if due == 0 == self._pass.index - len(self._ahead):
-            if _is_batch(saved["last"]) or saved["cursors"][-1] != self._cursor():
-                launcher.log_on_rank_0(f"{spelled(self._name)} {UNCHECKED}")
             return
         self._ahead = []
         last = min(saved["index"], due + SEARCHED) if saved["can_skip"] and due is not None else saved["index"]
         while not self._is_at(saved, due):
-            if self._pass.index >= last:
+            if (is_beyond := self._pass.index >= last) or next(self, END) is END:
                 is_schedule = not _is_batch(saved["last"]) and saved["cursors"][1] != saved["cursors"][-1]
-                self._miss(is_fatal=is_schedule or (due or 0) < 0)
-                return
-            if next(self, END) is END:
-                self._miss(is_fatal=True)
+                # Data with another seed would also differ after the checkpoint, so the rescue stays the better choice.
+                if self._owner.has_checkpoint and (not is_beyond or is_schedule or (due or 0) < 0):
+                    raise Uncarried(MISSED)
                 return
             reporting.note_skip()
             reporting.report_step(None)
@@ -171,13 +159,6 @@ class FollowedIterator(Positioned):
         is_new = not batch_marks.are_equal(saved["before_last"], saved["last"])
         is_known = is_new or (cursor == self._cursor() and cursor not in earlier)
         return at in (due, saved["index"]) or (is_known and (due is None or at > due or _is_batch(saved["last"])))
-
-    def _miss(self, *, is_fatal: bool) -> None:
-        """Data with another seed would also differ after the checkpoint, so the rescue stays the better choice."""
-        if self._owner.has_checkpoint and is_fatal:
-            raise Uncarried(MISSED)
-        if self._owner.has_checkpoint:
-            launcher.log.warning("rdzv: %s may lose or repeat items: %s", spelled(self._name), MISSED)
 
 
 def _is_batch(sample: list[Any]) -> bool:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import json
 import os
 import weakref
 from collections import deque
@@ -18,15 +19,13 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from rdzv.rescue.data.data_state import DataState
+from rdzv.observer import DataState, Uncarried, attached, detached, unpacked
 from rdzv.state import generators, tensors, values
-from rdzv.state.errors import Refused
 from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
-from rdzv.state.objects import codec, decoding
 
-# Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and why there is none.
-SETUP, CHANGES, PROBLEM = "setup", "changes", "problem"
+# Among the states of generators: the indexes of the set-up, a result of `DataState.read`, and what that lacks.
+SETUP, CHANGES, LEFT_OUT = "setup", "changes", "left out"
 
 
 @dataclass
@@ -81,7 +80,6 @@ class _Process:
         self.order: tuple[int | None, States] | None = None  # the arguments of `_begin` for the next batch
         self._first, self._setup = generators.of_host(), States()
         self._data: DataState | None = None
-        self._problem = ""
         self._ends: deque[tuple[int | None, States]] = deque()  # of a stream, until another thread sends them
         around_loads(self._load)
         around_ends(lambda end: (_note, (*self._ends.popleft(), _OnArrival(end[0], *end[1]))) if self._ends else end)
@@ -92,14 +90,13 @@ class _Process:
         (token, given), self.order = self.order, None
         if self._data is None and SETUP in given:
             with suppress(Exception):  # these samples may be gone
-                load(decoding.attached(decoding.unpacked(given[SETUP])))
+                load(attached(unpacked(given[SETUP])))
         if self._data is None and (load.is_stream or SETUP in given):  # a stream goes on only where it begins again
             self._watch(load, given.get(SETUP))
         self._put(load, given)
         try:
-            batch = load(indexes) if self._data is None or self._problem else self._data.load(load, indexes)
+            batch = load(indexes) if self._data is None else self._data.load(load, indexes)
         except StopIteration:
-            self._problem = ""  # its buffers may be empty by now
             self._ends.append((token, self._read()))
             raise
         _share(batch)
@@ -113,22 +110,18 @@ class _Process:
 
     def _put(self, load: Load, given: States) -> None:
         if CHANGES in given and self._data is not None:
-            try:
-                self._data.put(given[CHANGES])
-            except Refused as why:
-                raise RuntimeError(f"rdzv: cannot resume in a loader's process: {why}") from None
+            self._data.put(given[CHANGES])
         generators.put(given)
         if CHANGES in given and load.is_stream:
             load.begin_again()
 
     def _read(self) -> States:
         found = self._setup | {name: it for name, it in generators.of_host().items() if self._first.get(name) != it}
-        if self._data is not None and not self._problem:
-            try:  # later loads only sweep large data, because each epoch may start new processes
-                return found | {CHANGES: self._data.read(is_audit=self._data.loads == 1)}
-            except Refused as why:
-                self._problem = str(why)
-        return found | {PROBLEM: self._problem.encode(errors="replace")}
+        if (data := self._data) is None:
+            return found
+        # Later loads only sweep large data, because each epoch may start new processes.
+        found[CHANGES] = data.read(is_audit=data.loads == 1)
+        return found | {LEFT_OUT: json.dumps(data.left_out).encode()} if data.left_out else found
 
 
 def _share(batch: object) -> None:
@@ -139,6 +132,6 @@ def _share(batch: object) -> None:
 
 
 def _packed(indexes: object) -> bytes | None:
-    with suppress(codec.Uncarried):
-        return values.encode(codec.detached(indexes))
+    with suppress(Uncarried):
+        return values.encode(detached(indexes))
     return None

@@ -19,19 +19,17 @@ from functools import partial
 from types import GeneratorType
 from typing import Any
 
+from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from rdzv import reporting
+from rdzv.observer import DataState, Members, Positioned
 from rdzv.rescue.data import cursors, iterations, samplers
 from rdzv.rescue.data.batch_marks import LEAVES, sample_of
-from rdzv.rescue.data.data_state import DataState
 from rdzv.rescue.data.draws import Draws
 from rdzv.state import generators, loader_private, tensors, values
 from rdzv.state.changes import is_audit
-from rdzv.state.errors import Refused
 from rdzv.state.link import is_secondary
-from rdzv.state.objects import reach
-from rdzv.state.objects.reach import Positioned
 
 log = logging.getLogger("rdzv.rescue")
 
@@ -57,10 +55,14 @@ def _tensors(batch: Any) -> Iterator[Any]:
     return tensors.leaves(batch.data if isinstance(batch, UserDict) else batch)
 
 
+def _is_table(iterable: Any) -> bool:
+    return isinstance(iterable, Tensor) or (type(iterable).__name__ == "ndarray" and iterable.dtype.kind in "biufc")
+
+
 def sources_of(iterable: Any, depth: int = samplers.DEPTH) -> list[object]:
     """Return the loaders or the table behind an iterable. No variable need have them, and skipping does not bring back
     what the reading of their samples has changed."""
-    if isinstance(iterable, DataLoader | list | tuple) or reach.as_tensor(iterable) is not None:
+    if isinstance(iterable, DataLoader | list | tuple) or _is_table(iterable):
         return [iterable]
     frame = iterable.gi_frame if type(iterable) is GeneratorType else None
     inner = vars(iterable) if hasattr(iterable, "__dict__") else {} if frame is None else frame.f_locals
@@ -87,7 +89,7 @@ class Pass:
         self._earlier = 0  # batches of the iterations before that one
         self._previous = self.began["random"]  # before the last fetch
         self._data: DataState | None = None  # of a wrapper's loader in this process, while that may read ahead
-        self._data_before: bytes | Refused = b""  # the last fetch
+        self._data_before = b""  # the last fetch
         self._first_at: Callable[[int | None], int] | None = None  # while the sampler may skip
         self._recent: deque[list[weakref.ref[Any]]] = deque(maxlen=3)  # the tensors of the last batches
 
@@ -115,17 +117,14 @@ class Pass:
         return own is not None and own <= (samplers.length_of(self.loaders[0]) or 0)
 
     def position(self) -> dict[str, Any]:
-        """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one.
-        Raises Refused."""
-        if isinstance(data := self._data_before, Refused):
-            raise data
+        """Return what is needed to repeat the next fetch. A wrapper may have read its batch in the last one."""
         state = None
         if self._has_state:
             self.open()
             state = values.snapshot(self.iterable.state_dict())
-        found = {"iterations": iterations.read(self.iterable), "has_caught_up": self.has_caught_up}
-        found |= {"left_out": self.left_out}
-        return found | {"previous": self._previous if self._is_wrapper else {}, "data": data, "state": state}
+        found = {"iterations": iterations.read(self.iterable), "has_caught_up": self.has_caught_up, "state": state}
+        found |= {"left_out": self.left_out, "data": self._data_before}
+        return found | {"previous": self._previous if self._is_wrapper else {}}
 
     def fetch(self) -> Any:
         """Return the next batch, or END."""
@@ -227,7 +226,7 @@ class Pass:
         self._inner = None if isinstance(loader.dataset, IterableDataset) else batches
         if not last and self._is_wrapper and self._inner is not None and not loader.num_workers:
             sources = {"dataset": loader.dataset, "collate_fn": loader.collate_fn}
-            self._data = DataState(sources, is_foreign=lambda it: type(it) is reach.Members)  # the loop's variables
+            self._data = DataState(sources, is_foreign=lambda it: type(it) is Members)  # the loop's variables
         return batches
 
     def open(self) -> Iterator[Any]:
@@ -245,10 +244,7 @@ class Pass:
         if self.index == 1 and self._inner is not None and loader_private.yielded(self._inner) == 1:
             self._data = None  # it does not read ahead, so a point has the state before its batch
             return
-        try:
-            self._data_before = data.read(is_audit=is_audit(self.index))
-        except Refused as why:
-            self._data, self._data_before = None, why
+        self._data_before = data.read(is_audit=is_audit(self.index))
 
     def _without(self, loader: Any, begin: Callable[[], Any], count: int) -> Any:
         if not count:

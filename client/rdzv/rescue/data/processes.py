@@ -8,6 +8,7 @@ indexes, however it has skipped to them.
 from __future__ import annotations
 
 import itertools
+import json
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -16,15 +17,14 @@ from typing import NamedTuple, TypedDict
 
 from torch.utils.data import IterableDataset
 
+from rdzv.observer import LeftOut, unpacked
 from rdzv.rescue import launcher
 from rdzv.rescue.data.forks import Forks
-from rdzv.rescue.data.loader_process import CHANGES, PROBLEM, SETUP, ProcessState, order
+from rdzv.rescue.data.loader_process import CHANGES, LEFT_OUT, SETUP, ProcessState, order
 from rdzv.rescue.data.samplers import length_of
 from rdzv.state import exchange, values
-from rdzv.state.errors import Refused
 from rdzv.state.generators import States
 from rdzv.state.loader_private import LoaderProcesses, follow_processes, stop_following
-from rdzv.state.objects import decoding
 
 PROCESSES_MAX = 512  # of a job: all ranks get the state of each one in each step, which has 10 kB of generators
 AHEAD = 2  # batches that a wrapper may have taken from its loader for a later step
@@ -81,14 +81,13 @@ class ProcessStates:
         self.forks = Forks()
         self.is_at_top = True  # of an epoch, whose data the next round has when it forks
         self._fork: bytes | None = None  # of the processes that are starting
-        self._problem = ""
         self._saved: dict[str, _SavedLoader] = {}  # by the kind of loader
         self._loaders: dict[int, _Loader] = {}  # by the id of the first process, the latest last. Any thread adds
         self._has_arrived = self._has_warned = False
 
     def begin(self, saved: bytes | None) -> None:
         """`saved`: a result of `position` in an earlier round."""
-        self._saved = decoding.unpacked(saved) if saved else {}
+        self._saved = unpacked(saved) if saved else {}
         follow_processes(self)
 
     def close(self) -> None:
@@ -112,22 +111,24 @@ class ProcessStates:
         self._has_arrived = True
 
     def position(self) -> bytes | None:
-        """Return what the next round needs for the fetches since `mark`. None: nothing. Raises Refused."""
-        if self._problem:
-            raise Refused(self._problem)
+        """Return what the next round needs for the fetches since `mark`. None: nothing."""
         found = {kind: it | {"batches": {}} for kind, it in self._saved.items()}
         for it in list(self._loaders.values()):
             found[it.kind] = it.saved(found.get(it.kind, _NOTHING), self._carried_of(it))
         return values.encode(found) if found else None
 
+    def left_out(self) -> dict[str, LeftOut]:
+        """Return what the states of the last batches lack."""
+        found = {at.get(LEFT_OUT) for it in list(self._loaders.values()) for at in it.needed_states()}
+        own = {name: LeftOut(*it) for text in found if text for name, it in json.loads(text).items()}
+        return self.forks.left_out() | dict(sorted(own.items()))
+
     def _carried_of(self, it: _Loader) -> Callable[[States | None], States | None]:
-        """Return a function that picks what is saved of a process. Raises Refused."""
+        """Return a function that picks what is saved of a process."""
         states, count = it.needed_states(), len(it.last) * exchange.size()
-        if problem := next((at[PROBLEM].decode() for at in states if PROBLEM in at), ""):
-            raise Refused(problem)
         if count <= PROCESSES_MAX:
             return lambda at: at
-        if not self._has_warned and any(at.keys() - {SETUP, CHANGES} for at in states):
+        if not self._has_warned and any(at.keys() - {SETUP, CHANGES, LEFT_OUT} for at in states):
             self._has_warned = True
             launcher.log_on_rank_0(
                 f"the {count} loader processes of this job draw random numbers, and a rescue has those of at most "
@@ -156,10 +157,7 @@ class ProcessStates:
             self._fork = saved["fork"]
             self.forks.lend(processes.data, self._fork)
             return saved["seed"]
-        try:
-            self._fork = self.forks.read(processes.data) if processes.is_persistent or not self.is_at_top else None
-        except Refused as why:
-            self._problem = str(why)
+        self._fork = self.forks.read(processes.data) if processes.is_persistent or not self.is_at_top else None
         return processes.seed
 
     def _loader_of(self, new: LoaderProcesses) -> _Loader:

@@ -39,6 +39,8 @@ class LoopFile:
         for folder, rescue in self._unchecked:
             if line := continuation.difference(rescue, position, weights, has_updated=has_updated):
                 launcher.not_resumed(line)
+            else:
+                launcher.log_on_rank_0(continuation.UNCHECKED)
             with suppress(OSError):
                 folder.write(".wrote", **rescue | {"is_checked": True})
         last, self._last, self._unchecked = self._last, position, []

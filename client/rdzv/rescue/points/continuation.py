@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+UNCHECKED = "the script has resumed at the right step by its own code, so no step is compared"
 _STEP = re.compile(r"(^|_)(steps?|it|iters?|iterations?|updates?)($|_)")
 _NO_POSITION = re.compile(r"max|total|last|warm|per_|every|interval|accum|eval|log|save|best|size|start")
 
@@ -65,8 +66,5 @@ def difference(rescue: Mapping[str, Any], first: PointCounters, weights: Sequenc
                 f"its first step is {first.step}, so {abs(jump)} step{'s are' if abs(jump) > 1 else ' is'} {does}"
             )
     which = "" if saved.step is None else f" of step {saved.step}"
-    return (
-        f"the script does not continue from the rescue{which} in {rescue['path']}: {', and '.join(found)}"
-        if found
-        else ""
-    )
+    text = f"the script does not continue from the rescue{which} in {rescue['path']}: {', and '.join(found)}"
+    return text if found else ""

@@ -163,6 +163,8 @@ class ShardedCheckpoint:
             line = f"the script has not loaded {point['path']}, so the snapshot is not used" * is_ours
         if line and exchange.rank() == 0:
             launcher.not_resumed(line)
+        elif is_taken:
+            launcher.log_on_rank_0(continuation.UNCHECKED)
 
     def _before_update(self, *, counts: bool = True) -> None:
         self.has_updated |= counts

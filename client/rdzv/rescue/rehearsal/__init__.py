@@ -1,4 +1,4 @@
-"""The worker's part of `rdzvrun --rehearse`. `after_step` is all that a rescue knows of it.
+"""The worker's part of `rdzvrun --rehearse`. This file is all that a rescue knows of it.
 
 recorder.py  records the steps after the rescued one
 census.py    finds and sketches values
@@ -12,6 +12,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 listeners: list[Callable[[int | None, Callable[[], bool]], None]] = []  # empty without --rehearse
+observers: list[Callable[[str], None]] = []
+handles: list[str] = []  # what the rescue that was kept has left to the process, for the verdict
+RESUME, EPOCH, CHECKPOINT, END = "resume", "epoch", "checkpoint", "end"
+
+
+def note(event: str) -> None:
+    """Report that a training resumes from a rescue, begins an epoch, saves a checkpoint, or has made its last step."""
+    for observer in observers:
+        observer(event)
 
 
 def after_step(step: int | None, keep: Callable[[], bool]) -> None:

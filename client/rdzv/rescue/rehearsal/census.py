@@ -21,9 +21,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from rdzv.rescue.rehearsal.records import KEYS, LENGTH, Sketch, Sketches
+from rdzv.observer import policy
+from rdzv.rescue.check.sketches import Sketch, Sketches
+from rdzv.rescue.rehearsal.records import KEYS, LENGTH
 from rdzv.state.declared import State
-from rdzv.state.objects.reach import is_installed
 from rdzv.state.shards import local_of
 from rdzv.state.tensors import CONSTANT, dense, is_readable
 from rdzv.state.values import has_state_dict
@@ -200,4 +201,4 @@ def _is_library(module: dict[str, Any]) -> bool:
     if module is vars(sys.modules["__main__"]):
         return False
     is_known = _package(module) in {"_rdzv_bare", "__main__", *_MACHINERY, *sys.stdlib_module_names}
-    return is_known or "-packages/" in str(module.get("__file__")) or is_installed(module.get("__name__"))
+    return is_known or policy.is_library(module.get("__name__"))

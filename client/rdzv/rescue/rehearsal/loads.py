@@ -20,8 +20,9 @@ from typing import Any
 from torch.utils.data import IterableDataset, dataloader
 from torch.utils.data._utils import fetch
 
+from rdzv.rescue.check.sketches import Sketch
 from rdzv.rescue.rehearsal.census import census, census_of_data
-from rdzv.rescue.rehearsal.records import LoadRecord, Sketch
+from rdzv.rescue.rehearsal.records import LoadRecord
 
 
 def watch(

@@ -7,12 +7,14 @@ import inspect
 import json
 import os
 import pickle
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from itertools import compress
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch.nn import Module
@@ -21,33 +23,35 @@ from torch.utils._python_dispatch import _disable_current_modes
 
 from rdzv import reporting
 from rdzv.rescue import rehearsal
+from rdzv.rescue.check.steps import kernels
 from rdzv.rescue.rehearsal import loads
 from rdzv.rescue.rehearsal.census import census, variables
-from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, RELEASE, LoadRecord, Moment, Take
+from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, PLAN, LoadRecord, Moment, Plan, Take
 from rdzv.state import exchange, generators, modules, tensors, updates
 from rdzv.worker import REHEARSAL
 
 T = TypeVar("T")
 
 UNFOLLOWED = 30  # updates without the end of a step, until the rehearsal gives up
+SOON_STEPS, SOON_S = 200, 30.0  # for a checkpoint or an epoch, until the rehearsal does without
 WAIT_S = 60.0  # for the other ranks, besides the time of the recorded steps. One may have skipped this update
 
 
 class StepRecorder:
-    """The only one of its process. It ends the process when its record is complete."""
+    """The only one of its process."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder, self._plan = folder, json.loads((folder / PLAN).read_text())
-        self._take, self._next, self._present = Take(updates=self._plan["updates"]), Moment(), Moment()
-        self._records: bool = self._plan["resumes"]
+        self._folder, self._events, self._has_trained = folder, set[str](), False
+        self._begin(self._read_plan())
         self._called: dict[int, Module] = {}  # since the last update
         self._names: dict[int, str] = {}  # by id, at the last update
-        self._steps = self._updates = 0  # the second one since the end of the last step
+        self._updates = 0  # since the end of the last step
         self._began_at, self._thread = 0.0, (os.getpid(), threading.get_ident())
         self._loads: list[LoadRecord] = []  # since the last forward pass with gradients
         self._has_evaluated = False  # a pass without gradients has followed them
         loads.watch(folder, self._after_load, self._aside_of_load)
         rehearsal.listeners.append(self._after_step)
+        rehearsal.observers.append(self._note)
         stock = Module.__call__
 
         def call(module: Module, /, *args: object, **named: object) -> object:
@@ -69,6 +73,24 @@ class StepRecorder:
         Module.__call__ = call
         register_optimizer_step_pre_hook(torch.compiler.disable(before_step))
 
+    def _read_plan(self) -> Plan:
+        return Plan(**json.loads((self._folder / PLAN).read_text()))
+
+    def _begin(self, plan: Plan) -> None:
+        if plan.task == "exit":  # the script must not go on to save or upload a result, so none of its handlers runs
+            os._exit(0)
+        if plan.victim == int(os.environ["RANK"]):
+            os.kill(os.getpid(), signal.SIGKILL)
+        self._plan, self._records, self._steps, self._due_at = plan, plan.task == "repeat", 0, 0
+        self._take, self._next, self._present = Take(updates=plan.updates), Moment(), Moment()
+        self._events.update(plan.seen)
+
+    def _note(self, event: str) -> None:
+        if self._thread == (os.getpid(), threading.get_ident()) and (self._has_trained or event == rehearsal.RESUME):
+            self._events.add(event)
+            if event == rehearsal.END and self._plan.awaited:
+                self._finish("nothing new")
+
     def _after_load(self, load: LoadRecord) -> None:
         if self._has_evaluated:
             self._loads, self._has_evaluated = [], False
@@ -88,7 +110,9 @@ class StepRecorder:
                     self._next.inputs.append(census(named, computed))
 
     def _before_update(self, optimizer: Optimizer) -> None:
-        take, called, self._called = self._take, list(self._called.values()), {}
+        take, called, self._called, self._has_trained = self._take, list(self._called.values()), {}, True
+        if self._plan.task in ("resume", "idle"):
+            return
         with self._aside() as now:
             if called:  # otherwise this is another optimizer of the same update, or one that makes its state
                 self._updates += 1
@@ -105,9 +129,8 @@ class StepRecorder:
                 self._read_optimizer(optimizer)
         if len(take.moments) >= COMPARED * take.updates:
             self._finish()
-        if self._updates > UNFOLLOWED and not self._records:
-            take.problem = "not followed"
-            self._finish()
+        elif self._updates > UNFOLLOWED and not self._records:
+            self._finish("not followed")
 
     def _read(self, called: list[Module]) -> Moment:
         moment, self._names = self._present, {}
@@ -135,30 +158,42 @@ class StepRecorder:
         return name
 
     def _after_step(self, step: int | None, keep: Callable[[], bool]) -> None:
-        take, made, self._updates = self._take, self._updates, 0
+        take, plan, made, self._updates = self._take, self._plan, self._updates, 0
         self._steps += bool(made) or self._records
-        if self._plan["resumes"] and self._steps == 1:
+        if plan.task == "resume":
             take.step = step
-            if step is not None and step == self._plan["step"]:  # it has replayed the rescued step
+            self._finish()
+        elif plan.task == "repeat" and self._steps == 1:
+            take.step = step
+            if step is not None and step == plan.step:  # it has replayed the rescued step
                 take.moments, self._next, self._called = [], Moment(), {}
-        elif not self._records and made and self._steps >= self._plan["after"] and not self._waits_for_loaders():
+        elif plan.task == "rescue" and not self._records and made and self._steps >= plan.after and self._is_due():
             callers = " ".join(f"{it.frame.f_globals.get('__name__')}:{it.function}" for it in inspect.stack(0))
             take.style = "point" if ":rescue_point" in callers else "loop" if ".loops." in callers else "trainer"
             with self._aside() as now:
                 take.step, take.updates, self._records, self._called = step, made, keep(), {}
-                take.save_s = time.monotonic() - now
+                take.save_s, take.handles = time.monotonic() - now, list(rehearsal.handles)
             if not self._records:
-                take.problem = "not saved"
-                self._finish()
+                self._finish("not saved")
 
-    def _waits_for_loaders(self) -> bool:
-        """Return whether the rescue is put off on all ranks, because a loader's processes have no state to lose yet."""
-        waits = is_too_early(self._present.loads, self._steps - self._plan["after"])
-        if exchange.size() == 1:
-            return waits
-        with self._aside():
-            torch.distributed.all_reduce(votes := torch.tensor([int(waits)], device=exchange.group_device()))
-            return bool(votes.item())
+    def _is_due(self) -> bool:
+        """Return whether all ranks keep this step. They wait for an event, and then for loader processes that have no
+        state to lose yet."""
+        take, events = self._take, (rehearsal.CHECKPOINT, rehearsal.EPOCH)
+        is_late = self._steps >= SOON_STEPS or sum(take.followed_s[1:]) >= SOON_S
+        votes = [is_too_early(self._present.loads, self._steps - (self._due_at or self._steps)), is_late]
+        found = torch.tensor([*votes, *(it in self._events for it in events)], dtype=torch.int64)
+        if exchange.size() > 1:
+            with self._aside():
+                torch.distributed.all_reduce(found := found.to(exchange.group_device()))
+        waits, is_late, *have_passed = found.tolist()
+        take.passed = set(compress(events, have_passed))
+        if self._plan.awaited and take.passed.isdisjoint(self._plan.awaited):
+            if is_late:
+                self._finish("nothing new")
+            return False
+        self._due_at = self._due_at or self._steps
+        return not waits
 
     def _aside_of_load(self) -> AbstractContextManager[object]:
         """A loader's process must not use CUDA, and another thread must not stop the clock of the step."""
@@ -175,17 +210,17 @@ class StepRecorder:
             yield began_at
         self._began_at += time.monotonic() - began_at
 
-    def _finish(self) -> NoReturn:
-        """The script must not go on to save or upload a result, so none of its handlers runs."""
-        is_exact = torch.are_deterministic_algorithms_enabled()
-        self._take.kernels = "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
-        (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(self._take))
+    def _finish(self, problem: Any = "") -> None:
+        """Hand the record in, and wait for the next plan."""
+        take = self._take
+        take.kernels, take.problem, take.events = kernels(), problem, self._events
+        (new := self._folder / f"{os.getpid()}.new").write_bytes(pickle.dumps(take))
         new.rename(self._folder / os.environ["RANK"])
-        took_s = time.monotonic() - [*self._take.moments, self._present][0].at
+        took_s = time.monotonic() - take.moments[0].at if take.moments else 0.0
         with reporting.phase("rehearsal", timeout=WAIT_S + 2 * took_s):
-            while not (self._folder / RELEASE).exists():
+            while (plan := self._read_plan()).number == self._plan.number:
                 time.sleep(0.02)
-            os._exit(0)
+        self._begin(plan)
 
 
 def is_too_early(of_step: list[LoadRecord], waited: int) -> bool:

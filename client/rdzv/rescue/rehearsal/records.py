@@ -4,24 +4,30 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal
+
+from rdzv.rescue.check.sketches import Kernels, Sketches
 
 # In a temporary folder of the launcher. A worker's record has its rank as its name.
-PLAN, WRITES, RELEASE = "plan", "writes", "release"
+PLAN, WRITES = "plan", "writes"
 COMPARED = 3  # steps
 BATCHES = 2  # of each loader process before the rescue. The first one only sets it up
 KEYS, LENGTH = ".keys()", ".__len__()"  # end the names for the size of a dictionary, and of another container
 
 
-class Sketch(NamedTuple):
-    """Stands for a value. The distance between the `numbers` of two sketches estimates that between their values."""
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """What the workers do next."""
 
-    kind: Literal["tensor", "int", "float", "other"]
-    check: str  # equal if all bits are
-    numbers: tuple[float, ...] = ()
-
-
-Sketches: TypeAlias = dict[str, Sketch]
+    number: int = 0
+    # Keep a rescue and record the steps after it; record the first steps; report the first step; train on; exit.
+    task: Literal["rescue", "repeat", "resume", "idle", "exit"] = "rescue"
+    after: int = 1  # steps before the rescue
+    awaited: tuple[str, ...] = ()  # events, of which one must precede the rescue. Empty: none must
+    seen: tuple[str, ...] = ()  # in earlier rounds
+    step: int | None = None  # of the rescue whose steps are repeated
+    updates: int = 1  # of a step
+    victim: int = -1  # this rank gets SIGKILL at once
 
 
 @dataclass
@@ -67,10 +73,13 @@ class Take:
     step: int | None = None  # the rescued one, or the first that ends after the restart
     updates: int = 1  # of a step
     style: str = ""  # "loop", "point" or "trainer"
-    kernels: Literal["cpu", "gpu", "deterministic"] = "cpu"
+    kernels: Kernels = "cpu"
     changing: set[str] = field(default_factory=set)  # the values of data sets that a load changes after the set-up
     earlier: set[tuple[str, str]] = field(default_factory=set)  # the names and checks that loads gave before the rescue
-    problem: Literal["", "not followed", "not saved"] = ""
+    problem: Literal["", "not followed", "not saved", "nothing new"] = ""
+    events: set[str] = field(default_factory=set)  # of rdzv.rescue.rehearsal, in its process
+    passed: set[str] = field(default_factory=set)  # those before the rescue, on any rank
+    handles: list[str] = field(default_factory=list)
     followed_s: list[float] = field(default_factory=list)  # between updates, without the time to record them
     alone_s: list[float] = field(default_factory=list)  # the same after the rescue
     save_s: float = 0.0

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from rdzv.rescue import rehearsal
+from rdzv.rescue.folder import OF_REHEARSAL
 from rdzv.rescue.rehearsal.records import WRITES
 from rdzv.worker import REHEARSAL
 
@@ -40,5 +42,7 @@ def watch() -> None:
 
 def save(stock: Callable[..., object], *args: object, **named: object) -> object:
     """Stands for the functions of torch and safetensors that open their file outside of Python."""
-    _note(args[1] if args[1:] else named.get("filename"))
+    _note(target := args[1] if args[1:] else named.get("filename", named.get("f")))
+    if not hasattr(target, "getvalue") and OF_REHEARSAL not in str(target):
+        rehearsal.note(rehearsal.CHECKPOINT)
     return stock(*args, **named)

@@ -84,6 +84,19 @@ def choose(found: Found, rejected: Collection[Name] = ()) -> Plan | None:
     return None
 
 
+def with_finished_step(found: Found, newest: Plan, updated: int, paused_in: int) -> Plan:
+    """Return the snapshot of one step before the newest one, if only that has a finished step to compare after it.
+
+    `updated`: the last step in which any rank has begun an update. `paused_in`: the last one that has also saved,
+    evaluated or ended an epoch, which must not be repeated for a check.
+    """
+    name, older = newest.name, choose(found, {it.name for it in found.all() if it.name >= newest.name})
+    if older is None or older.awaited or updated != name.step or paused_in >= name.step:
+        return newest
+    is_last = (older.name.token, older.name.step) == (name.token, name.step - 1)
+    return older if is_last and older.shards[0].world_size == len(found.held) else newest
+
+
 def is_complete(shards: Sequence[Label]) -> bool:
     """Return whether these different shards of one snapshot are all that it has."""
     return sorted(rank for it in shards for rank in it.ranks) == list(range(shards[0].world_size))

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from rdzv.rescue import launcher, reading
+from rdzv.rescue.check import records
 from rdzv.rescue.folder import stamp_of
 from rdzv.rescue.shards import choice, generations, pressure, slots
 from rdzv.rescue.shards.choice import Found, Generations, Plan
@@ -72,13 +73,14 @@ class Search:
         """`were_dropped`: the last round has given up its snapshots, so none is missed."""
         self._files, self._ranks, self._slots = Files(training, is_local=is_local), ranks, slots.of_this_worker()
         pressure.stop()
-        found, recorded = self._look()
+        found, recorded, reached = self._look()
         self._seen = max(recorded.last, choice.last_generation(found.all()))
         found = found.without_dropped(recorded)
         self.newest: Resumed | None = None
         self._filed = choice.newest_complete(found.filed)
         rejected: set[Name] = set()
         while self.newest is None and (plan := choice.choose(found, rejected)) is not None:
+            plan = plan if rejected else choice.with_finished_step(found, plan, *reached)
             rejected.add(plan.name)
             self.newest = self._fetch(plan)
         other = None if rejected else choice.newest_complete(found.all())
@@ -122,7 +124,8 @@ class Search:
         except OSError as error:
             launcher.log_on_rank_0(f"cannot record that the snapshots are dropped: {reason(error)}")
 
-    def _look(self) -> tuple[Found, Generations]:
+    def _look(self) -> tuple[Found, Generations, tuple[int, int]]:
+        """The last result has the arguments of `with_finished_step`."""
         held = [it for slot in self._slots if (it := slot.label()) is not None and it.training == self._files.training]
         shared = None
         if exchange.rank() == 0:  # the promises first: a launcher withdraws its own after it has written
@@ -130,12 +133,14 @@ class Search:
             filed = self._files.labels(lambda path, why: _not_used(f"cannot use {path}: {why}"))
             shared = _fields(promised), _fields(filed), asdict(self._recorded())
         own = [it for it in self._files.labels() if exchange.rank() in it.ranks] if self._files.is_local else []
-        rows = self._ranks.values((_fields(held), shared, _fields(own)))
+        steps = [(it.step * it.has_updated, it.paused_in) for it in records.read(self._files.training)]
+        reached = [max((it[at] for it in steps), default=0) for at in range(2)]
+        rows = self._ranks.values((_fields(held), shared, _fields(own), *reached))
         promises, files, recorded = rows[0][1]
         if self._files.is_local:
             promises, files = [], [it for row in rows for it in row[2]]
         found = Found(held=[_labels(row[0]) for row in rows], promised=_labels(promises), filed=_labels(files))
-        return found, Generations(**recorded)
+        return found, Generations(**recorded), (max(it[3] for it in rows), max(it[4] for it in rows))
 
     def _recorded(self) -> Generations:
         try:

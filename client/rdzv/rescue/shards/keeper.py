@@ -79,6 +79,7 @@ class SlotKeeper:
         self._copy: tuple[int, Future[Label | None]] | None = None  # until the next agreement
         self._mark: Mark | Exception = Refused("no step has ended")
         self._safe: _FilledSlot | None = None
+        self._before: _FilledSlot | None = None  # the safe one before that, until the next copy needs its slot
         self._written: _FilledSlot | None = None
         self._wanted = 0  # the number of the copy that the next write waits for; 0: no write is due
         self._filed: Name | None = None
@@ -281,7 +282,7 @@ class SlotKeeper:
         elif not status.is_changed and copy is not None and label is not None:
             if self._safe is None:
                 launcher.send("copied")
-            self._safe = _FilledSlot(copy[0], label)
+            self._before, self._safe = self._safe, _FilledSlot(copy[0], label)
         if self._written is not None and not status.is_writing:
             is_needed = not (self._files.is_local or self._parts.is_on_each_node)
             self._writes.rest(
@@ -299,7 +300,7 @@ class SlotKeeper:
     def _erase_others(self, safe: _FilledSlot) -> None:
         """A launcher promises all that its slots have. An earlier round may have used more slots than this one."""
         for at, slot in enumerate(self._slots):
-            if at != safe.slot and (self._written is None or at != self._written.slot):
+            if at not in (it.slot for it in (safe, self._before, self._written) if it is not None):
                 slot.free() if at >= self._count and slot.allocated_bytes else slot.erase()
 
     def _note_change(self) -> None:

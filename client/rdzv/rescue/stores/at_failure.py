@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from rdzv import worker
 from rdzv.publishing import wait_for_gpu
 from rdzv.rescue import launcher, writer
 from rdzv.rescue.folder import Folder
@@ -104,4 +105,4 @@ class AtFailure(StepStore):
         return rescue
 
     def _is_quicker_to_repeat(self, rescue: FinishedStep) -> bool:
-        return self._save_s > max(ALWAYS_S, rescue.made_at - self._checkpoint[0])
+        return worker.REHEARSAL not in os.environ and self._save_s > max(ALWAYS_S, rescue.made_at - self._checkpoint[0])

@@ -50,9 +50,9 @@ def with_fsdp(words, width):
         model.train()
 
     def learn(batch):
-        if "stale" not in words and "fsdp2" in words:
+        if "fsdp2" in words:
             average.reshard()
-        elif "stale" not in words and average._is_root:
+        elif average._is_root:
             for it in average.fsdp_modules(average) if "grad_op" in words else [average]:
                 it._handle.reshard(True)
         with torch.no_grad():

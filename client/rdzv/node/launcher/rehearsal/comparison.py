@@ -11,11 +11,10 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from rdzv.rescue.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Sketch, Sketches, Take
+from rdzv.rescue.check.sketches import Sketch, Sketches, differing, distance, is_same, rounding_gap
+from rdzv.rescue.rehearsal.records import KEYS, LENGTH, LoadRecord, Moment, Take
 
-# The relative difference of the gradients that rounding explains. A GPU may compute in 16 bits.
-ROUNDING = {"deterministic": 0.0, "cpu": 1e-4, "gpu": 2e-2}
-DRIFT = 0.1  # the same for another value, as a part of what the compared steps change it by
+DRIFT = 0.1  # the difference of another value that rounding explains, as a part of what the compared steps change it by
 PARTS = ("weights", "optimizer", "inputs", "random", "buffers", "gradients", "data", "variables")  # causes first
 KINDS = ("tensor", "int", "other", "float")
 SUSPECTS_MAX = 20
@@ -41,10 +40,9 @@ class Difference:
 def rounding(then: Take, now: Take) -> tuple[int, float] | None:
     """Return the first moment with other gradients and their relative difference, if rounding explains that."""
     for at, (one, other) in enumerate(zip(then.moments, now.moments, strict=True)):
-        if names := _differing(one.gradients, other.gradients):
-            gap = math.hypot(*(_distance(one.gradients[it], other.gradients.get(it)) for it in names))
-            size = math.hypot(*(number for it in one.gradients.values() for number in it.numbers))
-            return (at, gap / size) if gap < ROUNDING[then.kernels] * size else None
+        if differing(one.gradients, other.gradients):
+            gap = rounding_gap(one.gradients, other.gradients, then.kernels)
+            return None if gap is None else (at, gap)
     return None
 
 
@@ -52,7 +50,7 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
     """`rounds_at`: the first moment of `rounding` on any rank."""
     suspects = lost_variables(then, now, is_exact=rounds_at is None)
     for at, part, one, other in _comparable(then, now, rounds_at, suspects):
-        for name in _differing(one, other):
+        for name in differing(one, other):
             is_plain = name in other and all(len(it.numbers) == 1 for it in (one[name], other[name]))
             in_data = lost_data(then, now) if part in ("inputs", "data") else []
             if part == "inputs":  # the batch and all that is computed from it are effects
@@ -74,7 +72,7 @@ def first_difference(rank: int, then: Take, now: Take, rounds_at: int | None) ->
 def harmless(then: Take, now: Take, *, is_exact: bool) -> tuple[str, ...]:
     """Return the script's own variables that were not restored. Call this if there is no difference."""
     own = filter(_VARIABLE.fullmatch, lost_variables(then, now, is_exact=is_exact))
-    sizes = [name for _, one, other in _loads(then, now) for name in _differing(one.after, other.after)]
+    sizes = [name for _, one, other in _loads(then, now) for name in differing(one.after, other.after)]
     caches = [name for name in sizes if name in then.changing and name.endswith(KEYS)]
     return (*own, *_one_of_each(caches + _unrestored_data(then, now, KINDS)))
 
@@ -89,9 +87,9 @@ def lost_data(then: Take, now: Take) -> list[str]:
     for name in sorted(then.changing, key=lambda it: (not it.endswith(LENGTH), it)):
         loads = [(one, other) for _, one, other in _loads(then, now) if name in one.after and name in other.after]
         pairs = [(one.after[name], other.after[name]) for one, other in loads]
-        if name.endswith(KEYS) or all(_is_same(*it) for it in pairs):
+        if name.endswith(KEYS) or all(is_same(*it) for it in pairs):
             continue
-        moves = [[_distance(it.after[name], it.before.get(name)) for it in pair] for pair in loads]
+        moves = [[distance(it.after[name], it.before.get(name)) for it in pair] for pair in loads]
         moves = [it for it in moves if max(it) < math.inf]  # a load may make the value
         kind, is_alike = pairs[0][0].kind, bool(moves) and all(math.isclose(*it, rel_tol=1e-4) for it in moves)
         is_back = all([(name, it.check) in then.earlier for it in pair] == [False, True] for pair in pairs)
@@ -103,7 +101,7 @@ def lost_data(then: Take, now: Take) -> list[str]:
 def _unrestored_data(then: Take, now: Take, kinds: tuple[str, ...]) -> list[str]:
     """Return the values of these kinds that loads change, and that differ before the first compared load."""
     first = [(one.before, other.before) for _, one, other in _loads(then, now)[:1]]
-    found = [name for one, other in first for name in _differing(one, other) if one[name].kind in kinds]
+    found = [name for one, other in first for name in differing(one, other) if one[name].kind in kinds]
     return [name for name in found if name in then.changing and not name.endswith(KEYS)]
 
 
@@ -123,16 +121,16 @@ def lost_variables(then: Take, now: Take, *, is_exact: bool) -> list[str]:
     """
     early, lost = (then.early or Moment()).variables, []
     (first, last), (again, end) = ((it.moments[0].variables, it.moments[-1].variables) for it in (then, now))
-    for name in _differing(last, end):
+    for name in differing(last, end):
         it = last[name]
-        if name not in end or name not in first or _is_same(first[name], again.get(name)):
+        if name not in end or name not in first or is_same(first[name], again.get(name)):
             continue
-        if _is_same(it, early.get(name)) and _is_same(it, first[name]):
+        if (is_same(it, early.get(name)) and is_same(it, first[name])) or _is_log(first[name], it, again.get(name)):
             continue
-        moved = _distance(it, first[name])
-        if it.kind in ("int", "float") and not math.isclose(moved, _distance(end[name], again.get(name)), rel_tol=1e-4):
+        moved = distance(it, first[name])
+        if it.kind in ("int", "float") and not math.isclose(moved, distance(end[name], again.get(name)), rel_tol=1e-4):
             continue
-        if is_exact or it.kind in ("int", "other") or _distance(first[name], again.get(name)) >= DRIFT * moved:
+        if is_exact or it.kind in ("int", "other") or distance(first[name], again.get(name)) >= DRIFT * moved:
             lost.append(name)
     return sorted(lost, key=lambda name: KINDS.index(last[name].kind))
 
@@ -142,7 +140,7 @@ def _comparable(
 ) -> Iterator[tuple[int, str, Sketches, Sketches]]:
     """Yield the moment, the part, and the values of both rounds that must be equal."""
     early, last = then.early or Moment(), then.moments[-1]
-    drawn = {name for it in (early, *then.moments) for name in _differing(last.random, it.random)}
+    drawn = {name for it in (early, *then.moments) for name in differing(last.random, it.random)}
     for at, (one, other) in enumerate(zip(then.moments, now.moments, strict=True)):
         is_exact, began_exact = rounds_at is None or at < rounds_at, rounds_at is None or at <= rounds_at
         if began_exact:
@@ -172,8 +170,8 @@ def _comparable(
 
 def _far(one: Sketches, other: Sketches, of_another_step: Sketches) -> Sketches:
     """Return the values whose difference is no rounding."""
-    limits = {name: DRIFT * _distance(it, of_another_step.get(name, it)) for name, it in one.items()}
-    return {name: it for name, it in one.items() if not _distance(it, other.get(name)) < limits[name]}
+    limits = {name: DRIFT * distance(it, of_another_step.get(name, it)) for name, it in one.items()}
+    return {name: it for name, it in one.items() if not distance(it, other.get(name)) < limits[name]}
 
 
 def _one_of_each(names: list[str]) -> tuple[str, ...]:
@@ -184,14 +182,10 @@ def _one_of_each(names: list[str]) -> tuple[str, ...]:
     return tuple(groups.values())[:SUSPECTS_MAX]
 
 
-def _differing(one: Sketches, other: Sketches) -> list[str]:
-    return [name for name, it in one.items() if not _is_same(it, other.get(name))]
-
-
-def _is_same(one: Sketch, other: Sketch | None) -> bool:
-    return other is not None and one.check == other.check
-
-
-def _distance(one: Sketch, other: Sketch | None) -> float:
-    is_alike = other is not None and len(one.numbers) == len(other.numbers)
-    return math.dist(one.numbers, other.numbers) if other is not None and is_alike else math.inf
+def _is_log(first: Sketch, last: Sketch, again: Sketch | None) -> bool:
+    """Return whether a tensor has its older entries in both rounds, and steps add new ones, such as their times."""
+    shape = first.check.rpartition(" ")[0]
+    if first.kind != "tensor" or again is None or again.check.rpartition(" ")[0] != shape:
+        return False
+    pairs = [(one, other) for one, other in zip(first.numbers, again.numbers, strict=True) if one or other]
+    return last.check.rpartition(" ")[0] != shape or 2 * sum(one == other for one, other in pairs) > len(pairs)

@@ -28,14 +28,17 @@ from rdzv.node.launcher.rehearsal.comparison import Difference
 from rdzv.node.processes.scratch import PREFIX, Scratch, location
 from rdzv.node.processes.spawner_process import SpawnError
 from rdzv.rescue.folder import OF_REHEARSAL
-from rdzv.rescue.rehearsal.records import PLAN, RELEASE, WRITES, Take
+from rdzv.rescue.rehearsal import CHECKPOINT, EPOCH
+from rdzv.rescue.rehearsal.records import PLAN, WRITES, Plan, Take
 from rdzv.worker import REHEARSAL
 from rendezvousd.common.model import HUNG
 from rendezvousd.common.text import one_line
 
 T = TypeVar("T")
 
+EVENTS = frozenset({CHECKPOINT, EPOCH})
 POLL_S = 0.02
+KILLS = 4  # after the first rescue, inside a step, and after a checkpoint and an epoch
 OTHERS_S = 600.0  # for the other nodes to finish the same step
 _NO_RESULT = re.compile(
     rf"^/(dev|proc|sys)/|/(__pycache__|\.cache|\.triton|(torchinductor_|pymp-|{PREFIX})[^/]*)(/|$)|\.(lock|pyc)$"
@@ -53,7 +56,8 @@ def for_rehearsal(options: Options) -> Options:
         rescue_command="",
         lineage="",
         continues=False,
-        max_restarts=1,
+        max_restarts=KILLS,
+        rescue_inexact=True,
         drain_grace_s=1.0,  # it has nothing to save
         no_retry_exit_codes=frozenset(),
         no_progress_restarts=0,
@@ -73,8 +77,11 @@ class RehearsalNode(Launcher):
             raise SpawnError(f"--rehearse needs a temporary folder: {error}") from error
         self._folder = Path(self._scratch.path)
         self._seat: Assignment | None = None
-        self._before: dict[int, Take] = {}  # by rank, of the first round
+        self._before: dict[int, Take] = {}  # by rank: the last rescue, and the steps after it
+        self._plan, self._kills = Plan(after=options.rehearse_after), 0
         self._killed_at, self._has_restarted = 0.0, False
+        self._passed: verdict.Verdict | None = None  # so far
+        self._events: set[str] = set()  # that this node's workers have seen
         self._verdict: verdict.Verdict | None = None
         self._costs: list[str] = []
         self._discarded: set[str] = set()
@@ -106,7 +113,7 @@ class RehearsalNode(Launcher):
             return self._broken(end.cause)
         if end.code or self._seat is None:
             return verdict.unfinished(end.text if end.code else "this node was a spare")
-        return verdict.ended_early(self._options.rehearse_after, has_restarted=self._has_restarted)
+        return self._passed or verdict.ended_early(self._options.rehearse_after, has_restarted=self._has_restarted)
 
     def _broken(self, cause: Cause | None) -> verdict.Verdict:
         """A rank stops when its record is complete, so one that has skipped an update seems to hang."""
@@ -118,14 +125,17 @@ class RehearsalNode(Launcher):
 
     async def _spawn(self, order: orders.Spawn) -> None:
         seat, first = order.assignment, self._seat or order.assignment
-        is_planned = seat.round == 1 + bool(self._before)
+        is_planned = seat.round == 1 + self._kills
         if not is_planned or (seat.first_rank, seat.world_size) != (first.first_rank, first.world_size):
             cause = self._agent.desired_state.cause if self._agent.desired_state else None
             self._give_up(self._broken(None if is_planned else cause))
             return
-        self._seat, self._has_restarted, then = seat, bool(self._before), self._before.get(seat.first_rank, Take())
-        plan = {"after": self._options.rehearse_after, "resumes": self._has_restarted}
-        (self._folder / PLAN).write_text(json.dumps(plan | {"step": then.step, "updates": then.updates}))
+        self._seat, self._has_restarted = seat, bool(self._kills)
+        if self._kills:
+            then = self._before[seat.first_rank]
+            task: Any = "resume" if self._plan.task == "idle" else "repeat"
+            self._plan = Plan(number=self._plan.number + 1, task=task, step=then.step, updates=then.updates)
+        self._order(self._plan)
         self._tasks.create_task(self._conduct(seat))
         await super()._spawn(order)
 
@@ -134,43 +144,86 @@ class RehearsalNode(Launcher):
         self._drain("the rehearsal is over")
 
     async def _conduct(self, seat: Assignment) -> None:
-        """Wait for the records of this node's workers, and end their round."""
+        """Give this node's workers their plans, until they are killed or the rehearsal is over."""
         from rdzv.net.store_calls import Declined, NoAnswer  # gRPC is loaded late
 
+        try:
+            while (plan := await self._next_plan(seat, await self._takes(seat))) is not None:
+                self._order(replace(plan, number=self._plan.number + 1))
+                if plan.task != "rescue":
+                    return
+        except (Declined, NoAnswer) as error:
+            self._give_up(verdict.unfinished(f"the nodes cannot exchange their results: {error}"))
+            self._order(Plan(number=self._plan.number + 1, task="exit"))
+
+    def _order(self, plan: Plan) -> None:
+        self._plan = plan
+        (new := self._folder / f"{PLAN}.new").write_text(json.dumps(vars(plan)))
+        new.replace(self._folder / PLAN)
+
+    async def _takes(self, seat: Assignment) -> dict[int, Take]:
         files = {rank: self._folder / str(rank) for rank in range(seat.first_rank, seat.first_rank + seat.slots)}
         while not all(map(Path.exists, files.values())):  # noqa: ASYNC110  other processes write them
             await asyncio.sleep(POLL_S)
         takes: dict[int, Take] = {rank: pickle.loads(it.read_bytes()) for rank, it in files.items()}
         for it in files.values():
             it.unlink()
-        try:
-            if self._before:
-                self._verdict = await self._compare(seat, takes)
-            elif await self._kill(seat, takes):
-                return
-        except (Declined, NoAnswer) as error:
-            self._give_up(verdict.unfinished(f"the nodes cannot exchange their results: {error}"))
-        (self._folder / RELEASE).touch()
+        self._events.update(*(it.events for it in takes.values()))
+        return takes
 
-    async def _kill(self, seat: Assignment, takes: dict[int, Take]) -> bool:
-        """Kill the workers when all nodes have their records. Return False if there is no rescue."""
-        self._before, self._killed_at = takes, time.monotonic()  # now, because a quicker node may end the round
+    async def _next_plan(self, seat: Assignment, takes: dict[int, Take]) -> Plan | None:
+        """None: the workers are killed."""
+        if self._plan.task == "rescue":
+            return await self._kill_all(seat, takes)
+        then, now, is_first = self._before[seat.first_rank], takes[seat.first_rank], self._passed is None
+        if self._plan.task == "resume":
+            assert self._passed is not None
+            found = verdict.after_kill(self._passed, then, now, seat.world_size)
+        else:
+            self._kills += is_first  # now, because a quicker node may end the round
+            self._plan = replace(self._plan, task="idle") if is_first else self._plan
+            found = await self._compare(seat, takes)
+        if not found.is_same:
+            self._verdict = self._passed if found.is_open and self._passed else found
+            return Plan(task="exit")
+        self._passed = found
+        if is_first:
+            return self._kill_one(seat, takes)
+        if then.style != "point" and (awaited := tuple(sorted(EVENTS - then.passed))):
+            return Plan(awaited=awaited, seen=tuple(self._events & EVENTS))
+        self._verdict = found
+        return Plan(task="exit")
+
+    async def _kill_all(self, seat: Assignment, takes: dict[int, Take]) -> Plan | None:
+        """Kill the workers when all nodes have their records, unless there is no rescue."""
+        self._before, self._killed_at, self._kills = takes, time.monotonic(), self._kills + 1  # as above
         if problem := max(await self._gather(seat, "saved", [str(it.problem) for it in takes.values()], str)):
-            self._verdict = verdict.without_rescue(problem)
-        elif not self._has_restarted:
+            self._verdict = self._passed if problem == "nothing new" else verdict.without_rescue(problem)
+            return Plan(task="exit")
+        if self._seat is seat:
             self._inform("rehearsal: the steps after the rescue are recorded; killing the workers")
             self._supervisor.signal(signal.SIGKILL)
-        return not problem
+        return None
+
+    def _kill_one(self, seat: Assignment, takes: dict[int, Take]) -> Plan | None:
+        """The workers wait inside a step. The others go on from there, as at a real failure."""
+        if self._seat is not seat:
+            return None
+        if seat.world_size - 1 in takes:
+            self._inform(f"rehearsal: the steps are the same; killing rank {seat.world_size - 1} inside a step")
+        return Plan(task="idle", victim=seat.world_size - 1)
 
     async def _compare(self, seat: Assignment, takes: dict[int, Take]) -> verdict.Verdict:
         pairs = {rank: (self._before[rank], it) for rank, it in takes.items()}
         then, now = pairs[seat.first_rank]
-        self._costs = [verdict.costs(then, now, self._killed_at)]
+        self._costs = self._costs or [verdict.costs(then, now, self._killed_at)]
         rounded = list(filter(None, (comparison.rounding(*pair) for pair in pairs.values())))
         at, gap = min(await self._gather(seat, "rounding", rounded, tuple[int, float]), default=(None, None))
         mine = [it for rank, pair in pairs.items() if (it := comparison.first_difference(rank, *pair, at))]
         if found := await self._gather(seat, "differences", sorted(mine, key=lambda it: it.order)[:1], Difference):
             return verdict.differs(min(found, key=lambda it: it.order), then, now.step)
+        if self._passed is not None:
+            return verdict.also_same(self._passed, then)
         return verdict.same(then, seat.world_size, gap, comparison.harmless(then, now, is_exact=at is None))
 
     async def _gather(self, seat: Assignment, name: str, mine: list[T], kind: type[T]) -> list[T]:
@@ -181,7 +234,7 @@ class RehearsalNode(Launcher):
         desired = self._agent.desired_state
         run_id = (desired and desired.run_id) or self._options.run_id
         scope = pb.Scope(run_id=run_id, job_uid=self._agent.watermark.job_uid, generation=seat.store_generation)
-        keys = [f"rdzv/rehearsal/{name}/{it}" for it in range(seat.group_size)]
+        keys = [f"rdzv/rehearsal/{seat.round}/{name}/{it}" for it in range(seat.group_size)]
 
         def exchange() -> list[T]:
             call, value = caller(self._options.arbiter or self._endpoints, run_id).call, msgspec.json.encode(mine)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from statistics import median
 
 from rdzv.node.launcher.rehearsal.comparison import Difference
+from rdzv.rescue.rehearsal import RESUME
 from rdzv.rescue.rehearsal.records import BATCHES, COMPARED, LENGTH, Take
 from rendezvousd.common.text import listed
 
@@ -34,6 +35,7 @@ _DATA = (
 class Verdict:
     is_same: bool
     lines: tuple[str, ...]
+    is_open: bool = False  # nothing was compared
 
 
 def _failed(headline: str, *more: str) -> Verdict:
@@ -41,7 +43,7 @@ def _failed(headline: str, *more: str) -> Verdict:
 
 
 def unfinished(why: str) -> Verdict:
-    return Verdict(False, (f"rehearsal has no verdict: {why}",))
+    return Verdict(False, (f"rehearsal has no verdict: {why}",), is_open=True)
 
 
 def ended_early(after: int, *, has_restarted: bool) -> Verdict:
@@ -85,7 +87,27 @@ def same(then: Take, ranks: int, rounding: float | None, harmless: Sequence[str]
         ]
     if harmless:
         lines.append(f"not restored, without effect on these steps: {listed(harmless, 2 * SHOWN)}")
+    if then.handles:
+        lines.append(f"left to each process, and not compared: {listed(then.handles, 2 * SHOWN)}")
     return Verdict(True, tuple(lines))
+
+
+def after_kill(passed: Verdict, then: Take, now: Take, ranks: int) -> Verdict:
+    """`then` has the rescue, three steps after which a worker was killed. `now` has the next round's first step."""
+    is_early = then.step is not None and now.step is not None and now.step <= then.step
+    if not is_early and (then.style == "point" or RESUME in now.events):
+        return _with_line(passed, "a worker was killed inside a step, and the job has resumed there")
+    cure = "cure: use two workers or more, because a survivor saves the step" if ranks == 1 else _SEE_ABOVE
+    return _failed("after a kill inside a step, the job goes back to its last checkpoint", cure)
+
+
+def also_same(passed: Verdict, then: Take) -> Verdict:
+    events = " and ".join(sorted(then.passed))
+    return _with_line(passed, f"also the same after the rescue of step {then.step}, past the first {events}")
+
+
+def _with_line(it: Verdict, line: str) -> Verdict:
+    return Verdict(True, (*it.lines, line))
 
 
 def differs(it: Difference, then: Take, first_step: int | None) -> Verdict:

@@ -14,8 +14,9 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Parameter
 
-from rdzv.state.objects import reach
-from rdzv.state.objects.nodes import ABSENT, LONG, Node
+from rdzv.observer import reach
+from rdzv.observer.nodes import ABSENT, Node
+from rdzv.observer.policy import LONG
 
 DEPTH = 2  # of dictionaries in an attribute
 

@@ -10,28 +10,8 @@ from collections.abc import Sequence
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 
-_TYPES = {"NDFrame", "Index", "ExtensionArray", "ExtensionDtype", "BaseBlockManager", "BaseOffset", "dtype"}
-_TYPES |= {"Period", "Interval", "SparseIndex"}
-_MAKERS = {
-    "builtins": {"slice", "range", "complex", "bytearray"},
-    "datetime": {"date", "time", "datetime", "timedelta", "timezone"},
-    "zoneinfo": {"ZoneInfo"},
-    "pytz": {"_UTC", "_p"},
-    "numpy": {"ndarray", "_reconstruct", "scalar"},
-    "pyarrow": {
-        "_restore_array",
-        "py_buffer",
-        "type_for_alias",
-        "chunked_array",
-        "list_",
-        "struct",
-        "field",
-        "timestamp",
-    },
-    "pandas": {"NA", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
-}
-_PARTS = ("_ndarray", "categories", "_data", "_mask", "_pa_array", "_left", "_right", "sp_values")
-_SCALARS = ("Timestamp", "Timedelta", "NaTType", "NAType")
+from rdzv.observer.policy import TABLE_MAKERS, TABLE_PARTS, TABLE_SCALARS, TABLE_TYPES
+
 PROTOCOL = 4
 
 
@@ -46,7 +26,7 @@ def is_table(value: Any) -> bool:
 def is_of_pandas(value: object) -> bool:
     kind = type(value)
     return kind.__module__.startswith(("pandas", "numpy.dtypes")) and (
-        kind.__name__ in _SCALARS or _is_allowed(kind.__module__, "", kind)
+        kind.__name__ in TABLE_SCALARS or _is_allowed(kind.__module__, "", kind)
     )
 
 
@@ -97,7 +77,7 @@ def memory_of(column: Any) -> list[Any]:
     """Return what has the cells of one of pandas' own arrays, without its caches. Empty: this is something else."""
     if not any(it.__name__ == "ExtensionArray" for it in type(column).__mro__):
         return []
-    found = [getattr(column, it) for it in _PARTS if hasattr(column, it)]
+    found = [getattr(column, it) for it in TABLE_PARTS if hasattr(column, it)]
     return found or [column.to_numpy()]
 
 
@@ -128,7 +108,9 @@ class _TableWriter(pickle.Pickler):
                 raise pickle.PicklingError(f"a table with {obj.__qualname__}")
         elif kind.__name__ == "ZoneInfo":
             return kind, (obj.key,)
-        elif kind.__module__.partition(".")[0] not in _MAKERS or (kind.__name__ == "ndarray" and obj.dtype.kind == "O"):
+        elif kind.__module__.partition(".")[0] not in TABLE_MAKERS or (
+            kind.__name__ == "ndarray" and obj.dtype.kind == "O"
+        ):
             self.others.append(obj)
             return next, (len(self.others) - 1,)
         return NotImplemented
@@ -147,6 +129,6 @@ class _TableReader(pickle.Unpickler):
 
 def _is_allowed(module: str, name: str, found: object) -> bool:
     package = module.partition(".")[0]
-    is_type = isinstance(found, type) and any(it.__name__ in _TYPES for it in found.__mro__)
+    is_type = isinstance(found, type) and any(it.__name__ in TABLE_TYPES for it in found.__mro__)
     is_own = package in ("pandas", "numpy") and (is_type or (name.startswith("_") and "_unpickle" in name))
-    return found is not None and (is_own or name in _MAKERS.get(package, ()))
+    return found is not None and (is_own or name in TABLE_MAKERS.get(package, ()))

@@ -10,33 +10,29 @@ from __future__ import annotations
 import re
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
 
+from rdzv.observer import codec, contents, reach, statics, uses
+from rdzv.observer.codec import Encoder, Uncarried, path_of
+from rdzv.observer.columns import Columns, columns_of
+from rdzv.observer.decoding import Decoder
+from rdzv.observer.digests import is_of_script
+from rdzv.observer.nodes import Node, Section, entries_and_table
+from rdzv.observer.policy import DEPTH, FAMILY, LONG, PARTS_MAX, REGISTRIES, SAMPLED, STATIC_DEPTH
+from rdzv.observer.setups import Guards, loads_first
+from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.state import fsdp, generators, shards, tensors, torch_private, values
-from rdzv.state.objects import codec, contents, reach, statics, uses
-from rdzv.state.objects.codec import Encoder, Uncarried, path_of
-from rdzv.state.objects.columns import Columns, columns_of
-from rdzv.state.objects.decoding import Decoder
-from rdzv.state.objects.digests import is_of_script
-from rdzv.state.objects.nodes import LONG, SAMPLED, Node, Section, entries_and_table
-from rdzv.state.objects.setups import Guards, loads_first
-from rdzv.state.objects.watch import Idle, TensorWatch
+from rdzv.state.errors import reason
 from rdzv.state.tensors import CONSTANT
-
-DEPTH = 12  # of objects in objects, below a root or a module
-STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole library
-FAMILY = 16  # members
-PARTS_MAX = 4 * LONG  # of a list of records. One with more counts as long
-_REGISTRIES = ("._parameters", "._buffers", "._modules")
 
 
 class GraphPart(str, Enum):
@@ -77,31 +73,34 @@ class Restoring:
 
 
 class ObjectGraph:
-    """`follow` returns what stands for an iterator with this name from now on."""
+    """The base of `Watch` and of the graph of a data set."""
 
     _collects = True  # a capture lets go of the objects that were replaced, after which `put` cannot bring them back
     _leaves_setups = True  # see `Node.leaves_setups`
     _rewinds_globals = False  # it follows each global variable that code reads, and `put` undoes later changes
 
-    def __init__(self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = ()) -> None:
-        """`hidden`: objects that are not followed."""
+    def __init__(
+        self, follow: Callable[[Any, str], reach.Positioned], hidden: Iterable[object] = (), *, hides_main: bool = False
+    ) -> None:
+        """`follow` returns what stands for an iterator with this name from now on. `hidden`: objects that are not
+        followed. `hides_main`: the same for the global variables of the script, which the caller adds by itself."""
         self.named: dict[str, Any] = {}
         self.names: dict[int, str] = {}
         self.tensors = TensorWatch()
-        self._follow, self._hidden = follow, {id(it): it for it in hidden}
+        self._follow, self._hidden = follow, {id(it): it for it in (*hidden, *statics.of_main() * hides_main)}
         self._sections = {it: Section() for it in GraphPart}
         self._sweeps = [*(it.sweep for it in self._sections.values()), self.tensors.sweep]
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
         self.imported = set(sys.modules)  # by each process, before its training
         self._stateful: dict[GraphPart, dict[str, Any]] = {it: {} for it in GraphPart}
-        self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {
-            it: {} for it in GraphPart
-        }  # large tensors in their states
+        self._of_stateful: dict[GraphPart, dict[str, Tensor]] = {it: {} for it in GraphPart}  # the large ones
         self._logs: dict[GraphPart, dict[str, codec.Log]] = {it: {} for it in GraphPart}
         self._unbegun: list[contents.SweptContent] = []  # new ones, until the walk has named all objects
-        self._followers: dict[int, object] = {}  # by the id of the iterator, during a walk
-        self.leftovers: dict[int, reach.Leftover] = {}  # the same, for those that the caller gives up
+        self.followers: dict[int, object] = {}  # by the id of the iterator, of the last walk
+        self.refused: dict[int, object] = {}  # too large to be carried
+        self._dropped: dict[str, str] = {}  # the names of those, and of states that cannot be read, with the reason
+        self._unseen: set[str] = set()  # the names of objects with memory in an extension
 
     def add(
         self,
@@ -131,9 +130,10 @@ class ObjectGraph:
         self._hidden |= {id(it): it for it in found}
         self.collect()
 
-    def release(self, found: object) -> None:
-        """Let go of an object of `hide` that no root reaches."""
-        del self._hidden[id(found)]
+    def refuse(self, name: str, value: object) -> None:
+        """Carry this object no further, because it has too many changes."""
+        self.refused[id(value)], self._dropped[name] = value, codec.TOO_LARGE
+        self.hide([value])
 
     def reached_by(self, found: Iterable[object], beyond: Iterable[object]) -> set[str]:
         """Return the names of all that these objects and their code reach, without passing those in `beyond`."""
@@ -166,18 +166,23 @@ class ObjectGraph:
                 node.first[key] = new
         return True
 
-    def capture(self, part: GraphPart, *, is_audit: bool) -> dict[str, Any]:
-        """Return the changes of one part as data. Raises Uncarried, and what a `state_dict()` raises."""
+    def capture_part(self, part: GraphPart, *, is_audit: bool) -> dict[str, Any]:
+        """Return the changes of one part as data."""
         section = self._sections[part]
         encoder = Encoder(self.named, self.names, codec.always if part is GraphPart.MOMENTS else codec.is_large)
         encoder.logs = self._logs[part] = {} if is_audit else self._logs[part]
-        encoder.records = self._sections[GraphPart.OBJECTS].records
+        encoder.records, encoder.refused = self._sections[GraphPart.OBJECTS].records, self.refused
         found = section.capture(encoder, self.names, is_audit=is_audit)
         if self._collects and section.has_garbage():
             self.collect()
-        found["states"] = {
-            name: encoder.encode(_state_of(it), f"{name}()") for name, it in self._stateful[part].items()
-        }
+        found["states"] = {}
+        for name, it in self._stateful[part].items():
+            try:
+                found["states"][name] = encoder.encode(_state_of(it), f"{name}()")
+            except Exception as error:  # the state of an update is needed, and any other one is left out
+                if part is not GraphPart.OBJECTS:
+                    raise
+                self._dropped[name] = str(error) if isinstance(error, Uncarried) else reason(error)
         found["table"] |= encoder.result.table
         self._of_stateful[part] = encoder.result.large
         return found
@@ -218,7 +223,9 @@ class ObjectGraph:
             for key in it.changed()
         }
 
-    def put(self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None) -> Restoring:
+    def put_parts(
+        self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None
+    ) -> Restoring:
         """Make these captures the present state, by part. With `spared`, which returns the keys that stay as they are,
         only members are set."""
         (entries, table), left = entries_and_table(captures.values()), Restoring()
@@ -236,7 +243,7 @@ class ObjectGraph:
                 elif name in states:
                     left.loads.append((owner, decoder.decode(states[name])))
                 elif name in nodes:
-                    decoded[name] = nodes[name].decode(entries[name], decoder)
+                    decoded[name] = nodes[name].decode(entries[name], decoder, left.lost)
             except Uncarried as why:
                 left.lost[name] = str(why)
         _take_guards(nodes, entries, decoded)
@@ -272,6 +279,7 @@ class ObjectGraph:
             self._declared.discard(id(self.named[name]))
             del self.names[id(self.named.pop(name))]
         self.tensors.keep_only(self.named)
+        self._unseen &= self.named.keys()
         self._logs = {it: {} for it in GraphPart}
         for part, section in self._sections.items():
             self._stateful[part] = {name: it for name, it in self._stateful[part].items() if name in self.named}
@@ -282,7 +290,7 @@ class ObjectGraph:
 
     def _walk(self, tag: str | None, *, with_globals: bool) -> set[str]:
         """Return the names of all that the roots reach. With a tag, objects that have no name get one."""
-        seen, self._followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
+        seen, self.followers = {id(it[1]): it[1] for it in self._roots} | self._hidden, {}
         # The variables around an epoch are those of its beginning, so a later walk finds nothing new there.
         roots = (it for it in self._roots if tag is None or it[2] is not GraphPart.OUTER or id(it[1]) not in self.names)
         self._spread([Visit(*it) for it in roots], seen, tag, with_globals=with_globals)
@@ -342,8 +350,11 @@ class ObjectGraph:
         elif self._has_own_state(value):
             self._stateful[it.part] |= {name: value} if is_new else {}
             return []
-        elif (members := contents.members_of(value) or reach.members_of(value)) is None:
-            return []
+        else:
+            if is_new and reach.has_compiled_state(cast(Hashable, type(value))):
+                self._unseen.add(name)
+            if (members := contents.members_of(value) or reach.members_of(value)) is None:
+                return []
         return self._visit_node(it._replace(name=name), members, tag, is_new=is_new)
 
     def _has_own_state(self, value: object) -> bool:
@@ -358,6 +369,7 @@ class ObjectGraph:
                 members = reach.Members(dict(value), None)  # FSDP puts whole weights there while it needs them
             is_large = len(members.place) == 1 and contents.size_of(members.place) > LONG
             node = Node(name, members, is_sleepy=it.is_sleepy or is_large)
+            node.has_order &= bool(it.depth or it.name)  # the variables of a loop have none
             node.static, node.imported, node.leaves_setups = it.static, self.imported, self._leaves_setups
             node.guards = Guards(statics.owner_of(value), name, is_global=it.static is not None)
         found = [] if part is GraphPart.MOMENTS else self._members(node, it._replace(part=part), tag, is_new=is_new)
@@ -386,11 +398,10 @@ class ObjectGraph:
     def _members(self, node: Node, of: Visit, tag: str | None, *, is_new: bool) -> list[Visit]:
         kind, count = type(of.value), len(node.place)
         stem = of.name if tag is None else node.name.removesuffix(tag)
-        is_registry = stem.endswith(_REGISTRIES)
+        is_registry = stem.endswith(REGISTRIES)
         is_long = not is_registry and self._is_long(node)
-        is_deepest = (
-            of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module) and _is_own(of.value, node)
-        )
+        is_deep = of.depth + 1 >= DEPTH and of.static is None and not issubclass(kind, Module)
+        is_deepest = is_deep and _is_own(of.value, node)
         if isinstance(node.place, contents.SweptContent):
             self._unbegun += [node.place] if is_new else []
             return []
@@ -411,8 +422,6 @@ class ObjectGraph:
                 value = node.place[key] = self._followed(value, name + tag)
                 if is_new:
                     node.first[key] = value
-            if type(value) is reach.Leftover:
-                continue
             if issubclass(kind, torch.optim.Optimizer) and key == "state":
                 part = GraphPart.MOMENTS
             is_sleepy = of.is_sleepy or (is_uniform and at % step > 0)
@@ -424,9 +433,9 @@ class ObjectGraph:
             return tuple(
                 self._followed(it, f"{name}[{at}]") if _has_iterator(it) else it for at, it in enumerate(value)
             )
-        if id(value) not in self._followers:
-            self._followers[id(value)] = self.leftovers.get(id(value)) or self._follow(value, name)
-        return self._followers[id(value)]
+        if id(value) not in self.followers:
+            self.followers[id(value)] = self._follow(value, name)
+        return self.followers[id(value)]
 
 
 def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:

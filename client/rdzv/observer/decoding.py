@@ -1,5 +1,5 @@
-"""Make the values of rdzv.state.objects.codec again. This imports no module that the data names, and calls no function
-that it names, except the makers of tables in rdzv.state.objects.tables."""
+"""Make the values of rdzv.observer.codec again. This imports no module that the data names, and calls no function
+that it names, except the makers of tables in rdzv.observer.tables."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
+from rdzv.observer import codec, policy, reach, tables
+from rdzv.observer.codec import BASES, KEPT, VALUES, Uncarried, find, may_be_bound, name_of
 from rdzv.state import torch_private, values
-from rdzv.state.objects import codec, reach, tables
-from rdzv.state.objects.codec import BASES, KEPT, VALUES, Uncarried, find, may_be_bound, name_of
 from rdzv.state.tensors import CONSTANT
 
 
@@ -139,7 +139,7 @@ class Decoder:
 
     def _object(self, key: str, kind: Any, attributes: list[Any], content: Any, more: Any) -> Any:
         base: Any = next((it for it in BASES if issubclass(kind, it)), object)
-        if reach.is_foreign(kind.__module__) and not issubclass(kind, (*BASES, Mapping)):
+        if policy.is_foreign(kind.__module__) and not issubclass(kind, (*BASES, Mapping)):
             raise Uncarried(f"a rescue cannot have a {kind.__name__}")
         made: Any = kind() if kind is types.SimpleNamespace else base.__new__(kind)
         self._made[key] = made

@@ -8,18 +8,15 @@ from itertools import chain, islice
 from pathlib import PosixPath
 from typing import Any, NoReturn
 
+from rdzv.observer import tables
+from rdzv.observer.codec import KEPT, Encoded, Encoder, Uncarried
+from rdzv.observer.columns import Columns
+from rdzv.observer.decoding import Decoder
+from rdzv.observer.graph import ObjectGraph
+from rdzv.observer.policy import KEPT_BYTES, KEPT_OBJECTS, PATHS
+from rdzv.observer.rows import Rows
 from rdzv.state import tensors
-from rdzv.state.objects import tables
-from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried
-from rdzv.state.objects.columns import Columns
-from rdzv.state.objects.decoding import Decoder
-from rdzv.state.objects.graph import ObjectGraph
-from rdzv.state.objects.rows import Rows
 from rdzv.state.tensors import CONSTANT
-
-KEPT_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
-KEPT_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
-PATHS = 64  # members of a container in which paths are looked for
 
 
 class TopEncoder(Encoder):
@@ -67,13 +64,9 @@ class TopEncoder(Encoder):
 
     def _mutable(self, value: Any, key: str) -> Any:
         self._objects_left -= 1
-        if (
-            self._objects_left < 0
-            or size_of(value) > self.bytes_left
-            or (found := super()._mutable(value, key)) is KEPT
-        ):
+        if self._objects_left < 0 or size_of(value) > self.bytes_left:
             _refuse()
-        return found
+        return _refuse() if (found := super()._mutable(value, key)) is KEPT else found
 
 
 class TopDecoder(Decoder):

@@ -15,13 +15,10 @@ from functools import partial
 
 from torch import Tensor
 
+from rdzv.observer.policy import ALARMS, SWEPT_BYTES, TENSOR_BYTES
+from rdzv.observer.sweep import Comparison, Sweep
 from rdzv.state import shards, tensors, torch_private
 from rdzv.state.changes import Sampler, Samples, checksums, excerpt
-from rdzv.state.objects.sweep import Comparison, Sweep
-
-ALARMS = 2  # new stamps without new elements, until carrying the tensor is cheaper than comparing it
-SWEPT_BYTES = 2 << 20  # of the host's idle tensors that each step compares
-TENSOR_BYTES = 64 << 10  # the least that one counts for
 
 
 @dataclass
@@ -90,6 +87,11 @@ class TensorWatch:
     def constant_weights(self) -> dict[str, int | None]:
         """Return the checksums of the weights that are not carried."""
         return {name: it.checksum for name, it in self._idle.items() if name in self._weights}
+
+    def idle_checksums(self) -> dict[str, int]:
+        """Return the checksums of the tensors that are not carried, except for those that are one of many."""
+        found = ((name, it) for name, it in self._idle.items() if not it.is_sleepy and tensors.is_plain(self.all[name]))
+        return {name: it.checksum for name, it in found if it.checksum is not None}
 
     def look(self, *, is_audit: bool, fetch: Callable[[object], object] = id) -> None:
         """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once, in `fetch` if

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
-import os
 import sys
 import traceback
 from collections.abc import Container
@@ -13,14 +12,10 @@ from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import NamedTuple
 
-from rdzv.state.objects import statics
-from rdzv.state.objects.uses import arguments_of, methods_of
+from rdzv.observer import statics
+from rdzv.observer.policy import SETUPS, TRACKERS
+from rdzv.observer.uses import arguments_of, methods_of
 
-# Calls that set a process up, and leave no handle in the script's objects.
-_SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
-_TRACKERS = ({"wandb", "init"}, {"start_run"})
-_STARTS = (("wandb", "init"), ("mlflow", "start_run"))
-_DRAWS = ("manual_seed", "seed", "rand", "randn", "randint", "randperm", "rand_like", "randn_like")  # of torch
 _STATEMENT_ENDS = ("STORE_", "POP_TOP", "RETURN_", "FOR_ITER")
 
 
@@ -51,27 +46,18 @@ def guarded_by(owner: type | str | None, name: str) -> GuardedCode | None:
     lines += (line for it in codes if it.co_name in called for line in dis.get_instructions(it))
     names, callers = _names(lines), {it.co_name for it in writers}
     is_private = all(it.co_name in tests or not callers.isdisjoint(it.co_names) for it in readers)
-    is_setup = (is_private and not _SETUPS.isdisjoint(names)) or any(it <= names for it in _TRACKERS)
+    is_setup = (is_private and not SETUPS.isdisjoint(names)) or {"wandb", "init"} <= names or "start_run" in names
     return GuardedCode(names, any(it.opname == "IMPORT_NAME" for it in lines), is_setup, frozenset(callers))
-
-
-class Block(NamedTuple):
-    """Instructions without a jump, so all of them run if one does."""
-
-    assigned: frozenset[str]
-    effect: str  # on the training, for people. Empty: none is certain
 
 
 class Branch(NamedTuple):
     """The lines that depend on one test of a member, with the functions that they call."""
 
-    place: str  # the file and the line of the test
     names: frozenset[str]
     assigned: frozenset[str]  # attributes, keys and global variables
     variables: frozenset[str]  # the local ones that they assign
     calls: int  # whose result is not used, apart from those functions and the making of folders
     starts_tracker: bool  # not in a function that has its own guard
-    blocks: list[Block]
 
     def assigns(self, name: str) -> bool:
         return name in self.assigned or name in self.variables
@@ -79,7 +65,7 @@ class Branch(NamedTuple):
 
 def only_starts_tracker(name: str, branches: list[Branch | None]) -> bool:
     """Return whether a flag with these branches guards the start of a tracker, and decides nothing else."""
-    is_of_tracker = all(it and it.assigned <= {name} and it.names & dict(_STARTS).keys() for it in branches)
+    is_of_tracker = all(it and it.assigned <= {name} and it.names & dict(TRACKERS).keys() for it in branches)
     return is_of_tracker and any(it and it.starts_tracker and it.assigns(name) for it in branches)
 
 
@@ -132,7 +118,6 @@ def _tested(lines: list[dis.Instruction]) -> list[dis.Instruction]:
 
 
 def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list[CodeType]) -> Branch:
-    number = next(line for _, end, line in code.co_lines() if lines[0].offset < end)
     own, called = lines, set[str]()
     while new := (_names(lines) - called) & {it.co_name for it in codes if it is not code}:
         called |= new
@@ -143,43 +128,14 @@ def _branch(name: str, code: CodeType, lines: list[dis.Instruction], codes: list
     local = (_words(it)[0] for it in own if it.opname.startswith(("STORE_FAST", "STORE_NAME")))
     others = (it.argval for it in lines if it.opname in ("STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"))
     calls = sum(it.opname.startswith("CALL") and after.opname == "POP_TOP" for it, after in pairwise(lines))
-    near = [
-        *own,
-        *(at for it in codes if it.co_name in called and name in it.co_names for at in dis.get_instructions(it)),
-    ]
-    ends = (it.opcode in (*dis.hasjrel, *dis.hasjabs) or it.opname.startswith(("RETURN_", "RAISE_")) for it in lines)
-    pairs = enumerate(zip(ends, lines[1:], strict=False), 1)
-    cuts = [at for at, (has_ended, it) in pairs if has_ended or it.is_jump_target or not it.offset]
-    keywords = {
-        at
-        for of in codes
-        if of is code or of.co_name in called
-        for it in of.co_consts
-        if type(it) is tuple
-        for at in it
-    }
-    may_draw = "generator" not in keywords and names.isdisjoint(("fork_rng", "set_rng_state"))
+    near = own + [at for it in codes if it.co_name in called and name in it.co_names for at in dis.get_instructions(it)]
     return Branch(
-        starts_tracker=any((one.argval, other.argval) in _STARTS for one, other in pairwise(near)),
-        place=f"{os.path.basename(code.co_filename)}:{number}",
+        starts_tracker=any((one.argval, other.argval) in TRACKERS for one, other in pairwise(near)),
         names=names,
         assigned=frozenset((*keys, *others)),
         variables=frozenset(local),
-        calls=calls - len(procedures) - len(names & _SETUPS),
-        blocks=[_block(lines[start:end], may_draw=may_draw) for start, end in pairwise([0, *cuts, len(lines)])],
+        calls=calls - len(procedures) - len(names & SETUPS),
     )
-
-
-def _block(lines: list[dis.Instruction], *, may_draw: bool) -> Block:
-    effect = ""
-    keys = {str(key.argval) for key, it in pairwise(lines) if it.opname == "STORE_SUBSCR"}
-    if may_draw and any(one.argval == "torch" and other.argval in _DRAWS for one, other in pairwise(lines)):
-        effect = "changes the random state"
-    if any(
-        one.argval == "param_groups" and it.opname == "STORE_SUBSCR" for one, it in zip(lines, lines[4:], strict=False)
-    ):
-        effect = "changes a setting of an optimizer"
-    return Block(frozenset(keys.union(*(_words(it)[:1] for it in lines if it.opname.startswith("STORE_")))), effect)
 
 
 def _returns_nothing(code: CodeType) -> bool:
@@ -189,11 +145,9 @@ def _returns_nothing(code: CodeType) -> bool:
 
 def _words(line: dis.Instruction) -> tuple[str, ...]:
     """Return the names and texts of an instruction. Since Python 3.13, one can have two variables."""
-    return (
-        line.argval
-        if type(line.argval) is tuple and "FAST" in line.opname
-        else (line.argval,) * (type(line.argval) is str)
-    )
+    if type(line.argval) is tuple and "FAST" in line.opname:
+        return line.argval
+    return (line.argval,) if type(line.argval) is str else ()
 
 
 def _codes_of(owner: type | str | None) -> list[CodeType]:

@@ -15,22 +15,20 @@ from operator import is_, is_not
 from types import FunctionType
 from typing import Any
 
+from rdzv.observer import contents, policy, reach, setups
+from rdzv.observer.codec import KEPT, Encoded, Encoder, Uncarried, path_of
+from rdzv.observer.columns import Columns
+from rdzv.observer.decoding import Decoder, unpacked
+from rdzv.observer.digests import is_of_script
+from rdzv.observer.policy import GLANCE, LONG, SAMPLED, SWEPT
+from rdzv.observer.rows import Rows
+from rdzv.observer.sweep import Comparison, Sweep
 from rdzv.state import values
-from rdzv.state.objects import contents, reach, setups
-from rdzv.state.objects.codec import KEPT, Encoded, Encoder, Uncarried, path_of
-from rdzv.state.objects.columns import Columns
-from rdzv.state.objects.decoding import Decoder, unpacked
-from rdzv.state.objects.digests import is_of_script
-from rdzv.state.objects.rows import Rows
-from rdzv.state.objects.sweep import Comparison, Sweep
 from rdzv.state.tensors import CONSTANT
 
-LONG = 4096  # items. Until such a container has changed, not each step compares all of them
-SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes that each step compares
 ASLEEP = "*"  # the name of the comparison of all sleepy nodes
-SAMPLED = 64
-GLANCE = 100  # the work of a quick look at a table
 ABSENT = ("absent",)
+ORDER = ("order",)  # the key of the entry that has all keys of a dictionary
 _ALL_KEPT: tuple[str, Any] = "kept", []  # the entries of a sequence that has a handle
 
 
@@ -45,6 +43,7 @@ class Node:
         """`is_sleepy`: it is one of many alike, or large, so not each step looks at it."""
         self.name, (self.place, self._counts), self.is_sleepy = name, members, is_sleepy
         self.is_mapping = isinstance(self.place, Mapping)
+        self.has_order = self._counts is None and isinstance(self.place, dict)
         self.begin_anew()
         self.dirty: dict[Any, None] = {}
         self.entries: Any = None  # of the last `read`, with `encoded` and `uncarried`
@@ -92,6 +91,12 @@ class Node:
         """Return the names by which code may get to these members."""
         own = self.guards.own_names if self._counts is None or self.static is not None else ()
         return {*own, *(setups.in_code(it) for it in keys if type(it) is str)}
+
+    def new_handles(self) -> list[str]:
+        """Return the names of the members that steps have assigned, and that belong to the process."""
+        if not self.is_mapping:
+            return [self.name] * (self.entries == _ALL_KEPT)
+        return [path_of(self.name, key, {}) for key, it in self.entries or () if it is KEPT]
 
     def guesses(self) -> list[str]:
         """Return the names of the guards, and of the objects with numbers, that the last `read` has left out."""
@@ -141,7 +146,7 @@ class Node:
             yield self._comparison("?", GLANCE, lambda: not content.looks_unchanged() and content.has_changed())
         elif self.is_long:
             yield self._comparison(
-                "", len(self.first), lambda: self.is_long and (self.is_sleepy or self.holds()) and self.changed()
+                "", len(self.first), lambda: self.is_long and (self.is_sleepy or self.holds()) and self.has_changed()
             )
 
     def _comparison(self, tag: str, work: int, has_changed: Callable[[], object]) -> Comparison:
@@ -153,6 +158,9 @@ class Node:
 
         return Comparison(self.name + tag, work, find)
 
+    def has_changed(self) -> bool:
+        return bool(self.changed()) or self._is_reordered()
+
     def changed(self) -> list[Any]:
         """Return the keys whose members are not the first ones."""
         first = self.first
@@ -160,9 +168,8 @@ class Node:
             return list(self.place)
         if not self.is_mapping:
             return [] if len(first) == len(self.place) and all(map(is_, first, self.place)) else [None]
-        if len(first) == len(self.place) > LONG and all(
-            map(is_, chain(first, first.values()), chain(self.place, self.place.values()))
-        ):
+        is_long = len(first) == len(self.place) > LONG
+        if is_long and all(map(is_, chain(first, first.values()), chain(self.place, self.place.values()))):
             return []
         other = [pair for pair in list(self.place.items()) if first.get(pair[0], ABSENT) is not pair[1]]
         keys = [key for key, it in other if self._counts is None or self._counts(key, it)]
@@ -176,10 +183,9 @@ class Node:
             self.dirty |= dict.fromkeys(new)
             old = map(self.first.get, new) if self.is_mapping else self.first
             self.has_garbage |= not CONSTANT.issuperset(map(type, old))
-        if type(self.place) is OrderedDict and not all(map(is_, self.place, self.first)):
-            self.dirty = dict.fromkeys([*self.place, *self.dirty])
         if self.is_mapping:
-            self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first}
+            self.dirty = {key: None for key in self.dirty if key in self.place or key in self.first or key is ORDER}
+            self.dirty |= {ORDER: None} if ORDER not in self.dirty and self._is_reordered() else {}
         self._encode(encoder, names)
         late, self._left = [it for it in encoder.result.modules if it not in self.imported], {}
         if (encoder.result.has_code or self.uncarried or late) and (self.static is not None or self.leaves_setups):
@@ -193,10 +199,15 @@ class Node:
             self.has_garbage, self.may_drop_names = True, False
         is_stable = not (self.encoded.is_volatile or self.is_long)
         self._sight = reach.Sight([self.place, *self.encoded.places]) if is_stable else None
-        is_flat = (
-            is_stable and type(self.place) is dict and not (self.encoded.places or self.encoded.table or self.uncarried)
-        )
-        self._seen = dict(self.place) if is_flat and all(type(it) is str for it in self.place) else None
+        is_flat = is_stable and not (self.encoded.places or self.encoded.table or self.uncarried)
+        has_names = is_flat and type(self.place) is dict and all(type(it) is str for it in self.place)
+        self._seen = dict(self.place) if has_names else None
+
+    def _is_reordered(self) -> bool:
+        """Return whether the keys have another order than `put` gives them without an entry for that."""
+        if not self.has_order:
+            return False
+        return [it for it in self.first | self.dirty if it in self.place] != list(self.place)
 
     def _read_counters(self) -> bool:
         """Read the usual change of a step, in which dirty constants get other values. False: it was another one."""
@@ -217,10 +228,12 @@ class Node:
         if is_pid or self.accepted.get(key, KEPT) is value:
             return encoder.encode_key(key, path), KEPT
         try:
+            if key is ORDER:
+                return ORDER, [encoder.encode_key(it, path) for it in self.place]
             return encoder.encode_key(key, path), value if value is ABSENT else encoder.encode(value, path)
         except Uncarried as what:
             self.uncarried[path] = str(what), value
-            return key if type(key) in CONSTANT else None, KEPT
+            return key if type(key) in CONSTANT or key is ORDER else None, KEPT
 
     def _encode(self, encoder: Encoder, names: Mapping[int, str]) -> None:
         self.uncarried, encoder.result = {}, Encoded()
@@ -269,8 +282,8 @@ class Node:
             items = [KEPT]
         return _ALL_KEPT if any(it is KEPT for it in items[:LONG]) else ("items", items)
 
-    def decode(self, entries: Any, decoder: Decoder) -> Any:
-        """Return the argument of `put`. Raises Uncarried."""
+    def decode(self, entries: Any, decoder: Decoder, lost: dict[str, str]) -> Any:
+        """Return the argument of `put`. `lost` gets the members that stay as they are. Raises Uncarried."""
         if self.is_mapping != (type(entries) is list):
             raise Uncarried("it has another type")
         if not self.is_mapping:
@@ -278,8 +291,16 @@ class Node:
             if how == "order":
                 return list(map(self._first_rows().find(items[0]).__getitem__, items[1]))
             return KEPT if how == "kept" else decoder.items(items)
-        entries = [(key, KEPT if self._is_shared_here(key, it, decoder) else it) for key, it in entries]
-        found = {decoder.decode(key): _mark(it) or decoder.decode(it) for key, it in entries}
+        found: dict[Any, Any] = {}
+        for key, it in entries:
+            try:
+                found[name := ORDER if key == ORDER else decoder.decode(key)] = KEPT
+                if not self._is_shared_here(key, it, decoder):
+                    found[name] = _mark(it) or (decoder.items if key == ORDER else decoder.decode)(it)
+            except Uncarried as why:
+                lost[path_of(self.name, key, {})] = str(why)
+        if type(self.place) is Columns and KEPT in map(_mark, found.values()):
+            found = {key: it for key, it in found.items() if it is not KEPT}
         for column in found.values() if type(self.place) is Columns else ():
             self.place.rows.find(column[0])  # `put` must not fail
         # The id of a process guards a file that the next one must open, or a generator that it must not seed again.
@@ -302,26 +323,35 @@ class Node:
             for key, it in (undone | (saved or {})).items():
                 if it is ABSENT and key not in spared:
                     self.place.pop(key, None)
-                elif it is not KEPT and key not in spared:
+                elif it is not KEPT and key not in spared and key is not ORDER:
                     self.place[key] = it
             self.accepted = {key: it for key, it in self.accepted.items() if self.place.get(key) is it}
-            if type(self.place) is OrderedDict and saved and self.place.keys() <= saved.keys():
-                for key in filter(self.place.__contains__, saved):
-                    self.place.move_to_end(key)
+            if self.has_order and not spared:
+                self._put_order(saved or {})
         elif saved is not KEPT and not spared and (saved is not None or self.changed()):
             self.dirty[None] = None
             self.place.clear()
-            (self.place.update if isinstance(self.place, set) else self.place.extend)(
-                self.first if saved is None else saved
-            )
+            add = self.place.update if isinstance(self.place, set) else self.place.extend
+            add(self.first if saved is None else saved)
+
+    def _put_order(self, saved: Mapping[Any, Any]) -> None:
+        """Release 0.6 has listed all members of an OrderedDict in their order."""
+        is_listed = type(self.place) is OrderedDict and ORDER not in saved and self.place.keys() <= saved.keys()
+        order = saved if is_listed else saved[ORDER] if type(saved.get(ORDER)) is list else self.first | dict(saved)
+        if (keys := [it for it in order if it in self.place]) != list(self.place)[: len(keys)]:
+            base: Any = OrderedDict if isinstance(self.place, OrderedDict) else dict
+            for key in keys:
+                base.__setitem__(self.place, key, base.pop(self.place, key))
 
 
 def _mark(data: Any) -> Any:
+    if type(data) is not tuple or len(data) != 1 or type(data[0]) is not str:
+        return None
     return KEPT if data == KEPT else ABSENT if data == ABSENT else None
 
 
 def _is_handle(value: object) -> bool:
-    return reach.as_tensor(value) is None and (callable(value) or reach.is_foreign(type(value).__module__))
+    return reach.as_tensor(value) is None and (callable(value) or policy.is_foreign(type(value).__module__))
 
 
 class Section:
@@ -337,8 +367,6 @@ class Section:
         self._packed, self._keys = b"", dict[int, str]()  # of the calm nodes
         self._large: dict[str, Any] = {}
         self.guesses: set[str] = set()  # all results of `Node.guesses`
-        self.repeated: dict[str, str] = {}  # the names of the handles of `Guards.repeated`, by place
-        self.effects: dict[str, tuple[str, str]] = {}  # the same for `Guards.effects`, with the effect
         self.large: dict[str, Any] = {}  # the new large tensors of the last capture, by key
 
     def wake(self) -> None:
@@ -361,19 +389,10 @@ class Section:
             keys = node.missing_handles(node.entries, node.first)
             if keys and (new := set(keys).difference(node.missing_handles(stale[node], node.first))):
                 opened[node.guards] = node.names_in_code(new)
-                found = {} if node.uncarried else node.guards.repeated(new, node.place)
-                self.repeated |= {place: path_of(node.name, key, {}) for key, place in found.items()}
         for node, before in stale.items():
             if node.is_mapping and node.entries:
                 node.entries = node.guards.tag(node.entries, before, node.first, opened)
                 self.guesses.update(node.guesses())
-                keys = (
-                    node.missing_handles(node.entries, node.first)
-                    if node.guards in opened and not node.uncarried
-                    else []
-                )
-                for key, place, effect in node.guards.effects(keys, node.entries, node.encoded.table) if keys else ():
-                    self.effects[place] = path_of(node.name, key, {}), effect
         self._restless |= stale.keys() if self._calm is not None else set()
         if sorts:
             self._sort(is_audit=is_audit)
@@ -384,9 +403,9 @@ class Section:
     def uncarried(self) -> dict[str, tuple[str, object]]:
         return {name: it for node in self._hot for name, it in node.uncarried.items()}
 
-    def costliest(self) -> dict[str, Any]:
-        """Return the new objects of the node for which each step copies the most."""
-        return max((it.encoded.table for it in self._hot), key=len, default={})
+    def costliest(self) -> Node | None:
+        """Return the node for which each step copies the most objects."""
+        return max(self._hot, key=lambda it: len(it.encoded.table), default=None)
 
     def largest_table(self) -> tuple[int, str]:
         """Return the bytes and the name of the largest table that each step copies."""
@@ -409,7 +428,7 @@ class Section:
         is_wary = any(it.is_sleepy and it.dirty for it in nodes)
 
         def find() -> str:
-            return "" if sight and sight.holds() else next((it.name for it in asleep if it.changed()), "")
+            return "" if sight and sight.holds() else next((it.name for it in asleep if it.has_changed()), "")
 
         work = 0 if is_wary else sum(contents.size_of(it.place) for it in asleep)
         self.sweep.plan([Comparison(ASLEEP, work, find), *chain.from_iterable(map(Node.comparisons, nodes))])

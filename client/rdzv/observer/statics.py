@@ -12,14 +12,13 @@ import sys
 import types
 from collections.abc import Iterator, MutableMapping
 from itertools import islice
-from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 from torch.nn import Parameter
 
+from rdzv.observer import policy, reach
 from rdzv.state import values
-from rdzv.state.objects import reach
 
 _OF_PYTHON = re.compile(r"__|\w*_\d+_c\d+$")  # or of torch.compile, which keeps objects in the modules that it compiles
 
@@ -100,7 +99,7 @@ def is_own(module: str | None) -> bool:
 @functools.cache
 def _of_module(name: str | None) -> list[tuple[str, Any]]:
     module = sys.modules.get(name or "")
-    is_found = hasattr(module, "__file__") and not reach.is_installed(name) and not _is_from_pip(str(name))
+    is_found = hasattr(module, "__file__") and not policy.is_library(name)
     return [(str(name), reach.Members(vars(module), _is_variable))] if is_found else []
 
 
@@ -113,12 +112,6 @@ def _of_class(kind: type) -> list[tuple[str, Any]]:
         module = [("__main__", reach.Members(it, _is_variable)) for it in islice(places, 1)]
     bases = [it for base in kind.__bases__ for it in _of_class(base)]
     return [*module, (kind.__qualname__, reach.Members(_ClassAttributes(kind), _is_variable)), *bases]
-
-
-def _is_from_pip(name: str) -> bool:
-    """`pip install --target` and `PYTHONPATH` put libraries into any folder."""
-    folders = getattr(sys.modules.get(name.partition(".")[0]), "__path__", ())
-    return any(any(Path(it).parent.glob("*.dist-info")) for it in folders)
 
 
 def _is_variable(name: str, _: object) -> bool:

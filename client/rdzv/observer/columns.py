@@ -9,16 +9,13 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, islice, repeat
 from typing import Any
 
-from rdzv.state.objects.codec import Uncarried
-from rdzv.state.objects.contents import SweptContent
-from rdzv.state.objects.digests import Digest
-from rdzv.state.objects.rows import WHOLE, Mark, Rows, as_records
+from rdzv.observer.codec import Uncarried
+from rdzv.observer.contents import SweptContent
+from rdzv.observer.digests import Digest
+from rdzv.observer.policy import COLUMN_WORK, COLUMNS_MAX, ITEMS_MAX, TRIED
+from rdzv.observer.rows import WHOLE, Mark, Rows, as_records
 from rdzv.state.tensors import CONSTANT
 
-ITEMS_MAX = 1 << 17  # of more, evenly spaced ones are watched
-COLUMN_WORK = 1 << 20  # the same for the insides of a column; see digests.py
-COLUMNS_MAX = 64
-TRIED = 64  # items, to find out how much work a column is
 CHANGED_ITEM = "a change deep inside one of its items"
 
 

@@ -20,8 +20,8 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from rdzv.observer import policy
 from rdzv.state import plain, tensors, torch_private, values
-from rdzv.state.objects.reach import is_foreign
 
 Owner = TypeVar("Owner", bound=Hashable)
 
@@ -199,7 +199,7 @@ def _is_registered(owner: object, name: str) -> bool:
 @functools.cache
 def _is_declaring(kind: type) -> bool:
     """The position of a data set is restored by its framework, and not in the middle of a step."""
-    is_own = not any(is_foreign(it.__module__) or it.__module__.startswith("torch.") for it in kind.__mro__)
+    is_own = not any(policy.is_foreign(it.__module__) or it.__module__.startswith("torch.") for it in kind.__mro__)
     is_data = hasattr(kind, "__getitem__") or hasattr(kind, "__iter__")
     return hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict") and is_own and not is_data
 

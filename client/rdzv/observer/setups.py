@@ -1,25 +1,22 @@
 """What a process sets up when it first needs it, such as a log file, a client or a plugin.
 
 No rescue has these *handles*, so the next process must set them up again. It would not if it got the *guard*, which is
-the flag or the path that the set-up has assigned. Both are guesses, so round 1 names what is left out for them.
-A set-up that is likely to change the training turns the rescue off. Any other one that does more than assign its handle
-is named, because only a rehearsal shows whether it may run twice.
-"""
+the flag or the path that the set-up has assigned. Both are guesses, so they count as left out."""
 
 from __future__ import annotations
 
 import io
 import math
 import re
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from torch.nn import Module
 
-from rdzv.state.objects import flags, reach
-from rdzv.state.objects.codec import GUARD, KEPT, Encoder, Uncarried
+from rdzv.observer import flags, reach
+from rdzv.observer.codec import GUARD, KEPT, Encoder, Uncarried
+from rdzv.observer.policy import KEYS_MAX
 
-KEYS_MAX = 64
 LATE_IMPORT = "a value from a late import of"
 Handles = Mapping["Guards", set[str]]  # for the nodes that have some: the names by which code gets to them
 
@@ -77,30 +74,6 @@ class Guards:
         """Return the keys of saved entries that a process must not get while it lacks these handles."""
         self._restored = {key: it for key, it in _by_name(entries).items() if type(it) in (bool, str)}
         return [key for key, it in guards_in(entries).items() if self._guards(key, it, lacking)]
-
-    def repeated(self, keys: Iterable[Any], members: Iterable[Any]) -> dict[str, str]:
-        """Return the places of the set-ups of these new handles that do more than assign them, by key."""
-        if isinstance(self._owner, type) and loads_first(self._owner):
-            return {}
-        handles = {in_code(it): it for it in keys if type(it) is str}
-        live = {in_code(it) for it in members if type(it) is str} if handles and self._owner is dict else set()
-        found = ((key, it) for name, key in handles.items() for it in self._branches_of(key) if it and it.assigns(name))
-        return {
-            key: it.place for key, it in found if it.calls > 0 or (it.assigned | (it.variables & live)) - {*handles}
-        }
-
-    def effects(self, keys: Iterable[Any], entries: Any, table: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
-        """Yield the key, the place and the effect of each set-up of these new handles that must not run again.
-        `entries` and `table` have the members after it."""
-        if isinstance(self._owner, type) and loads_first(self._owner):
-            return
-        new = {key: table.get(it[1]) for key, it in _by_name(entries).items() if type(it) is tuple and it[0] == "new"}
-        state = {in_code(key) for key, it in new.items() if it and _is_state(it)}
-        for key in (it for it in keys if type(it) is str):
-            for branch in (it for test in (key, *guards_in(entries)) for it in self._branches_of(test) if it):
-                for block in (it for it in branch.blocks if in_code(key) in it.assigned):
-                    if effect := next((f"assigns `{it}`" for it in sorted(state & block.assigned)), block.effect):
-                        yield key, branch.place, effect
 
     def _guards(self, key: str, value: object, handles: Handles) -> bool:
         branches = self._branches_of(key) if type(value) is bool else []

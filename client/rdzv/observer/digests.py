@@ -11,13 +11,9 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.observer import codec, policy, reach, tables
+from rdzv.observer.policy import CALL_WORK, CELLS, PICKLED_BYTES, RAW_BYTES
 from rdzv.state import tensors, torch_private
-from rdzv.state.objects import codec, reach, tables
-
-# The work of a checksum is counted in comparisons of two references.
-CALL_WORK = 100  # for each object that Python must look at
-PICKLED_BYTES, RAW_BYTES = 4, 128  # in the time of one
-CELLS = 4096  # of an array of objects, whose insides are read
 
 
 class Digest:
@@ -103,7 +99,7 @@ class _Walker(pickle.Pickler):
 
 def is_of_script(value: object) -> bool:
     module = type(value).__module__
-    return type(value) is SimpleNamespace or (module != "builtins" and not reach.is_installed(module))
+    return type(value) is SimpleNamespace or (module != "builtins" and not policy.is_library(module))
 
 
 def _members_of(value: Any) -> Any:

@@ -18,26 +18,27 @@ from typing import Any
 
 import torch
 
-from rdzv.loops.top_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
+from rdzv.observer import codec, decoding, policy, reach, tables
+from rdzv.observer.codec import KEPT, Uncarried
+from rdzv.observer.columns import Columns
+from rdzv.observer.graph import GraphPart, ObjectGraph
+from rdzv.observer.nodes import Node
+from rdzv.observer.policy import LONG, RECORD_BYTES, ROW_DEPTH
+from rdzv.observer.results_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
+from rdzv.observer.rows import ContentDigests
+from rdzv.observer.watch import LeftOut
 from rdzv.state import shards, tensors, values
-from rdzv.state.errors import Refused
-from rdzv.state.objects import codec, decoding, reach, tables
-from rdzv.state.objects.codec import KEPT, Uncarried
-from rdzv.state.objects.columns import Columns
-from rdzv.state.objects.graph import GraphPart, ObjectGraph, spelled
-from rdzv.state.objects.nodes import LONG, Node
-from rdzv.state.objects.rows import ContentDigests
 from rdzv.state.tensors import CONSTANT
 
-INLINE_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
 ITERABLE = "the iterable of batches()"
-ROW_DEPTH = 6  # of the parts of older rows
 
 
 class EpochTop:
     """The objects with these `names`. `assigned` has the keys of the loop's `variables` that the top has assigned,
     with their earlier values. The iterable has the objects in `held`. A point has the `early` tensors too, but
     the skip to it needs their present elements."""
+
+    ITERABLE = ITERABLE  # the name of `held`
 
     def __init__(
         self,
@@ -57,9 +58,7 @@ class EpochTop:
         self._new = {name: it for name, it in new.items() if not (encoder.owner_of(it) or name.startswith(chosen))}
         encoder.others = {id(it): name for name, it in self._new.items()}
         self._names = older | encoder.others
-        self._keys: dict[str, Collection[Any]] = {
-            graph.names[id(variables)]: assigned
-        }  # of mappings with other members
+        self._keys: dict[str, Collection[Any]] = {graph.names[id(variables)]: assigned}  # the only ones that count
         for node in (it for name, it in graph.section(GraphPart.OBJECTS).nodes.items() if name not in own):
             keys = node.changed() if len(node.place) <= LONG and type(node.place) is not Columns else []
             members = [(it, node.place.get(it)) for it in keys] if node.is_mapping else node.pairs() if keys else []
@@ -70,11 +69,12 @@ class EpochTop:
         self._parts: dict[str, dict[str, Any]] = {}  # by the same name: the objects of that table
         self._compared: list[tuple[str, Any]] = [(ITERABLE, None)]  # a name, and a key or None
         self._paths: dict[str, str] = {}
+        self.left_out: dict[str, LeftOut] = {}
         self._read({it: graph.named[it] for it in sorted(early)})
 
     def record(self, path: Path) -> bytes | int:
         """Return the record, or its checksum if it is written to this path."""
-        if len(data := self._packed()) <= INLINE_BYTES:
+        if len(data := self._packed()) <= RECORD_BYTES:
             return data
         with suppress(OSError):  # the next round needs it only if its own results differ
             path.write_bytes(data)
@@ -86,7 +86,7 @@ class EpochTop:
         with suppress(OSError):
             data = data or path.read_bytes()
         if record not in (data, zlib.crc32(data)):
-            return [] if record == zlib.crc32(self._packed()) else [f"result (see {path})"]
+            return [] if record == zlib.crc32(self._packed()) else ["its results"]
         entries, digests, paths = decoding.unpacked(data)
         other, now = list[str](), self
         # This round has yet to change the early tensors that only steps, or the end of an epoch, write to.
@@ -98,7 +98,7 @@ class EpochTop:
             other += [name for name, it in fresh.items() if now._new.get(name, it) is not it]
         present = now._digests(digests)
         other += [_name_of(*place) for place, it in digests.items() if present[place] != it]
-        return list(map(spelled, other))
+        return other
 
     # ------------------------------------------------------------------------------------------------------ reading
 
@@ -129,10 +129,8 @@ class EpochTop:
             return KEPT
 
         if reach.is_native_data(value):
-            raise Refused(
-                f"{spelled(name)} gets a new {type(value).__name__}, which a rescue cannot make again. Keep only its "
-                "results for the steps, or keep it in an object with state_dict() and load_state_dict()"
-            )
+            self.left_out[name] = LeftOut(f"a new {type(value).__name__}")
+            return
         if tables.is_dataset(value):
             self._compared.append((name, None))
             table[name] = "indexes", attempt(encoder.encode, tables.indexes_of(value)), value._fingerprint
@@ -171,7 +169,7 @@ class EpochTop:
             return False
         if node is None:
             return kind is not FunctionType and (members is None or id(value) in self._graph.names)
-        return reach.is_foreign(kind.__module__) and node.place is not value and not node.pairs()
+        return policy.is_foreign(kind.__module__) and node.place is not value and not node.pairs()
 
     def _packed(self) -> bytes:
         return values.encode((self._entries, self._digests(self._compared), self._paths))
@@ -231,11 +229,8 @@ class EpochTop:
         level, found = [row for it in self._encoder.columns.values() for row in it.rows.items], set[int]()
         for _ in range(ROW_DEPTH):
             parts = {id(it): it for it in gc.get_referents(*level) if type(it) not in CONSTANT}
-            is_new = (
-                it
-                for at, it in parts.items()
-                if at not in found and (at in self._encoder.others or at not in self._names)
-            )
+            unseen = ((at, it) for at, it in parts.items() if at not in found)
+            is_new = (it for at, it in unseen if at in self._encoder.others or at not in self._names)
             level = [it for it in is_new if not issubclass(type(it), type | ModuleType | FunctionType)]
             found.update(map(id, level))
         return found

@@ -20,7 +20,7 @@ import sys
 import types
 import zlib
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from functools import partial
@@ -29,17 +29,18 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import Module, Parameter
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from rdzv.observer import policy, reach, tables
+from rdzv.observer.policy import CHUNK, INLINE_BYTES
 from rdzv.state import shards, tensors, torch_private, values
-from rdzv.state.objects import reach, tables
 from rdzv.state.tensors import CONSTANT
 
 KEPT = ("kept",)  # it belongs to the process, like a log file
 GUARD = "guard"  # the tag of a flag that may belong to the process; see setups.py
+TOO_LARGE = "too many changes"
 NEW = "*"  # in the key of a new object, which may stand where a named one was
-INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
-CHUNK = 32  # items of a `Log`
 ADDRESS = 1 << 32  # a greater key may be the `id()` of an object
 _REDUCED = (complex, range, slice, bytearray, decimal.Decimal, fractions.Fraction, pathlib.PosixPath, torch.Size)
 _TIMES = (datetime.date, datetime.datetime, datetime.timedelta, datetime.timezone)
@@ -86,6 +87,7 @@ class Encoder:
 
     def __init__(self, named: Mapping[str, Any], names: Mapping[int, str], is_large: Callable[[Tensor], bool]) -> None:
         self._named, self._names, self._is_large = named, names, is_large
+        self.refused: Container[int] = ()  # the ids of objects that are too large
         self.others: dict[int, str] = {}  # the keys of objects that other results define
         self.logs: dict[str, Log] = {}  # by key; the caller keeps them from step to step
         self.records: dict[str, Callable[[object], Any]] = {}  # by name: see `Columns.rows_with`
@@ -94,6 +96,7 @@ class Encoder:
     def another(self) -> Encoder:
         """Return one whose results are independent of these."""
         (encoder := Encoder(self._named, self._names, self._is_large)).records = self.records
+        encoder.refused = self.refused
         return encoder
 
     def take(self) -> Encoded:
@@ -115,17 +118,26 @@ class Encoder:
             return "new", known
         if kind not in (dict, list) and (found := self._immutable(value, key)) is not None:
             return found
+        if id(value) in self.refused:
+            raise Uncarried(TOO_LARGE)
         for owner, rows_with in self.records.items():
             if (rows := rows_with(value)) is not None:
                 result.places.append(rows.basis)
                 mark, (number,) = rows.numbers([value])
                 return "item", owner, mark, number
-        key += NEW * (NEW not in key)
+        return self._new(value, key + NEW * (NEW not in key))
+
+    def _new(self, value: Any, key: str) -> Any:
+        result = self.result
         while key in result.table:
             key += "'"
         result.keys[id(value)], result.table[key] = key, KEPT
         result.alive.append(value)
-        result.table[key] = found = self._mutable(value, key)
+        try:
+            result.table[key] = found = self._mutable(value, key)
+        except Uncarried:  # its other places must not refer to a half of it
+            del result.keys[id(value)]
+            raise
         if found is KEPT:  # so its other places keep their own value too
             result.has_code = True
             del result.keys[id(value)]
@@ -196,7 +208,7 @@ class Encoder:
         """Frameworks wrap the methods of others while they run."""
         if isinstance(value, type) or find(name := name_of(value)) is value:
             return "class" if isinstance(value, type) else "global", name_of(value)
-        if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or reach.is_foreign(name[0]):
+        if not isinstance(value, types.FunctionType) or hasattr(value, "__wrapped__") or policy.is_foreign(name[0]):
             return KEPT
         codes = [] if value.__closure__ or value.__defaults__ or value.__kwdefaults__ else inner_codes(name)
         if value.__code__ not in codes:
@@ -224,7 +236,7 @@ class Encoder:
             return KEPT
         if not may_be_bound(function):
             module = getattr(function, "__module__", None) or "builtins"  # such as `print`
-            if type(value) is partial and module != "builtins" and not reach.is_foreign(module):
+            if type(value) is partial and module != "builtins" and not policy.is_foreign(module):
                 raise Uncarried("a new function")
             return KEPT
         if type(value) is partial:
@@ -235,14 +247,10 @@ class Encoder:
     def _object(self, value: Any, key: str) -> Any:
         kind, result = type(value), self.result
         is_container, members = isinstance(value, BASES), reach.members_of(value)
-        is_foreign = reach.is_foreign(kind.__module__) and not isinstance(value, (*BASES, Mapping))
+        is_foreign = policy.is_foreign(kind.__module__) and not isinstance(value, (*BASES, Mapping))
         is_data = kind.__module__.startswith(("datasets.", "pyarrow.")) and hasattr(kind, "filter")
-        if (
-            is_data
-            or reach.is_native_data(value)
-            or isinstance(value, DataLoader)
-            or (is_foreign and isinstance(value, Module | torch.optim.Optimizer))
-        ):
+        is_of_training = isinstance(value, DataLoader) or (is_foreign and isinstance(value, Module | Optimizer))
+        if is_data or is_of_training or reach.is_native_data(value):
             raise Uncarried(f"a new {kind.__name__}")
         if members is None or is_foreign or (members.counts is None and not is_container) or _wraps_native(value):
             return KEPT
@@ -251,7 +259,7 @@ class Encoder:
         result.modules.add(kind.__module__)
         content: Any = None
         if is_container:
-            content = self._pairs(value.items(), key) if isinstance(value, dict) else self.items(value, key)
+            content = self._pairs(_without_hooks(value), key) if isinstance(value, dict) else self.items(value, key)
         more = value.maxlen if isinstance(value, deque) else value.default_factory if kind is defaultdict else None
         more = self.encode(more, f"{key} factory")
         return "object", name_of(kind), self._pairs(attributes.items(), key), content, more
@@ -333,6 +341,16 @@ class Encoder:
         return found, (list(value.shape), [getattr(it, "dim", None) for it in value.placements])
 
 
+def _without_hooks(table: dict[Any, Any]) -> list[tuple[Any, Any]]:
+    """torch numbers the hooks of an optimizer or a layer. Ours belong to the process, which adds them again."""
+    found = table.items()
+    return [(at, it) for at, it in found if type(at) is not int or not (callable(it) and _is_ours(it))]
+
+
+def _is_ours(function: Any) -> bool:
+    return str(getattr(getattr(function, "func", function), "__module__", "")).startswith(("rdzv.", "_rdzv_bare."))
+
+
 def _wraps_native(value: object) -> bool:
     """Return whether an object stands for one of its package's compiled extension, as a file of h5py does."""
     package = type(value).__module__.partition(".")[0]
@@ -348,7 +366,7 @@ def may_be_bound(function: Any) -> bool:
     if type(function) is types.BuiltinFunctionType:
         return function.__module__ in ("torch", "torch._C._nn") and function is not torch.from_file
     return type(function) is types.FunctionType and (
-        function.__module__ == "torch.nn.functional" or not reach.is_installed(function.__module__)
+        function.__module__ == "torch.nn.functional" or not policy.is_library(function.__module__)
     )
 
 

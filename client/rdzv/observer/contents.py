@@ -12,9 +12,9 @@ from collections.abc import Container, Iterator, MutableMapping
 from operator import is_
 from typing import Any
 
+from rdzv.observer import codec, decoding, policy, reach, tables
+from rdzv.observer.digests import Digest
 from rdzv.state import values
-from rdzv.state.objects import codec, decoding, reach, tables
-from rdzv.state.objects.digests import Digest
 
 BUFFERS = (bytearray, array.array)
 QUEUES = (queue.Queue, queue.LifoQueue, queue.PriorityQueue)
@@ -31,6 +31,11 @@ def members_of(value: object) -> reach.Members | None:
 def size_of(place: Any) -> int:
     """Return the work of comparing a container, in members."""
     return 1 + len(place.seen) // 256 if type(place) is _Content else len(place)
+
+
+def serves_thread(place: object) -> bool:
+    """Return whether this is the content of a queue that belongs to its process."""
+    return type(place) is _Content and place.is_shared
 
 
 class _OneMember(MutableMapping[str, Any]):
@@ -113,17 +118,17 @@ class _Content(_OneMember):
     """A buffer or a queue, whose only member is a copy of its items. That stays the same object until they change."""
 
     def __init__(self, owner: Any) -> None:
-        self._owner, self._is_shared = owner, False
+        self._owner, self.is_shared = owner, False
         self.seen: Any = bytes(owner) if type(owner) in BUFFERS else tuple(owner.queue)
 
     def __getitem__(self, _: str) -> Any:
         if type(self._owner) in BUFFERS:
             self.seen = self.seen if (now := bytes(self._owner)) == self.seen else now
-        elif not self._is_shared:
+        elif not self.is_shared:
             items = tuple(self._owner.queue)
             if len(items) != len(self.seen) or not all(map(is_, items, self.seen)):
-                self._is_shared = _may_serve_thread(self._owner)
-                self.seen = self.seen if self._is_shared else items
+                self.is_shared = _may_serve_thread(self._owner)
+                self.seen = self.seen if self.is_shared else items
         return self.seen
 
     def __setitem__(self, _: str, content: Any) -> None:
@@ -140,4 +145,4 @@ def _may_serve_thread(found: Any) -> bool:
     """Return whether a queue may belong to the process: a thread waits for it, or the script has one of its own."""
     others = (it for at, it in sys._current_frames().items() if at != threading.get_ident())
     names = (frame.f_globals.get("__name__") for it in others for frame, _ in traceback.walk_stack(it))
-    return bool(found.not_empty._waiters or found.not_full._waiters) or not all(map(reach.is_installed, names))
+    return bool(found.not_empty._waiters or found.not_full._waiters) or not all(map(policy.is_library, names))

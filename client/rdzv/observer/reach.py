@@ -16,12 +16,12 @@ import threading
 import types
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
 from itertools import chain
 from operator import is_
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -29,45 +29,14 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
 from rdzv.state import shards, values
-from rdzv.state.tensors import CONSTANT
 
 CONTAINERS = (dict, list, tuple, deque, set)
-_FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
-_SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "PIL", "tokenizers", "vllm", "ray", "_pytest"}
-_LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
-_RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}
-_FOREIGN = (_FRAMEWORKS | _SERVICES | _LOGGERS | sys.stdlib_module_names) - _RECORDS
-# Parts of the frameworks whose attributes are plain state.
-_OPEN = (
-    *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
-    *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
-    *("transformers.models.", "transformers.optimization", "transformers.data.", "deepspeed.ops.", "rdzv.samples."),
-    *("rdzv.state.declared", "torch.distributions."),
-)
 _FOLLOWED = (Module, Optimizer, torch.optim.lr_scheduler.LRScheduler, torch.amp.GradScaler)
-_OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn"})
-_REGISTRIES = frozenset({"training", "_parameters", "_buffers", "_modules"})
-_HOOKS = frozenset(vars(Module())) - _REGISTRIES
-# By class: the attributes of a framework that are state.
-_STATE_OF = {
-    "Module": _REGISTRIES,
-    "Optimizer": {"state", "param_groups", "defaults"},
-    "Accelerator": {"step", "_schedulers"},
-    "DistributedDataParallel": {"require_forward_param_sync", "require_backward_grad_sync", "_comm_hooks"},
-    "LightningModule": {"_hparams"},
-    "BatchEncoding": {"data"},
-    "BatchFeature": {"data"},
-    "DatasetInfoMixin": {"_format_kwargs"},  # the transform of a table of `datasets`
-    "DataLoaderAdapter": {"base_dataloader"},
-    "RemoveColumnsCollator": {"data_collator"},
-    "IterableDatasetShard": {"dataset"},
-    "BatchSamplerShard": {"batch_sampler"},
-    "SynchronizedBase": {"_obj"},  # of multiprocessing
-}
-# What frameworks put into the objects of others.
-_ADDED = ("__", "ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
+_HOOKS = frozenset(vars(Module())) - OF_MODULE
 _HANDLES = (threading.Thread, socket.socket, type(threading.Lock()), type(threading.RLock()))
+_COMPILED_METHODS = (types.MethodDescriptorType, types.WrapperDescriptorType, types.BuiltinFunctionType)
 _OF_CTYPES = ctypes.Array.__mro__[1]  # the base of all its types has no public name
 _STORE_ATTR = dis.opmap["STORE_ATTR"]
 
@@ -84,23 +53,6 @@ class Positioned(ABC):
     def load_state_dict(self, saved: dict[str, Any]) -> None: ...
 
 
-class Leftover:
-    """Stands for an iterator of an earlier epoch that no rescue has. That does no harm until the script advances it."""
-
-    def __init__(self, iterator: Iterator[Any], on_use: Callable[[], object]) -> None:
-        self._iterator, self._on_use = iterator, on_use
-
-    def __iter__(self) -> Leftover:
-        return self
-
-    def __next__(self) -> Any:
-        self._on_use()
-        return next(self._iterator)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(vars(self).get("_iterator"), name)
-
-
 class Members(NamedTuple):
     """The container that has the members of an object. `counts` is None if the object is that container."""
 
@@ -114,18 +66,17 @@ class Sight:
     def __init__(self, places: Iterable[Any]) -> None:
         self._places = list(places)
         self._views = [it.values() if isinstance(it, Mapping) else it for it in self._places if it]
-        # A new key may have the same constant as one that is gone.
-        self._views += [
-            it
-            for it in self._places
-            if isinstance(it, dict) and type(next(iter(it.values()), ())) in CONSTANT and "_modules" not in it
-        ]
+        # A new key may have the same value as one that is gone.
+        self._views += [it for it in self._places if isinstance(it, dict) and it and not _is_of_layer(it)]
         self._sizes, self._members = list(map(len, self._places)), list(chain.from_iterable(self._views))
-        self.size = len(self._members)
 
     def holds(self) -> bool:
         has_sizes = self._sizes == list(map(len, self._places))
         return has_sizes and all(map(is_, chain.from_iterable(self._views), self._members))
+
+
+def _is_of_layer(place: dict[Any, Any]) -> bool:
+    return "_modules" in place or issubclass(type(next(iter(place.values()))), Module | torch.nn.Parameter)
 
 
 class _Fields(MutableMapping[str, Any]):
@@ -162,9 +113,9 @@ def members_of(value: Any) -> Members | None:
         return None
     if issubclass(kind, CONTAINERS):  # a library's own kind may compute its members, and import modules for that
         is_lazy = any(type(getattr(kind, it, None)) is types.FunctionType for it in ("items", "values", "__iter__"))
-        return None if is_lazy and is_installed(kind.__module__) else Members(value, None)
+        return None if is_lazy and is_library(kind.__module__) else Members(value, None)
     if kind is types.FunctionType:
-        is_open = value.__closure__ and not is_installed(value.__globals__.get("__name__"))
+        is_open = value.__closure__ and not is_library(value.__globals__.get("__name__"))
         inner = value.__closure__ if is_open else (vars(value).get("__wrapped__"),)
         return Members(inner, None) if inner[0] is not None else None
     if kind is types.MethodType:
@@ -177,7 +128,7 @@ def members_of(value: Any) -> Members | None:
     with suppress(AttributeError):
         place = object.__getattribute__(value, "__dict__")
         has_handle = any(issubclass(type(it), _HANDLES) for it in list(place.values()))
-        is_service = has_handle and not issubclass(kind, _FOLLOWED) and is_installed(kind.__module__)
+        is_service = has_handle and not issubclass(kind, _FOLLOWED) and is_library(kind.__module__)
         if type(place) is dict and not is_service:
             return Members(place, counts)
     return None
@@ -190,25 +141,15 @@ def release_locals(found: Any) -> None:
         found.clear()
 
 
-def is_foreign(module: str | None) -> bool:
-    """Return whether the code of this module belongs to a framework, a logger or Python."""
-    return (
-        module is not None
-        and module.partition(".")[0] in _FOREIGN
-        and not module.startswith(_OPEN)
-        and (module.startswith("rdzv") or is_installed(module))
-    )
-
-
 def is_iterator(value: object) -> bool:
     """Return whether this has a position that its attributes do not show."""
     kind = type(value)
-    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | Leftover | io.IOBase):
+    if not hasattr(kind, "__next__") or issubclass(kind, Positioned | io.IOBase):
         return False
     if isinstance(value, types.GeneratorType):  # not one that has ended, or that runs the loop itself
         is_ours = value.gi_frame is None or value.gi_frame.f_globals.get("__name__", "").startswith("rdzv.loops")
         return not (is_ours or value.gi_running)
-    return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *_FOREIGN)
+    return kind.__module__.partition(".")[0] in ("builtins", "torchdata", *FOREIGN)
 
 
 def is_generator(value: object) -> bool:
@@ -218,16 +159,9 @@ def is_generator(value: object) -> bool:
     return False
 
 
-def is_native_data(value: Any) -> bool:
-    """Return whether this is a result in the memory of a compiled extension, such as a tree of neighbours. Unlike a
-    connection or a file, it can be pickled, and needs no closing."""
-    kind = type(value)
-    is_compiled = type(getattr(kind, "__setstate__", None)) not in (types.NoneType, types.FunctionType)
-    can_close = hasattr(kind, "close") or hasattr(kind, "_close")
-    if is_compiled and not can_close and kind.__module__.partition(".")[0] not in ("builtins", "numpy", *_FOREIGN):
-        with suppress(Exception):
-            return not isinstance(value, BaseException | functools.partial) and bool(value.__reduce_ex__(4))
-    return False
+def is_native_data(value: object) -> bool:
+    """Return whether this is a result in the memory of an extension, such as a tree of neighbours, and no file."""
+    return has_compiled_state(cast(Hashable, type(value))) and not hasattr(type(value), "close")
 
 
 def is_input_file(value: Any) -> bool:
@@ -258,13 +192,17 @@ def is_shared_value(value: Any) -> bool:
 
 
 @functools.cache
-def is_installed(module: str | None) -> bool:
-    """Return whether this module is no part of the script's own code."""
-    path = getattr(sys.modules.get(module or ""), "__file__", None)
-    if path is None:
-        return module != "__main__" and (module or "").partition(".")[0] in _FOREIGN
-    is_framework = (module or "").partition(".")[0] in (*_FRAMEWORKS, "rdzv")
-    return is_framework or "-packages/" in path or path.startswith(dis.__file__.removesuffix("dis.py"))
+def has_compiled_state(kind: type) -> bool:
+    """Return whether the objects of this class keep memory in an extension, where a step may change it unseen."""
+
+    def is_compiled(it: type) -> bool:
+        methods = (part for part in vars(it).values() if isinstance(part, _COMPILED_METHODS))
+        is_bound = it.__base__ is not None and it.__base__.__name__ == "pybind11_object"
+        return is_bound or any(getattr(part, "__objclass__", getattr(part, "__self__", None)) is it for part in methods)
+
+    is_code = issubclass(kind, type | Enum) or hasattr(kind, "__get__") or hasattr(kind, "__members__")
+    found = (it for it in kind.__mro__ if is_compiled(it) or it is ctypes.CDLL)
+    return not is_code and not is_inert(kind.__module__) and any(not is_inert(it.__module__) for it in found)
 
 
 @functools.cache
@@ -273,16 +211,16 @@ def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]
     if kind is types.CellType:
         return ("cell_contents",), lambda *_: True
     if issubclass(kind, DataLoader):
-        return (), lambda name, _: name in _OF_LOADER
+        return (), lambda name, _: name in OF_LOADER
     if kind.__bases__[:1] and kind.__bases__[0].__name__ == "FSDPModule":  # `fully_shard` derives it from the layer's
         kind = kind.__bases__[-1]
     bases = [it for it in kind.__mro__ if is_foreign(it.__module__)]
     is_closed = kind in bases
     own = [it for it in kind.__mro__ if it not in bases and "__slots__" in vars(it)]
     slots = tuple(name for it in own for name, slot in vars(it).items() if type(slot) is types.MemberDescriptorType)
-    wanted = {name for it in kind.__mro__ for name in _STATE_OF.get(it.__name__, ())}
+    wanted = {name for it in kind.__mro__ for name in STATE_OF.get(it.__name__, ())}
     stock = frozenset() if is_closed else _HOOKS.union(*map(_assigned_by, bases))
-    hidden = "_" if kind.__module__ == "rdzv.state.declared" else _ADDED
+    hidden = "_" if kind.__module__ == "rdzv.state.declared" else ADDED
 
     def counts(name: str, value: object) -> bool:
         if type(name) is not str or name.startswith(hidden):
@@ -296,6 +234,10 @@ def _rule_of(kind: type) -> tuple[tuple[str, ...], Callable[[str, object], bool]
 def _assigned_by(kind: type) -> frozenset[str]:
     """Return the attributes that a class defines, or that its methods assign."""
     names = {*vars(kind), *vars(kind).get("__annotations__", ())}
+    if sys.version_info >= (3, 14):  # it computes them on demand
+        import annotationlib
+
+        names.update(annotationlib.get_annotations(kind, format=annotationlib.Format.STRING))
     for member in vars(kind).values():
         function = getattr(member, "fset", None) or getattr(member, "fget", member)
         while (code := getattr(function, "__code__", None)) is not None:

@@ -10,7 +10,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import islice
+from functools import partial
 from types import MethodType
 from typing import Any
 
@@ -19,64 +19,34 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import IterableDataset
 
-from rdzv.rescue.data.caches import Caches, is_handle
-from rdzv.state import generators, tensors, values
+from rdzv.observer import codec, decoding, reach, setups, statics, tables, uses
+from rdzv.observer.codec import path_of
+from rdzv.observer.columns import Columns
+from rdzv.observer.graph import GraphPart, Visit
+from rdzv.observer.nodes import Node, entries_and_table
+from rdzv.observer.policy import BYTES_MAX, DROPS_MAX, ENTRY_BYTES, PROCESS_BYTES_MAX, RACES, SLOW_OBJECTS, WHOLE_BYTES
+from rdzv.observer.watch import LeftOut, Watch
+from rdzv.state import tensors, values
 from rdzv.state.changes import AUDITED, checksums, is_audit
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
-from rdzv.state.objects import codec, decoding, reach, setups, statics, uses
-from rdzv.state.objects.codec import path_of
-from rdzv.state.objects.graph import GraphPart, ObjectGraph, Visit, spelled
-from rdzv.state.objects.nodes import SAMPLED, Node, entries_and_table
-from rendezvousd.common.text import size_text
 
-BYTES_MAX = 16_000_000  # of the changes, such as the order of an epoch
-PROCESS_BYTES_MAX = 300_000  # the same in a loader's process. All ranks get those of several batches in each step
-WHOLE_BYTES = 256 << 20  # of an array that a process compares whole. Each epoch may start new processes
-RACES = 8  # loads. Shared memory may change in one of them, because a new epoch has been set
 _PART = GraphPart.OBJECTS
-_OF_CACHE, _OF_ROWS = "If it is only a cache, use functools.cache", "Copy a row before a load changes it"
 
 
-class _Counted(reach.Positioned):
-    """Stands for an iterator, to notice that it advances."""
-
-    def __init__(self, iterator: Iterator[Any]) -> None:
-        self._iterator, self._index = iterator, 0
-
-    def __iter__(self) -> _Counted:
-        return self
-
-    def __next__(self) -> Any:
-        self._index += 1
-        return next(self._iterator)
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return getattr(self._iterator, name)
-
-    def state_dict(self) -> dict[str, Any]:
-        return {"index": self._index}
-
-    def load_state_dict(self, saved: dict[str, Any]) -> None:
-        raise Refused("an iterator of its data cannot be restored")
-
-
-class _DataGraph(ObjectGraph):
+class _DataGraph(Watch):
     """Leaves out the models of the training, and what a forked process cannot read."""
 
     _collects = _leaves_setups = False
 
     def __init__(self, is_foreign: Callable[[Any], bool], carried: Container[int] | None, *, is_process: bool) -> None:
-        super().__init__(lambda it, _: _Counted(it))
+        super().__init__(self._leave_iterator)
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
         self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
         self._rewinds_globals = not is_process
         self._is_foreign, self._carried, self._is_process = is_foreign, carried, is_process
-        self.reaches_training = False
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
         """New objects get the names of those that they replace."""
@@ -84,6 +54,24 @@ class _DataGraph(ObjectGraph):
         if self.named:
             self.collect()
         self.add([], with_globals=True)
+
+    def drop(self, name: str, what: str) -> None:
+        """Leave out the container with this name, or else all attributes of the object that has it. These may depend on
+        each other, as a shard does on its number."""
+        nodes = self.section(_PART).nodes
+        owner = max((it for it in nodes if name == it or name.startswith((f"{it}.", f"{it}["))), key=len, default=None)
+        if (node := nodes.get(owner or "")) is None or name in self.named:
+            self.refuse(name, self.named.get(name.removesuffix("()")))
+        elif node.place is self.named[node.name] or type(node.place) is Columns:
+            self.refuse(node.name, self.named[node.name])
+        else:
+            self._dropped |= {path_of(node.name, key, {}): what for key in node.dirty}
+            del nodes[node.name]
+            self.section(_PART).wake()
+
+    def _leave_iterator(self, iterator: Any, name: str) -> Any:
+        self._dropped[name] = "the position of an iterator"
+        return iterator
 
     def _visit(self, it: Visit, tag: str | None) -> list[Visit]:
         value, kind = it.value, type(it.value)
@@ -97,7 +85,7 @@ class _DataGraph(ObjectGraph):
         elif issubclass(kind, reach.Positioned):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
         elif self._is_left_out(value):
-            self.reaches_training |= kind is not reach.Members
+            return []
         elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
             return super()._visit(it, tag)
         elif is_shared(value):
@@ -129,75 +117,58 @@ class DataState:
         sources: Mapping[str, object],
         *,
         is_process: bool = False,
+        is_for_forks: bool = False,
         is_foreign: Callable[[Any], bool] = lambda _: False,
         carried: Container[int] | None = None,
         bytes_max: int = BYTES_MAX,
     ) -> None:
         """`is_process`: this is a loader's process. `is_foreign` returns whether to leave an object out.
-        `carried` has the ids of the models and tensors of GPUs that the training carries. None: it carries all."""
-        self._graph = _DataGraph(is_foreign, carried, is_process=is_process)
+        `carried` has the ids of the models and tensors of GPUs that the training carries. None: it carries all.
+        `is_for_forks`: leave out the memory that forked processes share."""
+        self._graph = _DataGraph(
+            lambda it: (is_for_forks and is_shared(it)) or is_foreign(it), carried, is_process=is_process
+        )
         self._bytes_max = PROCESS_BYTES_MAX if is_process else bytes_max
-        self._problem, self._first, self.loads, self._races_until = "", b"", 0, 1
-        self._caches, self._first_elements = Caches(self._graph), dict[str, Tensor]()  # of the smallest tensors
+        self._first, self.loads, self._races_until = b"", 0, 1
+        self._first_elements: dict[str, Tensor] = {}  # of the smallest tensors
+        self.left_out: dict[str, LeftOut] = {}  # by all results of `read` so far, and by `put`
         self.follow(sources)
 
     @property
-    def caches(self) -> list[object]:
-        return self._caches.places
-
-    @property
-    def reaches_training(self) -> bool:
-        """Whether a load can get at a model or its trainer."""
-        return self._graph.reaches_training
+    def refused(self) -> list[object]:
+        """The objects that have too many changes."""
+        return list(self._graph.refused.values())
 
     def follow(self, sources: Mapping[str, object]) -> None:
         """Follow other sources. What they share with the earlier ones keeps its changes."""
         self._is_stream = isinstance(sources.get("dataset"), IterableDataset)
         with self._noting_problem():
             self._graph.replace((name, it, _PART) for name, it in sources.items())
-            self._caches.look()
             self._first_elements = _copy_smallest(self._graph.tensors.all, self._bytes_max)
             if sources and not self._first:
-                self._first = self._packed(is_audit=True)[0]
+                self._first = self._packed(is_audit=True)
 
     def load(self, load: Load, indexes: object) -> object:
         """Return a batch, and note what its load does."""
         self.loads += 1
         is_due = self.loads <= RACES and is_audit(self.loads)
         shared = {name: it for name, it in self._graph.shared.items() if is_due or tensors.is_small(it)}
-        sums, drawn = checksums(list(shared.values())), self._caches.may_have_any and self._draws()
-
-        def on_samples(samples: list[object]) -> None:
-            with self._noting_problem():
-                self._caches.after_load(samples, lambda: drawn != self._draws())
-
-        batch = load(indexes, on_samples)
-        with self._noting_problem():
-            found = zip(shared, sums, checksums(list(shared.values())), strict=True)
-            if name := next((name for name, old, new in found if old != new), ""):
-                self._note_race(name)
-            self._caches.after_load([], bool)  # a collator may have one too
+        sums, batch = checksums(list(shared.values())), load(indexes)
+        for name, old, new in zip(shared, sums, checksums(list(shared.values())), strict=True):
+            if old != new and self.loads <= self._races_until:
+                self.left_out[name.removesuffix("._obj")] = LeftOut("shared between the processes that load")
+            self._races_until = self.loads + RACES if old != new else self._races_until
         return batch
 
-    def after_other_loads(self) -> None:
-        """Call this if batches were made without `load`."""
-        self._caches.put_off()
-
     def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
-        """Empty: nothing has changed. `may_be_late`: no earlier result is used. Raises Refused."""
+        """Empty: nothing has changed. `may_be_late`: no earlier result is used."""
+        data, graph = self._first, self._graph
         with self._noting_problem():
-            data, largest = self._packed(is_audit=is_audit)
-            if largest:  # it may be an object that was replaced
-                self._graph.collect()
-                data, largest = self._packed(is_audit=False)
-            late = self._graph.take_late()
-            name, what = self._uncarried([] if may_be_late else late)
-        if self._problem:
-            raise Refused(self._problem)
-        if largest:
-            name, what = largest, f"over {size_text(self._bytes_max)} of changes"
-        if name:
-            raise Refused(f"{spelled(name)} of its data gets {what}, which a rescue cannot save. {self._cure(name)}")
+            data, late = self._packed(is_audit=is_audit), graph.take_late()
+            moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
+            changed = [name for name, (it, first) in graph.sampled.items() if checksums([it]) != first]
+            self.left_out |= graph.left_out() | dict.fromkeys(moved, LeftOut("the position of an iterator"))
+            self.left_out |= dict.fromkeys(changed + late * (not may_be_late), LeftOut("a change of large data"))
         return b"" if data == self._first else data
 
     @property
@@ -213,33 +184,18 @@ class DataState:
         finally:
             self._bytes_max = limit
 
-    def watch_members(self) -> Callable[[], str]:
-        """Return a function that names a small object or tensor that has changed since. Empty: none has."""
-        nodes = (it for it in self._graph.section(_PART).nodes.values() if not it.is_sleepy)
-        seen = [(it, dict(it.pairs())) for it in nodes if len(it.place) <= SAMPLED]
-        names, found = islice(self._first_elements, SAMPLED), self._graph.tensors.all
-        small = {name: found[name] for name in names if name in found and tensors.is_small(found[name])}
-        sums = checksums(list(small.values()))
-
-        def find() -> str:
-            names = [path_of(it.name, key, {}) for it, old in seen for key in _differing(old, dict(it.pairs()))]
-            names += _differing(*(dict(zip(small, it, strict=True)) for it in (sums, checksums(list(small.values())))))
-            return spelled(names[0]) if names else ""
-
-        return find
-
     def put(self, saved: bytes) -> None:
-        """Make a result of `read` the present state. Raises Refused."""
+        """Make a result of `read` the present state, as far as it fits."""
+        if not (saved or self._first):
+            return
         capture, elements = decoding.unpacked(saved or self._first)
-        left, watch = self._graph.put({_PART.value: capture}), self._graph.tensors
-        for name in (*left.lost, *(elements.keys() - left.large.keys() - watch.all.keys())):
-            raise Refused(f"{spelled(name)} of its data is not restored: {left.lost.get(name, 'it is not made')}")
+        left, watch = self._graph.put_parts({_PART.value: capture}), self._graph.tensors
         for name, it in left.large.items():
             tensors.writable(it).copy_(elements.pop(name))
         later = (watch.small.keys() | watch.large.keys()) - elements.keys()  # they had not changed by then
-        for name in sorted(later - self._first_elements.keys()):
-            raise Refused(f"{spelled(name)} of its data is not restored: it is too large to undo its changes")
-        watch.put({name: self._first_elements[name] for name in later} | elements)
+        lost = left.lost | dict.fromkeys(later - self._first_elements.keys(), "too large to undo its changes")
+        self.left_out |= {name: LeftOut(why) for name, why in lost.items()}
+        watch.put({name: self._first_elements[name] for name in later - lost.keys()} | elements)
         left.finish()
 
     def put_numbers(self, saved: bytes, spared: tuple[str, ...]) -> str:
@@ -254,65 +210,47 @@ class DataState:
                     nodes[name].place[key] = it
                 elif it != codec.KEPT and key not in list(setups.guards_in(found)):
                     left.append(name if key is None else f"{name}.{key}")
-        return next((spelled(it) for it in left if not it.startswith(spared)), "")
+        return next((it for it in left if not it.startswith(spared)), "")
 
     @contextmanager
     def _noting_problem(self) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # noqa: BLE001  a data set may have any kind of object
-            self._problem = f"its data set cannot be read ({reason(error)})"
+            self.left_out["dataset"] = LeftOut(reason(error))
 
-    def _note_race(self, name: str) -> None:
-        if self.loads <= self._races_until:
-            self._problem = (
-                f"{spelled(name.removesuffix('._obj'))} is shared between the loader's processes, and changes while "
-                "they load. Take it from the epoch and the indexes, or set num_workers=0. If it is only a cache, give "
-                "the data set an empty state_dict() and load_state_dict()"
-            )
-        self._races_until = self.loads + RACES
+    def _packed(self, *, is_audit: bool) -> bytes:
+        """Return the present state. What cannot be a part of it is left out from now on."""
+        graph, section, has_collected = self._graph, self._graph.section(_PART), False
+        for _ in range(DROPS_MAX):
+            capture = graph.capture_part(_PART, is_audit=is_audit)
+            if [it for it in section.nodes.values() if it.entries and _accept_handles(it)]:
+                section.wake()
+                capture = graph.capture_part(_PART, is_audit=False)
+            graph.tensors.look(is_audit=is_audit)
+            elements, (name, what) = graph.tensors.small | graph.large(), self._uncarried()
+            if not name and (not self._first or sum(it.nbytes for it in elements.values()) <= self._bytes_max):
+                data = values.encode((capture, elements))
+                if len(data) - len(self._first or data) <= self._bytes_max:
+                    return data
+            if name or has_collected:
+                graph.drop(name or self._largest(capture, elements), what or codec.TOO_LARGE)
+            else:
+                graph.collect()  # it may be an object that was replaced
+            is_audit, has_collected = False, has_collected or not name
+        raise Refused(codec.TOO_LARGE)
 
-    def _packed(self, *, is_audit: bool) -> tuple[bytes, str]:
-        """Return the present state, and the name of its largest part if it is too large."""
-        capture, watch = self._graph.capture(_PART, is_audit=is_audit), self._graph.tensors
-        section = self._graph.section(_PART)
-        if [it for it in section.nodes.values() if it.entries and _accept_handles(it)]:
-            section.wake()
-            capture = self._graph.capture(_PART, is_audit=False)
-        watch.look(is_audit=is_audit)
-        elements = watch.small | watch.large | self._graph.new_large(_PART)
-        size = sum(it.nbytes for it in elements.values())
-        if size <= self._bytes_max or not self._first:
-            size = len(data := values.encode((capture, elements))) - len(self._first or data)
-        return (data, "") if size <= self._bytes_max else (b"", self._largest(capture, elements))
-
-    def _draws(self) -> bytes:
-        own = [values.read_content(it) for it in self._graph.with_own_state(_PART).values() if reach.is_generator(it)]
-        return values.encode((generators.of_host(), own))
-
-    def _uncarried(self, late: list[str]) -> tuple[str, str]:
-        """Return the name of a change that the last capture lacks, and what it is. A stream opens its files again."""
-        graph = self._graph
-        found = [(name, what) for name, (what, _) in graph.uncarried([_PART]).items()]
-        moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
-        found += [(name, "another position") for name in moved]
-        found += [(name, "other elements") for name, (it, first) in graph.sampled.items() if checksums([it]) != first]
-        found += [(name, "a change that was found late") for name in late]
-        found += [(self._caches.misused, "other changes than a cache")] * bool(self._caches.misused)
-        for node in () if self._is_stream else graph.section(_PART).nodes.values():
-            if node.encoded.has_code:
+    def _uncarried(self) -> tuple[str, str]:
+        """Return the name of a change that the last capture lacks, or that slows each load, and what it is. A stream
+        opens its files again."""
+        found = [(name, what) for name, (what, _) in self._graph.uncarried([_PART]).items() if what != codec.TOO_LARGE]
+        for node in (it for it in self._graph.section(_PART).nodes.values() if it.encoded.table):
+            if node.encoded.has_code and not self._is_stream:
                 found += [(name, "a new handle") for name, it in node.encoded.table.items() if it is codec.KEPT]
+            size = sum(it.nbytes for it in node.encoded.alive if isinstance(it, Tensor)) if node.has_order else 0
+            if self._bytes_max < sys.maxsize and (size > ENTRY_BYTES or len(node.encoded.table) > SLOW_OBJECTS):
+                found.append((node.name + "." * (node.place is not self._graph.named[node.name]), codec.TOO_LARGE))
         return found[0] if found else ("", "")
-
-    def _cure(self, name: str) -> str:
-        """A job has several data sets, so this names the class."""
-        kinds = [type(it) for at, it in self._graph.named.items() if name.startswith(f"{at}.")]
-        owner = next(
-            (it.__name__ for it in reversed(kinds) if _is_data_set(it) and not issubclass(it, Mapping | tuple)),
-            "the data set",
-        )
-        cure = _OF_ROWS if re.search(r"\[\d*\]", name) else _OF_CACHE
-        return f"{cure}. Otherwise give {owner} state_dict() and load_state_dict()"
 
     def _largest(self, capture: dict[str, Any], elements: Mapping[str, Tensor]) -> str:
         nodes = self._graph.section(_PART).nodes.values()
@@ -320,9 +258,8 @@ class DataState:
         parts |= {name: part for it in nodes for name, part in it.encoded.table.items()}
         sizes = Counter[str]()
         for name, it in (*parts.items(), *elements.items()):
-            sizes[re.sub(r"(\[\d*\])*(\*.*)?$", "", name)] += (
-                it.nbytes if isinstance(it, Tensor) else len(values.encode(it))
-            )
+            size = it.nbytes if isinstance(it, Tensor) else len(values.encode(it))
+            sizes[re.sub(r"(\(\).*|\[\d+\].*|\*.*)$", lambda end: "*" * end[0].startswith("*"), name)] += size
         return sizes.most_common(1)[0][0]
 
 
@@ -344,24 +281,28 @@ def _accept_handles(node: Node) -> bool:
         return False
     if node.is_mapping:
         empty = (it for it in node.dirty if node.first.get(it) is None and it not in node.accepted)
-        found = {key: it for key in empty if is_handle(it := node.place.get(key))}
+        found = {key: it for key in empty if _is_handle(it := node.place.get(key))}
     else:
         pairs = [it for it in zip(node.first, node.place, strict=False) if it[0] is not it[1]]
-        is_filled = len(node.first) == len(node.place) and all(old is None and is_handle(new) for old, new in pairs)
+        is_filled = len(node.first) == len(node.place) and all(old is None and _is_handle(new) for old, new in pairs)
         found = {None: node.place} if is_filled else {}
     if found:
         node.accept(found)
     return bool(found)
 
 
-def _differing(old: Mapping[Any, object], new: Mapping[Any, object]) -> list[Any]:
-    """Return the keys with other values. A script may assign an equal number again."""
-    pairs = ((key, old.get(key), new.get(key)) for key in {**old, **new})
-    return [
-        key
-        for key, one, other in pairs
-        if one is not other and not (type(one) is type(other) and type(one) in tensors.CONSTANT and one == other)
-    ]
+def _is_handle(value: object) -> bool:
+    """Return whether this belongs to its process, as an open file or a database does. An object that only has such a
+    member may have state beside it."""
+    if isinstance(value, partial | MethodType) or tables.is_image(value):
+        return False
+    encoder = codec.Encoder({}, {}, codec.always)
+    try:
+        encoder.encode(value, "")
+    except codec.Uncarried:
+        return (hasattr(value, "read") and hasattr(value, "seek")) or reach.is_native_data(value)
+    [own, *_] = *encoder.result.table.values(), ("constant",)
+    return own is codec.KEPT or own[0] == "memmap"
 
 
 def _is_data_set(kind: type) -> bool:

@@ -18,32 +18,27 @@ from itertools import pairwise
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from rdzv.rescue.recognition import COUNTER
-from rdzv.state.objects.codec import KEPT, OVER_SEQUENCES
-from rdzv.state.objects.reach import is_foreign, is_installed, release_locals
-from rdzv.state.objects.uses import globals_in
+from rdzv.observer.codec import KEPT, OVER_SEQUENCES
+from rdzv.observer.policy import TEXT_MAX, WRAPPERS, is_foreign, is_library
+from rdzv.observer.reach import release_locals
+from rdzv.observer.uses import globals_in
 from rdzv.state.tensors import CONSTANT
 
-WRAPPERS = 8  # around an iterable
-TEXT_MAX = 256  # characters of a text that is carried although no later line seems to read it
 _ENDS = ("RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE", "JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_ABSOLUTE")
 _JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
 _OF_VARIABLES = ("LOAD_FAST", "LOAD_NAME", "DELETE_FAST", "DELETE_NAME", "STORE_FAST", "STORE_NAME")
 _OF_CELLS = ("LOAD_CLOSURE", "LOAD_DEREF", "DELETE_DEREF", "STORE_DEREF")
 
 
-def stack() -> Iterator[FrameType]:
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
 class Variables:
     """`values` has them by name, from the script's present function out to the last of `callers` that still runs."""
 
     def __init__(self, callers: Sequence[FrameType]) -> None:
-        frames = [it for it in stack() if it in callers or not is_foreign(it.f_globals.get("__name__"))]
+        frames = [
+            it
+            for it, _ in traceback.walk_stack(sys._getframe())
+            if it in callers or not is_foreign(it.f_globals.get("__name__"))
+        ]
         self.frames = frames[: 1 + max((at for at, it in enumerate(frames) if it in callers), default=0)]
         self.values: dict[str, Any] = {}
         self._places: dict[str, tuple[FrameType | dict[str, Any], str]] = {}
@@ -161,11 +156,11 @@ def outer_counters(caller: FrameType) -> dict[str, str]:
     """Return the integers of the script's `for` statements around this call, such as an epoch or a fold."""
     found: dict[str, str] = {}
     for frame, _ in traceback.walk_stack(caller):
-        if is_installed(frame.f_globals.get("__name__")):
+        if is_library(frame.f_globals.get("__name__")):
             continue
         if names := list(_targets_around(frame.f_code, frame.f_lasti)):
             known = frame.f_locals
-            found = {f"{COUNTER}{it}": str(known[it]) for it in names if type(known.get(it)) is int} | found
+            found = {it: str(known[it]) for it in names if type(known.get(it)) is int} | found
             if frame.f_code.co_flags & inspect.CO_OPTIMIZED:
                 release_locals(known)
         if frame.f_code.co_name == "<module>":

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from rdzv.state.objects import reach, statics
+from rdzv.observer import reach, statics
 from rdzv.state.tensors import CONSTANT
 
 

@@ -19,14 +19,13 @@ from typing import Any
 
 from torch import Tensor
 
+from rdzv.observer import codec, reach, tables
+from rdzv.observer.digests import is_of_script
+from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES
 from rdzv.state import changes, shards, tensors
-from rdzv.state.objects import codec, reach, tables
-from rdzv.state.objects.digests import is_of_script
 from rdzv.state.tensors import CONSTANT
 
 WHOLE = ("whole",)  # the key of an item that is no record
-HASHED_BYTES = 1 << 20  # of a tensor. Short checksums are faster, but some of a million rows would have the same
-DEPTH = 64  # of objects in objects
 OTHER_ROWS = "the script has made other rows than before, or has them in another order"
 Mark = tuple[Any, ...]  # the checksum of all rows; whether they are sorted; the keys that it leaves out
 
@@ -63,7 +62,7 @@ class ContentDigests:
             self._are_records[kind] = _is_record(value)
         if self._are_records[kind] and _is_flat(vars(value)):
             return kind.__name__, marshal.dumps(vars(value), 2)
-        if id(value) not in self._known and self._depth < DEPTH:
+        if id(value) not in self._known and self._depth < DIGEST_DEPTH:
             self._known[id(value)], self._depth = (b"", value), self._depth + 1
             self._known[id(value)], self._depth = (self.of(value), value), self._depth - 1
         return self._known.get(id(value), (b"",))[0]
@@ -83,6 +82,11 @@ class ContentDigests:
         if not isinstance(place, Mapping):
             return kind.__name__, list(place)
         return kind.__name__, [it for it in place.items() if counts is None or counts(*it)]
+
+
+def digest_of(value: Any, names: Mapping[int, object]) -> bytes:
+    """Return a digest that is the same in each process; see `ContentDigests`."""
+    return ContentDigests(names).of(value)
 
 
 class _Writer(pickle.Pickler):

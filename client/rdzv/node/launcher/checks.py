@@ -1,0 +1,42 @@
+"""The launcher's part in the check of a resume: it holds the records of its workers, and prints their verdict."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+
+from rdzv.bare.wire import RESCUE_RECORDS
+from rdzv.node.launcher.worker_links import PLACE
+from rendezvousd.common.memory_file import memory_file
+
+
+class Checks:
+    """rdzv.rescue.check is the other end."""
+
+    def __init__(self, inform: Callable[[str], object]) -> None:
+        self._inform = inform
+        self._files: dict[int, int] = {}  # by local rank
+        self._verdicts: dict[int, tuple[int, str] | None] = {}  # of the present workers
+
+    def connect(self, local_rank: int, env: dict[str, str], *, after: int) -> tuple[int, ...]:
+        """See `Slots.connect`."""
+        self._verdicts[local_rank] = None
+        with suppress(OSError):  # the next resume is then not checked
+            fd = self._files[local_rank] = self._files.get(local_rank) or memory_file("rdzv-records")
+            env[RESCUE_RECORDS] = f"{PLACE + after}:{os.fstat(fd).st_ino}"
+            return (fd,)
+        return ()
+
+    def note(self, local_rank: int, extent: int, text: str) -> None:
+        """Print one line when all workers have a verdict. `extent` grows with what was compared, and is negative for a
+        difference, which has an alert."""
+        self._verdicts[local_rank] = extent, text
+        if len(found := list(filter(None, self._verdicts.values()))) == len(self._verdicts):
+            self._verdicts = dict.fromkeys(self._verdicts)
+            if min(found)[0] >= 0:
+                self._inform(max(found)[1])
+
+    def close(self) -> None:
+        while self._files:
+            os.close(self._files.popitem()[1])

@@ -1,0 +1,46 @@
+"""Observe what a program changes in the objects that it reaches, and put that into the objects of another process.
+
+    watch = Watch(follow)
+    watch.add(roots)                   both processes make the same objects, and then call this
+    data = watch.capture(is_audit=...) what has changed since; `watch.large()` has the tensors that it only names
+    left = watch.restore(data)         in the other process. Fill `left.large`, and call `left.finish()`
+    watch.left_out()                   what has changed and is in no capture, or cannot be seen
+
+`DataState` does the same for a data set, `EpochTop` for the results of some lines that run again, `beginning` for the
+values that a capture is a difference from, and `SanityChanges` for assignments that precede it. `detached`, `attached`
+and `unpacked` turn single values into data and back. Others import only the names below, and this package knows
+nothing of rescues.
+
+policy.py        all lists and limits
+watch.py         the calls
+graph.py         names all objects at the beginning
+reach.py         which members of an object count
+variables.py     the variables of running functions, as a root
+statics.py       state in classes and modules; uses.py finds the global objects that code reads
+setups.py        what a process sets up when it first needs it; flags.py shows which flags may guard that
+nodes.py         notices changes of containers and attributes
+tensor_watch.py  notices changes of tensors
+contents.py      the content of buffers, queues and tables
+columns.py       the insides of the items of long containers; digests.py notices their changes
+rows.py          recognises those items in another process
+sweep.py         spreads large comparisons over the steps
+codec.py         new values as data, with tables.py; decoding.py makes them again
+"""
+
+from rdzv.observer import beginning, policy
+from rdzv.observer.assignments import SanityChanges
+from rdzv.observer.codec import Uncarried, detached
+from rdzv.observer.data_state import DataState
+from rdzv.observer.decoding import attached, unpacked
+from rdzv.observer.graph import GraphPart, Restoring, spelled
+from rdzv.observer.reach import Members, Positioned, release_locals
+from rdzv.observer.results import EpochTop
+from rdzv.observer.rows import digest_of
+from rdzv.observer.variables import Arguments, Variables, outer_counters
+from rdzv.observer.watch import LeftOut, Watch
+
+__all__ = [  # noqa: RUF022  by subject
+    "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
+    "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
+    "Variables", "Arguments", "outer_counters", "release_locals",
+]  # fmt: skip

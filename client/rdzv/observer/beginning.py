@@ -1,0 +1,61 @@
+"""The numbers that a graph had at its beginning.
+
+A capture has only differences. A script that has loaded a later checkpoint begins with other values, also where the
+capture has none. Texts stay as they are, because they may be the paths of this process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping
+from typing import Any
+
+from torch import Tensor
+
+from rdzv.observer.graph import GraphPart, ObjectGraph
+from rdzv.observer.policy import LONG
+from rdzv.state import tensors
+
+_PARTS = (GraphPart.OBJECTS, GraphPart.SETTINGS, GraphPart.OUTER)
+_NUMBERS = frozenset({int, float, bool, type(None)})
+
+
+def read(graph: ObjectGraph) -> dict[str, Any]:
+    """Call this before the first step."""
+    members: dict[str, Any] = {}
+    for name, node in (it for part in _PARTS for it in graph.section(part).nodes.items()):
+        if node.is_sleepy or len(node.first) > LONG:
+            continue
+        if type(node.place) in (list, dict) and (node.has_order or not node.is_mapping) and not node.first:
+            members[name] = None
+        elif node.is_mapping:
+            found = ((key, it) for key, it in node.first.items() if type(key) in (str, int) and type(it) in _NUMBERS)
+            members[name] = {key: it for key, it in found if "pid" not in str(key)}
+        elif type(node.place) is list and _NUMBERS.issuperset(map(type, node.first)):
+            members[name] = list(node.first)
+    sums = graph.tensors.idle_checksums()
+    small = {name: it.detach().to("cpu", copy=True) for name in sums if tensors.is_small(it := graph.tensors.all[name])}
+    return {"members": members, "tensors": small, "sums": sums}
+
+
+def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = ()) -> list[str]:
+    """Give the graph this beginning, except in the containers with these ids. Return the large tensors that differ."""
+    for name, node in (it for part in _PARTS for it in graph.section(part).nodes.items()):
+        if (found := saved["members"].get(name, {})) == {} or id(node.place) in spared:
+            continue
+        if type(found) is dict and node.is_mapping:
+            now = {key: node.place.get(key, "") for key in found}
+            node.place.update({key: it for key, it in found.items() if _is_number(now[key]) and now[key] != it})
+        elif type(node.place) in (list, dict) and (found is None or type(found) is type(node.place)):
+            node.place.clear()
+            if found:
+                node.place.extend(found)
+        node.begin_anew()
+    other = [name for name, it in graph.tensors.idle_checksums().items() if saved["sums"].get(name, it) != it]
+    graph.tensors.put({name: saved["tensors"][name] for name in other if name in saved["tensors"]})
+    return [it for it in other if it not in saved["tensors"]]
+
+
+def _is_number(value: Any) -> bool:
+    return type(value) in _NUMBERS or (
+        (isinstance(value, Tensor) or type(value).__module__ == "numpy") and getattr(value, "ndim", 1) == 0
+    )

@@ -1,0 +1,161 @@
+"""All lists and limits of the observer. The name of a package decides how it is followed, and never its place."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from pathlib import Path
+
+# ---------------------------------------------------------------------------------------------------------- packages
+
+FRAMEWORKS = {"torch", "transformers", "accelerate", "deepspeed", "lightning", "lightning_fabric", "pytorch_lightning"}
+SERVICES = {"rdzv", "datasets", "pandas", "pyarrow", "matplotlib", "PIL", "tokenizers", "vllm", "ray", "_pytest"}
+LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "neptune", "tensorboardX", "trackio"}
+RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}  # of Python; their objects are followed
+# Their objects belong to the process. An adapter saves what matters of them.
+FOREIGN = (FRAMEWORKS | SERVICES | LOGGERS | sys.stdlib_module_names) - RECORDS
+# Parts of those whose attributes are plain state.
+OPEN = (
+    *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
+    *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
+    *("transformers.models.", "transformers.optimization", "transformers.data.", "deepspeed.ops.", "rdzv.samples."),
+    *("rdzv.state.declared", "torch.distributions."),
+)
+# Their compiled objects are tokenizers, files, clients or constants, whose memory no step is expected to change.
+INERT = {
+    *("numpy", "tiktoken", "sentencepiece", "regex", "safetensors", "h5py", "lmdb", "cv2", "yaml", "google", "grpc"),
+    *("pydantic", "pydantic_core", "requests", "urllib3", "boto3", "botocore", "fsspec", "filelock", "psutil"),
+    *("huggingface_hub", "tensorboard", "swanlab", "aim", "jinja2", "triton", "wrapt", "pybind11_builtins"),
+}
+# The attributes of their objects are followed, and the variables of their modules, classes and closures are not.
+# All other packages count as the script's own code.
+LIBRARIES = FOREIGN | RECORDS | INERT | {
+    *("torchvision", "torchaudio", "torchdata", "torchtitan", "torchmetrics", "torchao", "lightning_utilities"),
+    *("timm", "peft", "trl", "diffusers", "einops", "scipy", "sklearn", "sympy", "omegaconf", "hydra", "packaging"),
+    *("_rdzv_bare", "rendezvousd", "pluggy", "execnet"),
+}  # fmt: skip
+# The modules of Python whose compiled objects have a state that a result may depend on.
+STATEFUL = {"_blake2", "_hashlib", "_md5", "_sha1", "_sha2", "_sha256", "_sha3", "_sha512", "zlib", "ctypes", "_ctypes"}
+
+# -------------------------------------------------------------------------------------------------------- attributes
+
+OF_LOADER = frozenset({"dataset", "sampler", "batch_sampler", "generator", "collate_fn"})
+OF_MODULE = frozenset({"training", "_parameters", "_buffers", "_modules"})
+REGISTRIES = ("._parameters", "._buffers", "._modules")
+# By class: the attributes of a framework that are state.
+STATE_OF = {
+    "Module": OF_MODULE,
+    "Optimizer": {"state", "param_groups", "defaults"},
+    "Accelerator": {"step", "_schedulers"},
+    "DistributedDataParallel": {"require_forward_param_sync", "require_backward_grad_sync", "_comm_hooks"},
+    "LightningModule": {"_hparams"},
+    "BatchEncoding": {"data"},
+    "BatchFeature": {"data"},
+    "DatasetInfoMixin": {"_format_kwargs"},  # the transform of a table of `datasets`
+    "DataLoaderAdapter": {"base_dataloader"},
+    "RemoveColumnsCollator": {"data_collator"},
+    "IterableDatasetShard": {"dataset"},
+    "BatchSamplerShard": {"batch_sampler"},
+    "SynchronizedBase": {"_obj"},  # of multiprocessing
+}
+# What frameworks put into the objects of others.
+ADDED = ("__", "ds_", "_external_params", "_optimizer_", "_hf_hook", "_flat_param", "_fsdp_", "_per_optimizer_states")
+# Calls that set a process up, and leave no handle in the script's objects.
+SETUPS = {"makedirs", "mkdir", "addHandler", "basicConfig", "dictConfig", "import_module"}
+TRACKERS = (("wandb", "init"), ("mlflow", "start_run"))
+
+# The only code that the bytes of a table of pandas may name.
+TABLE_TYPES = {
+    *("NDFrame", "Index", "ExtensionArray", "ExtensionDtype", "BaseBlockManager", "BaseOffset", "dtype"),
+    *("Period", "Interval", "SparseIndex"),
+}
+TABLE_MAKERS = {
+    "builtins": {"slice", "range", "complex", "bytearray"},
+    "datetime": {"date", "time", "datetime", "timedelta", "timezone"},
+    "zoneinfo": {"ZoneInfo"},
+    "pytz": {"_UTC", "_p"},
+    "numpy": {"ndarray", "_reconstruct", "scalar"},
+    "pyarrow": {"_restore_array", "py_buffer", "type_for_alias", "chunked_array", "list_", "struct", "field",
+                "timestamp"},
+    "pandas": {"NA", "_new_Index", "_new_DatetimeIndex", "_new_IntervalIndex"},
+}  # fmt: skip
+TABLE_PARTS = ("_ndarray", "categories", "_data", "_mask", "_pa_array", "_left", "_right", "sp_values")
+TABLE_SCALARS = ("Timestamp", "Timedelta", "NaTType", "NAType")
+
+# ------------------------------------------------------------------------------------------------------------ limits
+
+# The walk.
+DEPTH = 12  # of objects in objects, below a root or a module
+STATIC_DEPTH = DEPTH - 4  # so a registry of classes does not lead to a whole library
+FAMILY = 16  # members, above which the tensors of a container are carried together
+LONG = 4096  # items. Until such a container has changed, not each step compares all of them
+PARTS_MAX = 4 * LONG  # of a list of records. One with more counts as long
+SAMPLED = 64  # members of a larger container that each step looks at
+WRAPPERS = 8  # around an iterable
+TEXT_MAX = 256  # characters of a variable that is followed although no later line seems to read it
+KEYS_MAX = 64  # of a container, that may be the flags of set-ups
+
+# The comparisons of a step. Their work is counted in comparisons of two references.
+SWEPT = 1 << 14  # members of long containers, of their items and of sleepy nodes
+GLANCE = 100  # the work of a quick look at a table
+CALL_WORK = 100  # for each object that Python must look at
+PICKLED_BYTES, RAW_BYTES = 4, 128  # in the time of one
+CELLS = 4096  # of an array of objects, whose insides are read
+ITEMS_MAX = 1 << 17  # of a long container. Of more, evenly spaced ones are watched
+COLUMN_WORK = 1 << 20  # the same for the insides of a column
+COLUMNS_MAX = 64
+TRIED = 64  # items, to find out how much work a column is
+ALARMS = 2  # new stamps without new elements, until carrying a tensor is cheaper than comparing it
+SWEPT_BYTES = 2 << 20  # of the host's idle tensors
+TENSOR_BYTES = 64 << 10  # the least that one counts for
+HASHED_BYTES = 1 << 20  # of a tensor in a row. Short checksums are faster, but some of a million would be the same
+DIGEST_DEPTH = 64  # of objects in a row
+
+# The copies of a step.
+INLINE_BYTES = 1 << 20  # of a new tensor of integers, such as a batch of tokens, which differs between ranks
+CHUNK = 32  # items of a growing list that are encoded together
+SLOW_OBJECTS, SLOW_BYTES = 2048, 8 << 20  # new ones in one place, and of a table, above which a line names them
+TENSORS_MAX, OBJECTS_MAX = 16384, 32768  # new ones in one place, above which it is left out
+
+# The results of the top of an epoch.
+RECORD_BYTES = 16 << 10  # each point has a record up to this size. A larger one is a file
+KEPT_BYTES = 64 << 20  # of a record. Further results may be the epoch's data, and are only compared
+KEPT_OBJECTS = 1 << 17  # the same for those that Python must encode one by one
+PATHS = 64  # members of a container in which paths are looked for
+ROW_DEPTH = 6  # of the parts of older rows
+
+# The state of a data set.
+BYTES_MAX = 16_000_000  # of its changes, such as the order of an epoch
+PROCESS_BYTES_MAX = 300_000  # the same in a loader's process. All ranks get those of several batches in each step
+ENTRY_BYTES = 1_000_000  # of the arrays that one dictionary has gained, because each load copies them
+WHOLE_BYTES = 256 << 20  # of an array that a process compares whole. Each epoch may start new processes
+DROPS_MAX = 16  # parts that one reading leaves out, until it leaves out all
+RACES = 8  # loads. Shared memory may change in one of them, because a new epoch has been set
+
+
+def is_foreign(module: str | None) -> bool:
+    """Return whether the objects of this module belong to their process."""
+    name = module or ""
+    is_open = name.startswith(OPEN) and ".tokenization_" not in name
+    return name.partition(".")[0] in FOREIGN and not is_open and is_library(name)
+
+
+def is_inert(module: str) -> bool:
+    """Return whether a compiled object of this module is left out without a line."""
+    package = module.partition(".")[0]
+    return package in (FOREIGN | RECORDS | INERT) and package not in STATEFUL
+
+
+@functools.cache
+def is_library(module: str | None) -> bool:
+    """Return whether this module is one of the `LIBRARIES`, and not a `datasets.py` of the script."""
+    if (package := (module or "").partition(".")[0]) not in LIBRARIES:
+        return False
+    if (path := getattr(sys.modules.get(module or ""), "__file__", None)) is None:
+        return package not in RECORDS
+    if package in sys.stdlib_module_names:
+        return Path(path).is_relative_to(Path(functools.__file__).parent)
+    found = getattr(sys.modules.get(package), "__dict__", {})
+    if package in (*FRAMEWORKS, "rdzv", "_rdzv_bare", "rendezvousd", "google") or "__version__" in found:
+        return True
+    return any(any(Path(it).parent.glob(f"{package}*-info")) for it in found.get("__path__", ()))

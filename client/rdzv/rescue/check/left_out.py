@@ -1,0 +1,68 @@
+"""Name the values that a training has changed, or may have, and that no rescue has."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from rdzv.observer import LeftOut, spelled
+from rdzv.rescue import launcher
+from rdzv.state import exchange
+from rendezvousd.common.text import listed
+
+NAMES_MAX, SHOWN = 32, 8
+LINE = "rdzv: %s %s not carried%s. After a failure, %s as the script makes %s, and the resume is checked"
+KEY = "left out"  # of a rank's row in a saved step
+
+
+class LeftOutValues:
+    """Those of one rank, in all rounds of a training."""
+
+    def __init__(self) -> None:
+        self._found: dict[str, LeftOut] = {}  # by their names for people
+        self._noted: set[str] = set()
+        self._printed: set[str] = set()
+        self._elsewhere: dict[str, LeftOut] = {}  # on the other ranks of the saved step
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether one of them is known to differ in the next process."""
+        return any(it.has_changed for it in (self._elsewhere | self._found).values())
+
+    def note(self, found: Mapping[str, LeftOut], *, is_quiet: bool = False) -> None:
+        for name in [it for it in found if it not in self._noted and len(self._noted) < 16 * NAMES_MAX]:
+            self._noted.add(name)
+            shown = re.sub(r"\[\d+\]", "[...]", spelled(name)) if " " not in name else spelled(name).strip("`")
+            if found[name].has_changed if shown in self._found else len(self._found) < NAMES_MAX:
+                self._found[shown] = found[name]
+            self._printed |= {shown} if is_quiet else set()
+
+    def row(self) -> dict[str, Any]:
+        return {KEY: {name: tuple(it) for name, it in self._found.items()}} if self._found else {}
+
+    def resume(self, own: Mapping[str, Any], of_all: Mapping[str, Sequence[Any]]) -> None:
+        """`own`: this rank's saved row. Its names have been printed."""
+        self._found = {name: LeftOut(*it) for name, it in own.get(KEY, {}).items()} | self._found
+        self._elsewhere = {name: LeftOut(*it) for name, it in of_all.items()}
+        self._printed |= of_all.keys()
+
+    def print_new(self, rows: exchange.RankStates) -> None:
+        """Print one line about the new ones, unless rank 0 or the rank before this one has them too."""
+        if not (new := [it for it in self._found if it not in self._printed]):
+            return
+        self._printed.update(new)
+        rank = exchange.rank()
+        for other in {0, rank - 1} if rank else ():
+            new = [it for it in new if it not in rows[other].get(KEY, ())]
+        if new:
+            names = listed([f"{it} ({self._found[it].what})" for it in new], SHOWN)
+            verb, they, them = ("are", "they are", "them") if new[1:] else ("is", "it is", "it")
+            launcher.log.warning(LINE, names, verb, f" on rank {rank}" * bool(rank), they, them)
+
+    def as_cause(self) -> str:
+        """Return the likely causes of a difference, for people."""
+        found = sorted((self._elsewhere | self._found).items(), key=lambda it: not it[1].has_changed)
+        if found:
+            return f"The likely cause is {listed([name for name, _ in found], SHOWN)}, which no rescue has"
+        return "The likely cause is a set-up that each process repeats, a thread, a file, the clock, or unseeded data"

@@ -1,0 +1,56 @@
+"""The records of a worker's last steps. They are in a file in memory that its launcher holds, so they outlive it."""
+
+from __future__ import annotations
+
+import json
+import os
+import zlib
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from rdzv.bare.wire import RESCUE_RECORDS
+from rdzv.state.link import inherited
+
+TRAININGS, STEPS, RECORD_BYTES = 251, 4, 4096  # only the pages that are written take memory
+
+
+@dataclass(kw_only=True)
+class StepRecord:
+    training: str  # see `Folder.stem`
+    rounds: list[str]  # the uids of its own round, and of the one whose state that has resumed from
+    rank: int
+    size: int
+    step: int
+    has_updated: bool = False
+    paused_in: int = 0  # the last step that has also saved, evaluated or ended an epoch
+    values: dict[str, list[Any]] = field(default_factory=dict)  # sketches by name, in the order of the step
+
+
+def of_this_worker() -> int | None:
+    """Return the descriptor of the file. None: the launcher has passed none."""
+    if (fd := inherited(os.environ.get(RESCUE_RECORDS, ""))) is not None:
+        os.set_inheritable(fd, False)
+    return fd
+
+
+def write(fd: int, record: StepRecord) -> None:
+    """One call replaces the record, so a kill cannot tear it."""
+    if len(text := json.dumps(vars(record)).encode()) < RECORD_BYTES:
+        os.pwrite(fd, text + b"\0", _offset(record.training, record.step))
+
+
+def read(training: str) -> list[StepRecord]:
+    """Return those of this training that earlier workers have left here."""
+    if (fd := of_this_worker()) is None:
+        return []
+    found = []
+    for at in range(STEPS):
+        with suppress(OSError, ValueError, TypeError):
+            text = os.pread(fd, RECORD_BYTES, _offset(training, at)).partition(b"\0")[0]
+            found.append(StepRecord(**json.loads(text)))
+    return [it for it in found if it.training == training]
+
+
+def _offset(training: str, step: int) -> int:
+    return (zlib.crc32(os.fsencode(training)) % TRAININGS * STEPS + step % STEPS) * RECORD_BYTES

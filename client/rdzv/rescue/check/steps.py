@@ -1,0 +1,201 @@
+"""Record a few numbers of each step, and compare those of the steps that a resume repeats.
+
+Batches, inputs and settings must be equal with any kernels. If a loss or the gradients differ only by rounding, the
+kernels are nondeterministic, and later results cannot be compared. No step waits for a GPU, except a repeated one.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import traceback
+import zlib
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from rdzv import worker
+from rdzv.rescue import launcher, numbers
+from rdzv.rescue.check import records
+from rdzv.rescue.check.records import StepRecord
+from rdzv.rescue.check.sketches import Kernels, Sketch, is_same, rounding_gap
+from rdzv.rescue.data import batch_marks
+from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import exchange, shards, tensors
+
+BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
+EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
+NUMBERS = 8  # of a sketch
+
+
+def kernels() -> Kernels:
+    is_exact = torch.are_deterministic_algorithms_enabled()
+    return "deterministic" if is_exact else "gpu" if torch.cuda.is_initialized() else "cpu"
+
+
+def infers_shapes() -> bool:
+    """A stage of torch's pipelines begins each process with a pass of made-up inputs."""
+    if (stage := sys.modules.get("torch.distributed.pipelining.stage")) is None:
+        return False
+    frames = traceback.walk_stack(sys._getframe())
+    return any(it.f_globals is vars(stage) and "_inference" in it.f_code.co_name for it, _ in frames)
+
+
+class StepCheck:
+    """Follows one training of one rank. It makes no collective. Any thread may call `flush`."""
+
+    def __init__(self, on_difference: Callable[[str], None]) -> None:
+        """`on_difference` gets the first one, for people."""
+        self._on_difference, self._stack, self._lock = on_difference, ExitStack(), threading.RLock()
+        self._fd = records.of_this_worker()
+        self._record: StepRecord | None = None  # of the present step
+        self._first = StepRecord(training="", rounds=[], rank=exchange.rank(), size=exchange.size(), step=0)
+        self._counts = Counter[str]()
+        self._pending: deque[tuple[StepRecord, str, Any, Callable[[], Sketch]]] = deque()  # with a GPU's event
+        self._earlier: dict[int, dict[str, Sketch]] = {}  # by step: what is left to compare
+        self._compared: dict[int, list[str]] = {}
+        self._is_rounded = False
+
+    def begin(self, training: str, earlier: Sequence[StepRecord], resumed_from: str) -> None:
+        """`earlier`: the records of the steps that this round repeats. `resumed_from`: the uid of a round."""
+        self._first = replace(self._first, training=training, rounds=[os.environ[worker.ROUND_UID], resumed_from])
+        self._earlier = {it.step: {name: Sketch(*found) for name, found in it.values.items()} for it in earlier}
+        hooks = TorchHooks(self._stack)
+        hooks.before(torch.autograd, "backward", self._before_backward)
+        hooks.before(torch.optim.Optimizer, "state_dict", self.note_pause)
+
+    def begin_step(self, step: int) -> None:
+        """Record all that follows as a part of this step. A second call for it begins again."""
+        self.flush()
+        if self._earlier and step > max(self._earlier):
+            self._conclude()
+        self._counts.clear()
+        if step == self._first.step:
+            self._first.paused_in = min(self._first.paused_in, step - 1)
+        self._first.step = step
+        self._record = None if self._fd is None else replace(self._first, values={})
+
+    def note_batch(self, batch: Any, kind: str = BATCH) -> None:
+        if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
+            found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
+            self._note_tensors(kind, found, lambda it: Sketch("other", str(zlib.crc32(batch_marks.bytes_of(it)))))
+
+    def note_update(self, optimizers: Iterable[Any]) -> None:
+        if self._record is not None and not self._record.has_updated:
+            groups = (group for it in optimizers for group in getattr(it, "param_groups", ()))
+            found = [(key, it) for group in groups for key, it in group.items() if type(it) in (float, tuple)]
+            rate = next((f"lr={it}" for key, it in found if key == "lr"), "")
+            text = repr(sorted((it for it in found if type(it[1]) is float or _are_floats(it[1])), key=repr))
+            self._record.has_updated = True
+            self._note(SETTINGS, None, lambda: Sketch("other", f"{rate} {zlib.crc32(text.encode())}"))
+
+    def note_gradients(self, norms: numbers.Norms) -> None:
+        if self._wants(GRADIENTS, EACH_MAX):
+            self._note(GRADIENTS, norms, lambda: _folded(norms.values()))
+
+    def note_pause(self, *_: object, ends_step: bool = False, more: int = 0, **__: object) -> None:
+        """No resume should repeat the present step for the sake of its check, nor this many `more`."""
+        if self._record is not None and self._fd is not None and self._record.paused_in < self._record.step + more:
+            self._first.paused_in = self._record.paused_in = self._record.step + more
+            records.write(self._fd, self._record)
+        self._record = None if ends_step else self._record
+
+    def flush(self) -> None:
+        """Write and compare the values that a GPU has delivered."""
+        with self._lock:
+            while self._pending and self._fd is not None:
+                record, name, event, read = self._pending[0]
+                if event is not None and not event.query() and record.step not in self._earlier:
+                    return
+                self._pending.popleft()
+                if event is not None:
+                    event.synchronize()
+                record.values[name] = list(found := read())
+                records.write(self._fd, record)
+                self._compare(record.step, name, found)
+
+    def forget(self) -> None:
+        """No step is repeated after all."""
+        self._earlier = {}
+
+    def close(self) -> None:
+        self._stack.close()
+        self._pending.clear()
+        self._record = None
+        if self._earlier and self._compared:
+            self._conclude()
+
+    def _wants(self, kind: str, at_most: int) -> bool:
+        return self._record is not None and self._counts[kind] < at_most and not numbers.is_capturing()
+
+    def _before_backward(self, *args: Any, **named: Any) -> None:
+        if self._wants(LOSS, EACH_MAX) and not (self._earlier and infers_shapes()):
+            found = map(shards.local_of, tensors.leaves(args[0] if args else named.get("tensors")))
+            if losses := [it.detach().clone() for it in found if tensors.is_readable(it) and it.numel() == 1]:
+                self._note_tensors(LOSS, losses[:1], lambda it: _folded([it[0].real.item()]))
+
+    def _note_tensors(self, kind: str, found: list[Tensor], read: Callable[[list[Tensor]], Sketch]) -> None:
+        gpu = next((it.device for it in found if it.is_cuda), None)
+        found = [it.to("cpu", non_blocking=it.device == gpu) for it in found]
+        if found:
+            self._note(kind, gpu and torch.cuda.current_stream(gpu).record_event(), partial(read, found))
+
+    def _note(self, kind: str, event: Any, read: Callable[[], Sketch]) -> None:
+        assert self._record is not None
+        self._counts[kind] += 1
+        self._pending.append((self._record, f"{kind}#{self._counts[kind]}", event, read))
+        self.flush()
+
+    def _compare(self, step: int, name: str, now: Sketch) -> None:
+        if (then := self._earlier.get(step, {}).pop(name, None)) is None:
+            return
+        kind, _, number = name.partition("#")
+        is_result = kind in (LOSS, GRADIENTS)
+        if is_result and not is_same(then, now):
+            is_later = self._is_rounded and step > min(self._compared)
+            if is_later or rounding_gap({name: then}, {name: now}, kernels()) is not None:
+                self._is_rounded, now = True, then
+        if not is_same(then, now):
+            self._earlier, self._compared = {}, {}
+            launcher.send("checked", -1)
+            self._on_difference(f"step {step} on rank {exchange.rank()} {_difference(kind, int(number), then, now)}")
+            return
+        self._compared.setdefault(step, []).append(kind)
+        if not self._earlier[max(self._earlier)]:
+            self._conclude()
+
+    def _conclude(self) -> None:
+        steps, kinds = sorted(self._compared), list(dict.fromkeys(it for at in self._compared.values() for it in at))
+        self._earlier, self._compared = {}, {}
+        if not steps:
+            launcher.not_checked("the repeated step had not begun")
+            return
+        which = f"step {steps[0]} is" if len(steps) == 1 else f"steps {steps[0]} and {steps[-1]} are"
+        parts = "" if GRADIENTS in kinds else f" (compared: {', '.join(kinds)})"
+        rounded = ", within rounding" * self._is_rounded
+        launcher.send("checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}")
+
+
+def _are_floats(values: Iterable[object]) -> bool:
+    return all(type(it) is float for it in values)
+
+
+def _folded(found: list[float]) -> Sketch:
+    sums = [sum(found[at::NUMBERS]) for at in range(min(NUMBERS, len(found)))]
+    return Sketch("float", repr(found[0]) if len(found) == 1 else str(zlib.crc32(repr(found).encode())), tuple(sums))
+
+
+def _difference(kind: str, number: int, then: Sketch, now: Sketch) -> str:
+    if kind in (BATCH, INPUT):
+        return f"has another {kind} than before"
+    old, new = (it.check.partition(" ")[0] for it in (then, now))
+    shown = f" ({new}, not {old})" if kind != GRADIENTS and old != new else ""
+    return f"has {'another' if kind == LOSS else 'other'} {kind}{f' in pass {number}' * (number > 1)}{shown}"
