@@ -129,7 +129,7 @@ SHORT: dict[Backend, tuple[tuple[str, float], ...]] = {
         ("kill-worker", 0.0),
     ),
     "moving-etcd": (("part-leader", 12.0),),
-    "moving-folder": (("kill-leader-daemon", 0.0), ("kill-leader", 8.0)),
+    "moving-folder": (("kill-worker", 0.0), ("kill-leader-daemon", 0.0), ("kill-leader", 8.0)),
 }
 
 
