@@ -18,7 +18,7 @@ WORKER = str(Path(__file__).with_name("set_up_worker.py"))
 NODES, STEPS = 3, 20  # all nodes make this many steps before the kill, and after it
 BOUND_S = 90.0
 PAUSE_STEPS = 2  # a longer time between two steps has a pause
-# Milliseconds that torchft's Lighthouse waits for a missing group: as in its README, and as little as a step allows.
+# Milliseconds that torchft's Lighthouse waits for a missing group: longer than it needs to notice a death, and two steps.
 JOIN_MS = {"torchft": 10_000, "torchft, 100 ms": 100}
 
 Step = tuple[float, int, int]  # its end, its process, and the size of its world
@@ -65,12 +65,10 @@ def _torchft(folder: Path, join_ms: int, scene: Scenario) -> None:
     (script := scene.folder / "lighthouse.py").write_text(code)
     start_server(scene, "lighthouse", [sys.executable, str(script), *options], port)
     side = Torchrun(worker=(WORKER, "torchft", str(scene.folder)), has_events=False)
+    env = {"BENCH_TORCHFT": str(folder), "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}"}
+    env["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "0"  # the manager needs the agent's store
     for index in range(NODES):
-        side.env = {
-            "BENCH_NODE": str(index),
-            "BENCH_TORCHFT": str(folder),
-            "TORCHFT_LIGHTHOUSE": f"http://127.0.0.1:{port}",
-        }
+        side.env = {**env, "BENCH_NODE": str(index)}
         side.standalone(scene, 1)
 
 
