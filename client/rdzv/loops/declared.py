@@ -94,10 +94,8 @@ class DeclaredTraining:
 def _wrapped_by(wrapper: object) -> list[object]:
     """Return the attributes of an object. Megatron has a list of wrappers, with an optimizer in each."""
     attributes = getattr(wrapper, "__dict__", {})
-    return [
-        *attributes.values(),
-        *(part for it in attributes.get("chained_optimizers", ()) for part in _wrapped_by(it)),
-    ]
+    chained = attributes.get("chained_optimizers", ())
+    return [*attributes.values(), *(part for it in chained for part in _wrapped_by(it))]
 
 
 def _has_copy(module: Module, optimized: Mapping[int, Tensor]) -> bool:

@@ -328,9 +328,8 @@ class ResumableLoop:
     def _name_variables(self) -> None:
         state, graph = self.run.state, self.run.state.graph
         roots = ("", self._inner.values), (ITERABLE, self._sources), (ARGUMENTS, self._arguments.parts)
-        self._inner_names = state.add(
-            [(*it, GraphPart.OBJECTS) for it in roots], INNER, with_globals=self._outer is None
-        )
+        added = [(*it, GraphPart.OBJECTS) for it in roots]
+        self._inner_names = state.add(added, INNER, with_globals=self._outer is None)
         self._inner.write()
         if self._outer is not None:
             shapes, found = self._made | {it.shape for it in self.declared.weights}, graph.tensors.all
@@ -373,7 +372,6 @@ class ResumableLoop:
             run.state.hooks.read()  # no restart adds those of the first step again
             run.state.graph.tensors.look(is_audit=False)
             if top is not None:
-                run.left_out.note(top.left_out)
                 self._earlier = self._earlier | {"top": top.record(path) if record is None else record}
             # The skip changes these as the last round has, so no point needs them.
             run.state.remove([arguments.parts], [it for it in self._inner_names if it.startswith(ARGUMENTS)])

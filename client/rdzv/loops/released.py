@@ -43,9 +43,8 @@ class ReleasedWayBack(WayBack):
 
     def at_update(self, index: int, *, has_ended: bool) -> None:
         self._calls += has_ended and index >= self._last
-        if has_ended and 0 < self._calls <= max(self._saved.shared["updates"], 1) * (
-            1 + bool(self._saved.shared["scalers"])
-        ):
+        calls = max(self._saved.shared["updates"], 1) * (1 + bool(self._saved.shared["scalers"]))
+        if has_ended and 0 < self._calls <= calls:
             self._put_update()
 
     def end_body(self, index: int) -> bool:

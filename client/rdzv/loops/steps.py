@@ -69,11 +69,9 @@ class StepWatch:
         inner |= {id(part) for it in found.values() if id(it) in inner for part in it.children()}
         outer = [it for it in found.values() if id(it) not in inner and self._trains(it.parameters())]
         self._models = set(map(id, (*outer, *self._declared.model.children())))
-        self._wrappers = {
-            name: it
-            for name, it in found.items()
-            if isinstance(it, DistributedDataParallel) and it.process_group.size() > 2
-        }  # the sum of two gradients does not depend on their order
+        wrappers = ((name, it) for name, it in found.items() if isinstance(it, DistributedDataParallel))
+        # The sum of two gradients does not depend on their order.
+        self._wrappers = {name: it for name, it in wrappers if it.process_group.size() > 2}
         for it in outer:
             self._hooks.before(type(it), "__call__", self._before_forward)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -148,11 +149,9 @@ class WayBack:
         position = position if sizes[0] == sizes[1] else {"state": None, "previous": {}}
         if self._catches_up(present, position, after_first):
             return
-        can_skip = self.position["can_skip"]
+        can_skip, first_at = self.position["can_skip"], partial(place.index_at, sizes=sizes)
         with self._run.restoring():
-            present.resume(
-                self.began["pass"], position, lambda it: place.index_at(it, sizes), after_first, can_skip=can_skip
-            )
+            present.resume(self.began["pass"], position, first_at, after_first, can_skip=can_skip)
         if sizes[0] != sizes[1]:
             self.position |= {"batch": None}
             places = (place.index, place.length), (present.index, present.length)

@@ -67,9 +67,8 @@ class SanityChanges:
 
 def _may_be_gathered(old: object, new: object) -> bool:
     """FSDP puts whole weights in the places of their shards, and must take them back by itself."""
-    return any(
-        isinstance(it, Parameter) or (isinstance(it, Tensor) and reach.is_view_of_weight(it)) for it in (old, new)
-    )
+    found = [it for it in (old, new) if isinstance(it, Tensor)]
+    return any(isinstance(it, Parameter) or reach.is_view_of_weight(it) for it in found)
 
 
 def _assign(place: Any, key: str, value: object) -> None:

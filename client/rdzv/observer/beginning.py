@@ -56,6 +56,5 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
 
 
 def _is_number(value: Any) -> bool:
-    return type(value) in _NUMBERS or (
-        (isinstance(value, Tensor) or type(value).__module__ == "numpy") and getattr(value, "ndim", 1) == 0
-    )
+    is_array = isinstance(value, Tensor) or type(value).__module__ == "numpy"
+    return type(value) in _NUMBERS or (is_array and getattr(value, "ndim", 1) == 0)

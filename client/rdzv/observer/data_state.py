@@ -307,9 +307,8 @@ def _is_handle(value: object) -> bool:
 
 def _is_data_set(kind: type) -> bool:
     """Return whether this is the class of one with indexes."""
-    return (
-        hasattr(kind, "__getitem__") and kind not in reach.CONTAINERS and not issubclass(kind, Module | IterableDataset)
-    )
+    is_other = kind in reach.CONTAINERS or issubclass(kind, Module | IterableDataset)
+    return hasattr(kind, "__getitem__") and not is_other
 
 
 def _is_of_training(value: Any) -> bool:

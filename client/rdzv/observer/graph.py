@@ -154,9 +154,8 @@ class ObjectGraph:
             old.data = content
             return True
         nodes = (it for it in self._sections[GraphPart.OBJECTS].nodes.values() if len(it.place) <= LONG)
-        if isinstance(old, Tensor) or not (
-            places := [(it, at) for it in nodes for at, part in it.pairs() if part is old]
-        ):
+        places = [] if isinstance(old, Tensor) else [(it, at) for it in nodes for at, part in it.pairs() if part is old]
+        if not places:
             return False
         new = self.named[name] = content.numpy().view(old.dtype)
         self.names[id(new)], self.tensors.all[name].data = self.names.pop(id(old)), content
@@ -217,11 +216,8 @@ class ObjectGraph:
     def changes(self) -> dict[tuple[str, Any], object]:
         """Return the members that are not the first ones, by the name of their node and their key."""
         nodes = (it for it in self._sections[GraphPart.OBJECTS].nodes.values() if type(it.place) is not Columns)
-        return {
-            (it.name, key): it.place.get(key) if it.is_mapping else len(it.place)
-            for it in nodes
-            for key in it.changed()
-        }
+        changed = ((it, key) for it in nodes for key in it.changed())
+        return {(it.name, key): it.place.get(key) if it.is_mapping else len(it.place) for it, key in changed}
 
     def put_parts(
         self, captures: Mapping[str, Any], spared: Callable[[Node], Iterable[Any]] | None = None
@@ -269,10 +265,9 @@ class ObjectGraph:
 
     def _moments(self) -> dict[str, Tensor]:
         """An optimizer that has made its state keeps those tensors. They may be in special memory."""
-        self._sections[GraphPart.MOMENTS].capture(
-            Encoder(self.named, self.names, codec.always), self.names, is_audit=True
-        )
-        return self._sections[GraphPart.MOMENTS].large
+        section = self._sections[GraphPart.MOMENTS]
+        section.capture(Encoder(self.named, self.names, codec.always), self.names, is_audit=True)
+        return section.large
 
     def _keep_only(self, names: Collection[str]) -> None:
         for name in self.named.keys() - set(names):
@@ -429,13 +424,12 @@ class ObjectGraph:
         return found
 
     def _followed(self, value: Any, name: str) -> Any:
-        if type(value) is tuple:
-            return tuple(
-                self._followed(it, f"{name}[{at}]") if _has_iterator(it) else it for at, it in enumerate(value)
-            )
-        if id(value) not in self.followers:
+        if type(value) is tuple and _has_iterator(value):
+            names = (f"{name}[{at}]" for at in range(len(value)))
+            return tuple(map(self._followed, value, names))
+        if reach.is_iterator(value) and id(value) not in self.followers:
             self.followers[id(value)] = self._follow(value, name)
-        return self.followers[id(value)]
+        return self.followers.get(id(value), value)
 
 
 def _take_guards(nodes: Mapping[str, Node], entries: Mapping[str, Any], decoded: Mapping[str, Any]) -> None:

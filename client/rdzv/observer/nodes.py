@@ -135,9 +135,8 @@ class Node:
         if self._is_stale or not self.is_long:
             return not self._is_stale and self._sight is not None and self._sight.holds()
         step = len(self.first) // SAMPLED
-        return len(self.place) == len(self.first) and (
-            type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
-        )
+        has_samples = type(self.place) is not list or all(map(is_, self.place[::step], self.first[::step]))
+        return len(self.place) == len(self.first) and has_samples
 
     def comparisons(self) -> Iterator[Comparison]:
         """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""

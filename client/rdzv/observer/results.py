@@ -26,7 +26,6 @@ from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG, RECORD_BYTES, ROW_DEPTH
 from rdzv.observer.results_codec import TopDecoder, TopEncoder, moved_folders, paths_in, size_of
 from rdzv.observer.rows import ContentDigests
-from rdzv.observer.watch import LeftOut
 from rdzv.state import shards, tensors, values
 from rdzv.state.tensors import CONSTANT
 
@@ -69,7 +68,6 @@ class EpochTop:
         self._parts: dict[str, dict[str, Any]] = {}  # by the same name: the objects of that table
         self._compared: list[tuple[str, Any]] = [(ITERABLE, None)]  # a name, and a key or None
         self._paths: dict[str, str] = {}
-        self.left_out: dict[str, LeftOut] = {}
         self._read({it: graph.named[it] for it in sorted(early)})
 
     def record(self, path: Path) -> bytes | int:
@@ -128,9 +126,6 @@ class EpochTop:
             self._compared.append((name, key))
             return KEPT
 
-        if reach.is_native_data(value):
-            self.left_out[name] = LeftOut(f"a new {type(value).__name__}")
-            return
         if tables.is_dataset(value):
             self._compared.append((name, None))
             table[name] = "indexes", attempt(encoder.encode, tables.indexes_of(value)), value._fingerprint
@@ -146,9 +141,8 @@ class EpochTop:
         else:
             pairs = [it for it in node.pairs() if name not in self._keys or it[0] in self._keys[name]]
             found = [(key, KEPT if self._is_handle(it) else attempt(encoder.encode, it, key)) for key, it in pairs]
-            is_whole = (
-                name not in self._keys and len(found) == len(node.place) and all(it is not KEPT for _, it in found)
-            )
+            has_all = len(found) == len(node.place) and all(it is not KEPT for _, it in found)
+            is_whole = has_all and name not in self._keys
             table[name] = "object" if is_whole else "members", codec.name_of(type(value)), found, None, None
         self._entries[name], self._parts[name] = values.encode((codec.name_of(type(value)), table)), parts
 

@@ -25,9 +25,8 @@ def is_table(value: Any) -> bool:
 
 def is_of_pandas(value: object) -> bool:
     kind = type(value)
-    return kind.__module__.startswith(("pandas", "numpy.dtypes")) and (
-        kind.__name__ in TABLE_SCALARS or _is_allowed(kind.__module__, "", kind)
-    )
+    is_theirs = kind.__module__.startswith(("pandas", "numpy.dtypes"))
+    return is_theirs and (kind.__name__ in TABLE_SCALARS or _is_allowed(kind.__module__, "", kind))
 
 
 def is_dataset(value: object) -> bool:

@@ -136,9 +136,8 @@ class TensorWatch:
 
     def _has_its_sample(self, name: str) -> bool:
         """Return whether the samples show no change. Only those of the host can be read at any time."""
-        return self._idle[name].is_sleepy or self._samples.are_those_of_host(
-            list(filter(tensors.is_readable, self._awake.tensors))
-        )
+        awake = filter(tensors.is_readable, self._awake.tensors)
+        return self._idle[name].is_sleepy or self._samples.are_those_of_host(list(awake))
 
     def _checksums(self, found: dict[str, Tensor]) -> list[int]:
         return list(checksums([excerpt(it, is_in_memory=self._idle[name].is_array) for name, it in found.items()]))

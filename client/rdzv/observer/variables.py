@@ -34,11 +34,8 @@ class Variables:
     """`values` has them by name, from the script's present function out to the last of `callers` that still runs."""
 
     def __init__(self, callers: Sequence[FrameType]) -> None:
-        frames = [
-            it
-            for it, _ in traceback.walk_stack(sys._getframe())
-            if it in callers or not is_foreign(it.f_globals.get("__name__"))
-        ]
+        running = (it for it, _ in traceback.walk_stack(sys._getframe()))
+        frames = [it for it in running if it in callers or not is_foreign(it.f_globals.get("__name__"))]
         self.frames = frames[: 1 + max((at for at, it in enumerate(frames) if it in callers), default=0)]
         self.values: dict[str, Any] = {}
         self._places: dict[str, tuple[FrameType | dict[str, Any], str]] = {}
@@ -63,11 +60,8 @@ class Variables:
 
     def assigned_since(self, earlier: Variables) -> dict[str, Any]:
         """Return the variables that have been assigned since the other ones were read: their value then, or KEPT."""
-        old = {
-            (id(earlier._places[key][0]), earlier._places[key][1]): it
-            for key, it in earlier.values.items()
-            if key in earlier._places
-        }
+        places = ((earlier._places[key], it) for key, it in earlier.values.items() if key in earlier._places)
+        old = {(id(owner), name): it for (owner, name), it in places}
         found = ((key, it, *self._places[key]) for key, it in self.values.items())
         return {key: was for key, it, owner, name in found if (was := old.get((id(owner), name), KEPT)) is not it}
 

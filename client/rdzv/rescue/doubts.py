@@ -1,4 +1,4 @@
-"""Keep the next round from a saved step that may lack a change.
+"""Name a change that a saved step may lack.
 
 Not each step compares all large data, so its first change can be found late. The steps since the last audit are then
 *in doubt*. When a round breaks, the survivors compare what their last step has skipped.
@@ -47,7 +47,7 @@ class Doubts:
 
 
 def take_doubt(folder: Folder, step: int | None) -> str:
-    """Return why the saved state of this step must not be used, and forget all doubts. Empty: it may."""
+    """Return the name of a change that the saved state of this step may lack, and forget all doubts. Empty: none."""
     lines = []
     with suppress(OSError):
         lines = folder.file(".doubts").read_bytes().splitlines()
@@ -56,8 +56,5 @@ def take_doubt(folder: Folder, step: int | None) -> str:
         with suppress(ValueError, TypeError):
             first, last, name = json.loads(line)
             if first <= step <= last:
-                return (
-                    f"the rescue of step {step} may lack the first change of {name}, so it is not used. Keep such "
-                    "values in a buffer of the model, or in a tensor or an array of the rdzv.State"
-                )
+                return str(name).strip("`")
     return ""

@@ -186,10 +186,8 @@ class Folder:
         """Remove all files of this training, and the folder if no other one has files there."""
         self.remove_placeholder()
         self._remove_temporary()
-        numbered = (
-            self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*")
-            for it in ("draws", "generation", "job", "saving")
-        )
+        kinds = "draws", "generation", "job", "saving"
+        numbered = (self.stem.parent.glob(f"{glob.escape(self.stem.name)}.{it}-*") for it in kinds)
         for path in chain(map(self.file, _ENDINGS), *numbered):
             remove(path)
         with suppress(OSError):

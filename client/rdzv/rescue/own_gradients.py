@@ -50,9 +50,8 @@ class OwnGradients:
             gathered = torch_private.gathered_weights(model) | fsdp.lenders(model.modules())
             weights = [gathered.get(id(it), it) for it in model.parameters() if it.requires_grad]
             if is_first and any(map(shards.is_distributed, weights)):
-                TorchHooks(self._hooks).before(
-                    torch.autograd, "backward", lambda *_, **__: self.watch(all_weights=True)
-                )
+                hooks = TorchHooks(self._hooks)
+                hooks.before(torch.autograd, "backward", lambda *_, **__: self.watch(all_weights=True))
             weights = [it for it in dict.fromkeys(weights) if not shards.is_distributed(it)]
             for it in weights if all_weights else [min(weights[:FIRST_WEIGHTS], key=Tensor.numel)]:
                 self._hooks.enter_context(it.register_hook(unserializable_hook(note)))

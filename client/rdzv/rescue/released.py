@@ -56,9 +56,8 @@ class ReleasedRestore:
         saved, optimizers = values.mapped(self._fields["optimizer"], torch.clone), self._objects.optimizers
         if (snapshot := self._saved.snapshot) is not None:
             self._put_moments(snapshot)
-            for group, it in zip(
-                (it for one in optimizers for it in one.param_groups), saved["param_groups"], strict=True
-            ):
+            present = (it for one in optimizers for it in one.param_groups)
+            for group, it in zip(present, saved["param_groups"], strict=True):
                 group.update(it)
         elif "parts" in saved:
             groups = iter(saved["param_groups"])

@@ -164,11 +164,8 @@ class TrainerRun(Run):
 
         if self._data is None:
             is_resized = saved is not None and saved.size != exchange.size()
-            self._data = TrainerData(
-                None if saved is None else saved.data,
-                DataState({}, is_foreign=is_foreign, carried=names),
-                is_resized=is_resized,
-            )
+            state = DataState({}, is_foreign=is_foreign, carried=names)
+            self._data = TrainerData(None if saved is None else saved.data, state, is_resized=is_resized)
             for it in (it for it in loaders if getattr(it, "persistent_workers", False)):
                 self._processes.forks.watch(it, is_foreign)
         self._data.follow(loaders, parts_of)
@@ -285,9 +282,8 @@ class TrainerRun(Run):
         is_finite = all(self._ranks.values(are_finite(self.state.trained(), may_mask=True))) if self.is_copied else None
         if can_resume and self.is_shared and self.record.is_kept:
             trained = (it for it in self._model.parameters() if it.requires_grad)
-            self.record.add_checkpoint(
-                path, is_finite=are_finite(trained, may_mask=True) if is_finite is None else is_finite
-            )
+            is_finite = are_finite(trained, may_mask=True) if is_finite is None else is_finite
+            self.record.add_checkpoint(path, is_finite=is_finite)
 
     def finish(self) -> None:
         """Save the last step, before the framework loads the best model. A restart runs the script from its first
@@ -408,9 +404,8 @@ class TrainerRun(Run):
         if self.reloads is not None:
             self._own["loaders"] = self.reloads.read()
         position = self._adapter.position()
-        small = self._read_step(
-            self._step, [GraphPart.OBJECTS], is_audit=is_audit(self._steps), fetch=lambda it: fetch((it, position))
-        )
+        parts, audits = [GraphPart.OBJECTS], is_audit(self._steps)
+        small = self._read_step(self._step, parts, is_audit=audits, fetch=lambda it: fetch((it, position)))
         self._own |= packed_row(small) | {"framework": position}
         if self._steps == TRIAL_STEP:
             reading.check_readable(self._own["framework"])

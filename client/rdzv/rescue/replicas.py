@@ -138,9 +138,8 @@ class ReplicaVote:
         elif finished > self._reported:
             self._reported, odd = finished, self.odd | self.odd_shards
             # By its group, a late report does not meet this step of the next training.
-            report_step(
-                finished + 1, exchange.rank(), group=self._training, value=int(exchange.rank() in odd), heals=bool(odd)
-            )
+            rank = exchange.rank()
+            report_step(finished + 1, rank, group=self._training, value=int(rank in odd), heals=bool(odd))
 
     def _name(self, keys: list[Key], marks: Mapping[Key, int], replicas: Mapping[int, set[int]]) -> None:
         """The first of the replicas names the first of these tensors, and the smaller side."""

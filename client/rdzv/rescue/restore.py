@@ -195,9 +195,8 @@ class Restore:
         if not left.large:
             left.finish()
             left.loads = []
-        self._left = Restoring(
-            self._left.large | left.large, self._left.lost | left.lost, self._left.loads + left.loads
-        )
+        old = self._left
+        self._left = Restoring(old.large | left.large, old.lost | left.lost, old.loads + left.loads)
 
     def _fill(self, targets: Mapping[str, Tensor], kinds: Collection[str]) -> set[str]:
         """Return the names of the saved tensors of these kinds."""

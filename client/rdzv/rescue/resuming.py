@@ -55,6 +55,7 @@ class Chosen:
     has_rescue: bool = False
     has_snapshot: bool = False  # that rescue is one
     is_exact: bool = True  # False: the script is another one, and has asked for this state
+    doubt: str = ""  # a value whose first change the rescue may lack
     is_void: bool = False  # the script has gone back on purpose
     search: Search | None = None  # of a sharded training; its snapshot stands for the rescue
 
@@ -182,7 +183,7 @@ def _decide(
     asked = replace(found.asked, is_origin=found.asked.path == origin)
     rescues = [*_rescue(folder, owner), *([] if snapshot is None else _snapshot(snapshot, owner, old))]
     rescues = sorted(rescues, key=lambda it: (it.is_of_this_job, it.step))[-1:]  # a training may change its store
-    is_unfit = _take_unfit(folder, rescues)
+    is_unfit, doubt = _take_unfit(folder, step := rescues[0].step if rescues else None), take_doubt(folder, step)
     rescues = [] if is_unfit else rescues
     snapshot = None if any(it.path.endswith(".pt") for it in rescues) else snapshot
     chosen = choice.choose(asked, saved := [*rescues, *_checkpoints(old, is_own=is_own)])
@@ -204,8 +205,8 @@ def _decide(
         if chosen is not None and chosen.is_rescue and snapshot is None:  # so that it can be dropped, also from a copy
             folder.note_rescue(Path(chosen.path), step=chosen.step)
     if chosen is not None and chosen.is_rescue:
-        is_exact = is_own or not found.match.difference
-        return Chosen(folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, is_exact=is_exact)
+        rescue = Chosen(folder=None, owner=owner, has_rescue=True, has_snapshot=snapshot is not None, doubt=doubt)
+        return replace(rescue, is_exact=is_own or not found.match.difference)
     is_void = is_unfit or ((unused := choice.unused(asked, saved)) is not None and unused.is_of_this_job)
     return Chosen(folder=None, owner=owner, checkpoint=request.path if chosen is None else chosen.path, is_void=is_void)
 
@@ -218,18 +219,16 @@ def unfit(stem: Path, why: str, *, is_own: bool) -> RuntimeError:
     return RuntimeError(f"rdzv: cannot resume from {stem}: {why}. {advice}")
 
 
-def _take_unfit(folder: Folder, rescues: Sequence[Saved]) -> bool:
+def _take_unfit(folder: Folder, step: int | None) -> bool:
     """Release 0.6 has marked such a rescue with a file."""
-    why = take_doubt(folder, step := rescues[0].step if rescues else None)
     with suppress(OSError, ValueError):
-        if folder.file(".unfit").read_text() == f"{job.present().uid} {step}":
-            why = f"the rescue of step {step} did not fit in the last round, so it is not used"
+        is_unfit = folder.file(".unfit").read_text() == f"{job.present().uid} {step}"
         folder.file(".unfit").unlink()
-    if why:
-        launcher.not_resumed(why)
-        with suppress(OSError):
+        if is_unfit:
+            launcher.not_resumed(f"the rescue of step {step} did not fit in the last round, so it is not used")
             folder.drop()
-    return bool(why)
+        return is_unfit
+    return False
 
 
 def _explain(
@@ -255,10 +254,8 @@ def _explain(
         if unused.is_of_this_job and snapshot is None:  # it has gone back on purpose, and those steps are void
             Path(unused.path).unlink(missing_ok=True)
     if (bad := choice.not_finite(asked, saved, chosen)) is not None:
-        launcher.not_resumed(
-            f"the weights in {bad.path} are not finite"
-            + ", and the script has chosen it" * (chosen is None and bad.path == asked.path)
-        )
+        is_asked = chosen is None and bad.path == asked.path
+        launcher.not_resumed(f"the weights in {bad.path} are not finite" + ", and the script has chosen it" * is_asked)
     if chosen is not None and not chosen.is_rescue:
         launcher.log_on_rank_0(
             f"resuming from {chosen.path}, the last {'finite ' * bool(bad)}checkpoint of this training"
@@ -308,11 +305,8 @@ def _checkpoints(fields: dict[str, Any], *, is_own: bool) -> list[Saved]:
         path = it["path"]
         # A file that was written again, and not recorded, may not be finite.
         if (it["stamp"] is None or it["stamp"] == stamp_of(Path(path))) and (step := _step(path)) >= 0:
-            place = os.path.dirname(path)
-            known = {"is_of_this_job": is_own, "is_finite": it["is_finite"]}
-            found.append(
-                Saved(path=path, step=step, written_ns=written_ns_of(path), is_rescue=False, place=place, **known)
-            )
+            known = {"is_of_this_job": is_own, "is_finite": it["is_finite"], "place": os.path.dirname(path)}
+            found.append(Saved(path=path, step=step, written_ns=written_ns_of(path), is_rescue=False, **known))
             if it["is_finite"]:
                 break
     return found

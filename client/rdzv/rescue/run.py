@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor
 
 from rdzv import reporting, stopping, worker
-from rdzv.observer import GraphPart, spelled
+from rdzv.observer import GraphPart, LeftOut, spelled
 from rdzv.page import sigterm
 from rdzv.page.layout import RESCUE
 from rdzv.rescue import fingerprints, job, launcher, reading, rehearsal, resuming, room, sharing, unshared
@@ -229,9 +229,7 @@ class Run:
         """Save the last step for an agreed stop. Return False if the framework must save a checkpoint instead."""
         self.check.note_pause()
         with reporting.phase(RESCUE):
-            if self.is_armed and self._is_in_doubt():
-                launcher.log_on_rank_0("this step may lack the first change of large data, so it is not rescued")
-                return False
+            self.look_once_more()
             return self.store is not None and self._in_store(self.store.save_now) and self.is_shared
 
     def stop(self, *, must_save: bool) -> bool:
@@ -268,7 +266,8 @@ class Run:
         """Return whether the ranks make one more step, because this one may lack a change. All ranks call this."""
         if self._has_put_off or not self.is_armed:
             return False
-        self.must_compare_all = self._has_put_off = self._is_in_doubt()
+        has_doubt = self._doubts.look_once_more()
+        self.must_compare_all = self._has_put_off = self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
         return self._has_put_off
 
     def look_once_more(self) -> None:
@@ -297,6 +296,8 @@ class Run:
             own += (records.StepRecord(**it) for row in rows for it in row[0])
             earlier = [it for it in own if it.rank == exchange.rank()]
             self.left_out.resume(saved.row, {name: it for row in rows for name, it in row[1].items()})
+            if self._chosen.doubt:
+                self.left_out.note({self._chosen.doubt: LeftOut("its first change was found too late")})
             if not earlier and not saved.is_final:
                 is_resized = saved.size != self._size
                 launcher.not_checked("the job has another size" if is_resized else "no later step has left a record")
@@ -315,11 +316,6 @@ class Run:
         with suppress(Exception, SystemExit):  # such as a sticky error of CUDA
             self.check.flush()
         self._doubts.look_once_more()
-
-    def _is_in_doubt(self) -> bool:
-        """Return whether the last step may lack a change on any rank. All ranks call this."""
-        has_doubt = self._doubts.look_once_more()
-        return self._in_store(lambda: any(self._ranks.greatest([has_doubt])))
 
     def _read_step(
         self,
@@ -360,13 +356,8 @@ class Run:
         self._replace_store(lambda: AtFailure(self.folder, self._ranks, self.state.state_bytes(), self._gpu))
 
     def _copy_each_step(self) -> None:
-        keeper = SlotKeeper(
-            Files(str(self.folder.stem), is_local=not self.is_shared),
-            slots.of_this_worker(),
-            self._copied,
-            self._ranks,
-            self._start,
-        )
+        files = Files(str(self.folder.stem), is_local=not self.is_shared)
+        keeper = SlotKeeper(files, slots.of_this_worker(), self._copied, self._ranks, self._start)
         has_ended = self.resumed is not None and self.resumed.is_final
         self.record.update(has_shards=True, loaded=self.record.fields.get("loaded") if has_ended else None)
         self._replace_store(lambda: EachStep(self.folder, self._ranks, keeper))
@@ -392,9 +383,8 @@ class Run:
     def _compare(self, large: Mapping[Key, Tensor], step: int) -> None:
         """Find out which tensors differ between the ranks after this step. Raises Refused on all ranks."""
         before, per_rank = self.sharing, self.state.per_rank_names()
-        found = self.sharing = sharing.compare(
-            large, self._ranks, per_rank=per_rank, is_apart=self._is_apart, vote=self._vote
-        )
+        found = sharing.compare(large, self._ranks, per_rank=per_rank, is_apart=self._is_apart, vote=self._vote)
+        self.sharing = found
         if self.store is not None:
             self.store.is_odd = exchange.rank() in self._vote.odd
         self._vote.report(step)
@@ -404,10 +394,8 @@ class Run:
         copied.is_odd = exchange.rank() in self._vote.odd_shards
         copied.is_on_each_node = found.is_uniform
         copied.may_grow = all(kind != MOMENT for _, kind in large)
-        self._layout = {
-            "copiers": values.encode({key: (at, large[key].nbytes) for key, at in found.copiers.items()}),
-            "placing": sharing.placing_of(large),
-        }
+        copiers = {key: (at, large[key].nbytes) for key, at in found.copiers.items()}
+        self._layout = {"copiers": values.encode(copiers), "placing": sharing.placing_of(large)}
         if found.is_uniform or not self.is_shared:
             return
         names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)

@@ -220,11 +220,8 @@ class TrainingState:
         found = large = self.large()
         staged = self._early | self._moving(found) if keeps_addresses else self._early
         if odd := staged | self._overwritten:
-            found = found | {
-                key: self._stage(key[0], it) if key[0] in staged else it.data
-                for key, it in found.items()
-                if key[0] in odd
-            }
+            pairs = ((key, it) for key, it in found.items() if key[0] in odd)
+            found = found | {key: self._stage(key[0], it) if key[0] in staged else it.data for key, it in pairs}
         if self._probed[0] is not large or self._probed[1] != (len(staged), len(odd)):
             probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
             self._probed = large, (len(staged), len(odd)), Sampler(probed)
@@ -242,9 +239,8 @@ class TrainingState:
     def before_update(self) -> None:
         if self._watched is not None:
             (found, sums, versions), self._watched = self._watched, None
-            for (name, it), before, now, version in zip(
-                found.items(), sums, checksums(list(found.values())), versions, strict=True
-            ):
+            present = checksums(list(found.values()))
+            for (name, it), before, now, version in zip(found.items(), sums, present, versions, strict=True):
                 if before != now:
                     self._early.add(name)
                 elif version != torch_private.version(it):

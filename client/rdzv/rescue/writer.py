@@ -110,9 +110,8 @@ def _flushing(paths: list[Path], doing: str, total: int) -> Iterator[None]:
                         growing = None
                         stack.close()
                         growing = stack.enter_context(left.pop(0).open("rb", buffering=0))
-                    if (
-                        written := finished + (0 if growing is None else os.fstat(growing.fileno()).st_size)
-                    ) > reported:
+                    written = finished + (0 if growing is None else os.fstat(growing.fileno()).st_size)
+                    if written > reported:
                         reported = written
                         launcher.send(
                             "writes", written, f"{doing}: {size_text(min(written, total))} of {size_text(total)}"

@@ -150,10 +150,8 @@ def _fill_object(present: Any, content: Any) -> Any:
 def _fill_tensor(present: Any, saved: Tensor, device: torch.device | None) -> Tensor:
     if not isinstance(present, Tensor):
         return saved.detach().to(device or saved.device, copy=True)
-    fits = (present.shape, present.dtype) == (
-        saved.shape,
-        saved.dtype,
-    ) and present.layout == saved.layout == torch.strided
+    is_dense = present.layout == saved.layout == torch.strided
+    fits = is_dense and (present.shape, present.dtype) == (saved.shape, saved.dtype)
     if fits and present.is_leaf and not present.is_inference() and has_own_elements(present):
         with torch.no_grad():
             return present.copy_(saved)

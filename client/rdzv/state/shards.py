@@ -85,9 +85,8 @@ def is_sharded(tensors: Mapping[Any, Tensor]) -> bool:
 
 def has_private_shards(value: Any) -> bool:
     """Return whether each rank has a part of this object that `state_dict()` does not show as a DTensor."""
-    return hasattr(type(value), "consolidate_state_dict") or any(
-        kind.__name__ in _PRIVATE_KINDS for kind in type(value).__mro__
-    )
+    is_known = any(kind.__name__ in _PRIVATE_KINDS for kind in type(value).__mro__)
+    return is_known or hasattr(type(value), "consolidate_state_dict")
 
 
 def volume(region: Region) -> int:

@@ -59,9 +59,8 @@ def plain_alias(tensor: Tensor) -> Tensor:
 def writable(tensor: Tensor) -> Tensor:
     """Return an alias that can be overwritten, also if a graph has saved the tensor or `expand` has made it."""
     if tensor.is_inference():
-        return torch.empty(0, dtype=tensor.dtype, device=tensor.device).set_(
-            tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride()
-        )
+        alias = torch.empty(0, dtype=tensor.dtype, device=tensor.device)
+        return alias.set_(tensor.untyped_storage(), tensor.storage_offset(), tensor.shape, tensor.stride())
     return tensor.data if has_own_elements(tensor) else torch.empty_like(tensor)
 
 

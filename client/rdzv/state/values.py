@@ -110,9 +110,8 @@ def _is_record(value: object) -> bool:
         return False
     if dataclasses.is_dataclass(kind):
         return kind.__hash__ is None or kind.__hash__ is object.__hash__  # a frozen one has a hash of its fields
-    return kind.__name__ == "SimpleNamespace" or (
-        kind.__new__ is object.__new__ and not hasattr(kind, "__slots__") and not hasattr(kind, "__setstate__")
-    )
+    is_plain = kind.__new__ is object.__new__ and not hasattr(kind, "__slots__") and not hasattr(kind, "__setstate__")
+    return is_plain or kind.__name__ == "SimpleNamespace"
 
 
 def copied(content: Any, keep: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -74,10 +74,8 @@ class FitBatch:
         per_worker = getattr(getattr(loader, "batch_sampler", None), "batch_size", None)
         per_worker = per_worker or getattr(loader, "batch_size", None) or 0
         self._fixed = self._what_is_fixed(loader, is_known=is_known)
-        before, now = (
-            self._batch or self._before,
-            Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked),
-        )
+        before = self._batch or self._before
+        now = Batch(workers=workers, per_worker=per_worker, asked=asked, accumulated=asked)
 
         def steps_with(it: Batch) -> int:
             return -(-len(loaders.with_batches(loader, it.micro_batch)) // it.accumulated)

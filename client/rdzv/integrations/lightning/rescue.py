@@ -89,9 +89,8 @@ def _untested(trainer: Any, package: str) -> str:
 
 def _folder_of(trainer: Any) -> str:
     """Without `dirpath`, each round would have another folder `version_N`. A first `fit()` sets it."""
-    return _folders.setdefault(
-        trainer, str(getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir)
-    )
+    folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
+    return _folders.setdefault(trainer, str(folder))
 
 
 def _describe(trainer: Any) -> Description:
@@ -100,9 +99,8 @@ def _describe(trainer: Any) -> Description:
     options = {name: getattr(trainer, name, None) for name in _SHAPING}
     settings = {"the module": type(module).__name__, "precision": str(trainer.precision)}
     settings |= fingerprints.settings_of(options) | fingerprints.settings_of(module.hparams, "hparams.")
-    numbers = fingerprints.settings_of(
-        {name: it for name, it in vars(module).items() if name[0] != "_" and name != "training"}
-    )
+    public = {name: it for name, it in vars(module).items() if name[0] != "_" and name != "training"}
+    numbers = fingerprints.settings_of(public)
     data = trainer.fit_loop._data_source.instance
     return Description(
         model=module,
@@ -263,9 +261,8 @@ class LightningAdapter:
         self._sums = {key: own["logged"][key] for key in own["summed"] if key not in results}
         if self._sums:
             self._replace(results, "update_metrics", self._log)
-        trainer._logger_connector._callback_metrics.update(
-            {name: it.to(device) for name, it in own["batch"]["metrics"].items()}
-        )
+        logged = {name: it.to(device) for name, it in own["batch"]["metrics"].items()}
+        trainer._logger_connector._callback_metrics.update(logged)
         trainer.should_stop, self._has_validated = own["batch"]["should_stop"], own["has_validated"]
 
     def _shared(self) -> dict[str, Any]:
@@ -574,9 +571,8 @@ class LightningAdapter:
         """A checkpoint that is written again must replace the first one, and not get the name `-v1`."""
         if not stock(filepath, trainer):
             return False
-        return filepath in saver.best_k_models or not trainer.strategy.broadcast(
-            os.path.abspath(filepath) in self._void
-        )
+        is_void = os.path.abspath(filepath) in self._void
+        return filepath in saver.best_k_models or not trainer.strategy.broadcast(is_void)
 
     def _log(self, stock: Callable[..., None], key: str, *more: Any) -> None:
         if key in self._sums:

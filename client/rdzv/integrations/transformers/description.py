@@ -35,9 +35,8 @@ def describe(trainer: Any) -> Description:
     }
     settings = {"the trainer": type(trainer).__name__, **kinds, **fingerprints.settings_of(found)}
     settings |= fingerprints.settings_of(getattr(trainer.optimizer, "defaults", {}), "optimizer.")
-    settings |= fingerprints.settings_of(
-        getattr(getattr(args, "hf_deepspeed_config", None), "config", {}), "deepspeed."
-    )
+    of_engine = getattr(getattr(args, "hf_deepspeed_config", None), "config", {})
+    settings |= fingerprints.settings_of(of_engine, "deepspeed.")
     collator = trainer.data_collator
     details = {"collators": getattr(collator, "__qualname__", type(collator).__qualname__)}
     return Description(

@@ -300,9 +300,8 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         if self._old is not None:
             self._old.loss.copy_(position["sums"]["_tr_loss"])
         for name, value in position["sums"].items():
-            setattr(
-                self._trainer, name, value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
-            )
+            own = value.to(self._trainer.args.device, copy=True) if name == "_tr_loss" else value
+            setattr(self._trainer, name, own)
 
     def _shared(
         self, state: Any, logged: int, position: tuple[int, int] | None, epoch_random: list[Any]

@@ -62,11 +62,8 @@ class Draws:
         if self._rests:
             return
         drawn = {name: it for name, it in generators.read().items() if self._before.get(name, it) != it}
-        moved = {
-            name: base64.b64encode(self._before[name]).decode()
-            for name in drawn
-            if self._left.get(name) != self._before[name]
-        }
+        names = [it for it in drawn if self._left.get(it) != self._before[it]]
+        moved = {it: base64.b64encode(self._before[it]).decode() for it in names}
         line = json.dumps([self._epoch, self._batches, moved]) + "\n" if moved else ""
         self._left, self._batches = self._left | drawn, self._batches + 1
         if is_replayed and self._kept is not None:

@@ -145,9 +145,8 @@ class ProcessStates:
         alike = [it for it in list(self._loaders.values()) if it.kind.startswith(kind) and it.processes.are_alive]
         alike = [it for it in alike if it.is_persistent or it.processes.outstanding]  # others have no batch left
         for it in alike:
-            if it.processes.loader == new.loader or (
-                it.processes.data is new.data and new.is_persistent and not it.recent
-            ):
+            is_unused = it.processes.data is new.data and new.is_persistent and not it.recent
+            if it.processes.loader == new.loader or is_unused:
                 return it.kind
         taken = {it.kind for it in alike}
         return next(name for at in itertools.count() if (name := f"{kind} {at}") not in taken)

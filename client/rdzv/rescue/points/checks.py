@@ -65,12 +65,8 @@ class EarlyChecks:
         parameters = self._model.parameters.values()
         shapes = hash(tuple(tuple(it.shape) for it in parameters))
         samples = [tensors.on_cpu(tensors.sample(it)).cfloat() for it in parameters if it.requires_grad]
-        moments = [
-            it
-            for one in self._optimizers
-            for weight in optimized([one])
-            for it in tensors.leaves(one.state.get(weight))
-        ]
+        states = (one.state.get(weight) for one in self._optimizers for weight in optimized([one]))
+        moments = [it for state in states for it in tensors.leaves(state)]
         sums = checksums(list(filter(tensors.is_readable, moments)))
         mine = shapes, torch.cat(samples or [torch.ones(1)]), self._surprises, hash(tuple(sums))
         first, *others = rows = self._ranks.values(mine)

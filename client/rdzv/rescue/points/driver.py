@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
@@ -86,11 +87,8 @@ class PointDriver:
         self._stack.callback(register_optimizer_step_pre_hook(torch.compiler.disable(before_step)).remove)
         self._stack.callback(self._store.close)
         self._step = position.step or 0  # the last finished one
-        sentinel = Sentinel(
-            Guarded(
-                model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store, writes=self._vote.writes
-            )
-        )
+        guarded = Guarded(model=kind.replica, step=lambda: self._step + 1, store=lambda: self._store)
+        sentinel = Sentinel(replace(guarded, writes=self._vote.writes))
         self._stack.callback(sentinel.close)
         if sentinel.retries and not follows and (spoiled := last_weights.spoiled()):  # as in a retry
             sentinel.refuse(self._step, spoiled, is_untouched=False)

@@ -171,9 +171,8 @@ def _integers(value: Any) -> list[int]:
         return [it for item in (value.values() if isinstance(value, dict) else value) for it in _integers(item)]
     with suppress(TypeError, RuntimeError):
         return [operator.index(value)]
-    return (
-        _integers(list(vars(value).values())) if dataclasses.is_dataclass(value) and hasattr(value, "__dict__") else []
-    )
+    has_fields = dataclasses.is_dataclass(value) and hasattr(value, "__dict__")
+    return _integers(list(vars(value).values())) if has_fields else []
 
 
 def _of_rank_0(name: str, table: RankStates, rank: int, packed: Any) -> dict[str, torch.Tensor]:

@@ -123,9 +123,8 @@ class ShardedCheckpoint:
         folder = self._folder = self._agree_on_folder(target)
         launcher.send("uses", text=str(folder.stem))
         files = Files(str(folder.stem), is_local=self._is_local)
-        search = self._search = (
-            offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)
-        )
+        search = offered.search if offered else Search(files.training, self._ranks, is_local=files.is_local)
+        self._search = search
         resumes = all(self._ranks.values(offered is not None and offered.is_taken))
         if search.newest is not None and (offered is None or offered.snapshot is not None):
             self._compare(search.newest.saved["point"], position, is_taken=resumes)
@@ -197,9 +196,8 @@ class ShardedCheckpoint:
         def contents() -> Contents:
             return Contents({"": self.kind.small(ranks) | {"step": step, "point": point}}, ())
 
-        self._store.end_update(
-            FinishedStep(step=step, target=target, probe=Probe((), ()), read=contents), is_settled=True
-        )
+        finished = FinishedStep(step=step, target=target, probe=Probe((), ()), read=contents)
+        self._store.end_update(finished, is_settled=True)
 
     def _count(self, vote: ReplicaVote) -> None:
         """Compare the shards of HSDP. A rank without replicas has values that no other one could give it."""

@@ -65,9 +65,8 @@ class WholeCheckpoint:
         shapes = fingerprints.digest([tuple(it.shape) for it in weights])
         self._file = LoopFile(folder, target, shapes, self._ranks, follows=follows)
         self._checks = EarlyChecks(self.kind.model, self.kind.optimizers, self._ranks)
-        self._store = AtFailure(
-            folder, self._ranks, COPIES * sum(it.nbytes for it in weights if it.requires_grad), Gpu()
-        )
+        size = COPIES * sum(it.nbytes for it in weights if it.requires_grad)
+        self._store = AtFailure(folder, self._ranks, size, Gpu())
         self._begin_update()  # the first update is behind it
         return self._store
 
@@ -133,9 +132,8 @@ class WholeCheckpoint:
     def _checked(self, target: Path, contents: Callable[[], Contents], facts: dict[str, Any]) -> Contents:
         if why := self.kind.in_the_way(target):
             raise Refused(why)
-        return replace(
-            contents(), facts=facts | {"weights": list(map(fingerprints.of_optimizer, self.kind.optimizers))}
-        )
+        weights = list(map(fingerprints.of_optimizer, self.kind.optimizers))
+        return replace(contents(), facts=facts | {"weights": weights})
 
     def _agree(self, target: Path) -> Folder:
         """Return the folder of its files. Raises Refused."""

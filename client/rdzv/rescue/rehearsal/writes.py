@@ -27,9 +27,8 @@ def _note(path: object) -> None:
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if (event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR)) or (
-        event == "os.mkdir" and not os.path.exists(args[0])
-    ):
+    is_write = event == "open" and args[2] & (os.O_WRONLY | os.O_RDWR)
+    if is_write or (event == "os.mkdir" and not os.path.exists(args[0])):
         _note(args[0])
     elif event in ("os.rename", "os.link", "os.symlink"):
         _note(args[1])

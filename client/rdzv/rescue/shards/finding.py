@@ -202,9 +202,7 @@ class Search:
                 _open(self._files, it).require_finite()
             own = _open(self._files, shard)
         saved = reading.read(io.BytesIO(own.small))
-        saved["ranks"] = [
-            saved["ranks"].get(at, {}) for at in range(shard.world_size)
-        ]  # a shard has those of its ranks
+        saved["ranks"] = [saved["ranks"].get(at, {}) for at in range(shard.world_size)]  # a shard has only its own
         return Resumed(plan=plan, files=self._files, own=own, slot=slot, saved=saved)
 
     def _slot_of(self, name: Name) -> int:

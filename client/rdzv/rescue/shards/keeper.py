@@ -285,13 +285,9 @@ class SlotKeeper:
             self._before, self._safe = self._safe, _FilledSlot(copy[0], label)
         if self._written is not None and not status.is_writing:
             is_needed = not (self._files.is_local or self._parts.is_on_each_node)
-            self._writes.rest(
-                self._written.label,
-                status.write_us / 1e6,
-                has_failed=bool(status.write_has_failed),
-                is_needed=is_needed,
-            )
-            self._end_write(self._written.label.name, has_failed=bool(status.write_has_failed))
+            took_s, has_failed = status.write_us / 1e6, bool(status.write_has_failed)
+            self._writes.rest(self._written.label, took_s, has_failed=has_failed, is_needed=is_needed)
+            self._end_write(self._written.label.name, has_failed=has_failed)
         if self._safe is not None and copy is not None:
             self._erase_others(self._safe)
             launcher.report_snapshots((self._safe.label.name.step, self._filed_step))
