@@ -13,6 +13,7 @@ from collections import deque
 from pathlib import Path
 
 import numpy as np
+import pytest
 import torch
 from torch.utils.data import ConcatDataset, IterableDataset, Subset, get_worker_info
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
@@ -103,10 +104,9 @@ class Pairs(Cache):
 
 class Images(Rows):
     def __init__(self):
-        from PIL import Image
-
-        Image.effect_mandelbrot((200, 200), (-1, -1, 1, 1), 9).save(file := io.BytesIO(), "png")
-        self.images = [Image.open(io.BytesIO(file.getvalue())) for _ in range(ROWS)]
+        images = pytest.importorskip("PIL.Image")
+        images.effect_mandelbrot((200, 200), (-1, -1, 1, 1), 9).save(file := io.BytesIO(), "png")
+        self.images = [images.open(io.BytesIO(file.getvalue())) for _ in range(ROWS)]
 
     def more(self, index):
         return self.images[index].getpixel((index, index)) / 100
@@ -371,6 +371,7 @@ CARRIED = named(
 )
 OF_PROCESSES = named(Lazy, Reseeded, Descriptor, Reader, Counted)
 STREAMS = named(Passes, Eager)
+CACHES = ("cache", "pairs", "tokenizing")  # too large to be carried, and without an effect
 LEFT_OUT = {
     "mosaic": "`dataset.kept`",
     "switching": "`dataset.made`",

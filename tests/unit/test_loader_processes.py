@@ -13,7 +13,7 @@ import rdzv
 from rdzv.observer import data_state
 from rdzv.rescue.data import processes
 from tests.slow import slow
-from tests.unit.data_sets import CARRIED, KINDS, LEFT_OUT, OF_PROCESSES, ROWS, end_loader_processes, stacked
+from tests.unit.data_sets import CACHES, CARRIED, KINDS, LEFT_OUT, OF_PROCESSES, ROWS, end_loader_processes, stacked
 from tests.unit.loop_job import Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_loops import read_ahead
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -120,7 +120,7 @@ def first_is_fast(kinds):
 def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 8)))
     job.resume(run, ("backward", 12))
-    assert ["resuming" in it for it in caplog.messages] == [True] * 2
+    assert ["resuming" in it for it in caplog.messages] == [False] * (kind in CACHES) + [True] * 2
 
 
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*LEFT_OUT, "shared", "sharedcounts"]))

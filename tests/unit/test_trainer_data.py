@@ -15,7 +15,7 @@ from rdzv import stopping
 from rdzv.observer.data_state import DataState
 from rdzv.rescue import launcher
 from rdzv.rescue.data.trainer_data import SAMPLERS
-from tests.unit.data_sets import CARRIED, KINDS, LEFT_OUT, ROWS, Curriculum, end_loader_processes, stacked
+from tests.unit.data_sets import CACHES, CARRIED, KINDS, LEFT_OUT, ROWS, Curriculum, end_loader_processes, stacked
 from tests.unit.loop_job import Broken, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
 
@@ -250,7 +250,8 @@ def resumes_exactly(job, monkeypatch, caplog, framework, *more, steps=(9, 15), *
     for step in steps:
         job.fail(lambda it: it.train(framework), Script(*more, **named, breaks_at=step))
     assert Script(*more, **named).train(framework) == wanted
-    assert (caplog.text.count("resuming from"), lines(caplog)) == (len(steps), [])
+    assert (caplog.text.count("resuming from"), job.said("differs")) == (len(steps), [])
+    assert ["`dataset.kept` (too many changes) is not" in it for it in lines(caplog)] == [True] * (more[0] in CACHES)
 
 
 @pytest.mark.parametrize("workers", [0, 2])

@@ -143,7 +143,7 @@ def is_foreign(module: str | None) -> bool:
 def is_inert(module: str) -> bool:
     """Return whether a compiled object of this module is left out without a line."""
     package = module.partition(".")[0]
-    return package in (FOREIGN | RECORDS | INERT) and package not in STATEFUL
+    return (package in (FOREIGN | RECORDS) or package.lstrip("_") in INERT) and package not in STATEFUL
 
 
 @functools.cache
