@@ -18,7 +18,7 @@ WORKER = str(Path(__file__).with_name("set_up_worker.py"))
 NODES, STEPS = 3, 20  # all nodes make this many steps before the kill, and after it
 BOUND_S = 90.0
 PAUSE_STEPS = 2  # a longer time between two steps has a pause
-# Milliseconds that torchft's Lighthouse waits for a missing group: longer than it needs to notice a death, and two steps.
+# Milliseconds that the Lighthouse waits for a missing group: longer than it needs to notice a death, and two steps.
 JOIN_MS = {"torchft": 10_000, "torchft, 100 ms": 100}
 
 Step = tuple[float, int, int]  # its end, its process, and the size of its world
