@@ -229,7 +229,8 @@ def resumes_exactly(job, monkeypatch, caplog):
         for step in steps:
             job.fail(lambda at: train(MAKERS[kind], at, **named), step)
         found = train(MAKERS[kind], **named)
-        assert (lines(caplog), caplog.text.count("resuming from"), found) == ([], len(steps), wanted)
+        others = [it for it in lines(caplog) if ".cache` (too many changes) is not carried" not in it]
+        assert (others, caplog.text.count("resuming from"), found) == ([], len(steps), wanted)
 
     return check
 

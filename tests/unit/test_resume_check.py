@@ -9,6 +9,7 @@ import os
 import random
 import threading
 
+import numpy as np
 import pytest
 import torch
 
@@ -36,7 +37,7 @@ def trains_with(hidden):
             script.optimizer.zero_grad()
             (scale["loss"] * (script.model(batch * scale["input"]) - batch.sin()).square().mean()).backward()
             script.model[0].weight.grad *= scale["gradients"]
-            script.optimizer.param_groups[0]["lr"] = 0.1 * scale["settings"]
+            script.optimizer.param_groups[0]["lr"] = np.float64(0.1) * scale["settings"]
             script.at("backward")
             script.optimizer.step()
             script.state.step += 1
@@ -77,8 +78,9 @@ def test_an_alert_names_the_first_difference_and_the_training_goes_on(job, part,
     assert not job.said("checked", "unfit")
 
 
-def test_a_difference_of_rounding_is_no_alert(job):
-    run = trains_with(lambda count: {"loss": 1 + count * 1e-6})
+@pytest.mark.parametrize("part", ["input", "loss", "gradients"])
+def test_a_difference_of_rounding_is_no_alert(job, part):
+    run = trains_with(lambda count: {part: 1 + count * 1e-6})
     job.fail(run, Script(("backward", 4)))
     run(Script())
     assert "within rounding" in job.said("checked")[0]

@@ -211,6 +211,7 @@ def test_own_cure_a_trial_of_a_sweep_may_diverge(guarded, monkeypatch, tmp_path,
     spoil(it := guarded(), monkeypatch)
     it.sentinel.close()
     (tmp_path / "results").write_text("nan")
+    torch.save({"loss": torch.tensor(torch.nan)}, tmp_path / "results.pt")
     if not is_last:
         train(other := guarded(), 1)
         torch.save(other.model.state_dict(), tmp_path / "best")

@@ -16,6 +16,7 @@ import torch
 
 from rdzv.rescue import last_weights, late_checks, launcher, numbers
 from rdzv.rescue.torch_hooks import TorchHooks
+from rdzv.state import tensors
 from rendezvousd.common.vitals import GRADIENTS
 
 STEPS_MAX, SECONDS_MAX = 1000, 600.0  # with spoiled weights
@@ -47,7 +48,7 @@ class Divergence:
             self.halt, self._thread = halt, (os.getpid(), threading.get_ident())
             last_weights.at_end.append(self._at_end)
             self._stack.callback(last_weights.at_end.remove, self._at_end)
-            (hooks := TorchHooks(self._stack)).before(torch, "save", self._before_write)
+            (hooks := TorchHooks(self._stack)).before(torch, "save", self._before_save)
             if hasattr(safetensors := sys.modules.get("safetensors.torch"), "serialize_file"):
                 hooks.before(safetensors, "serialize_file", self._before_write)
             text = f"step {step} has gradients that are not finite again, so the script gets them"
@@ -78,6 +79,11 @@ class Divergence:
 
     def _before_event(self, event: str, args: tuple[Any, ...]) -> None:
         if late_checks.destroys(event, args) or (event == "os.mkdir" and not os.path.isdir(args[0])):
+            self._before_write()
+
+    def _before_save(self, /, obj: object, *_: object, **__: object) -> None:
+        found = [it for it in tensors.leaves(obj) if it.numel() > 1]
+        if self._until[0] or isinstance(obj, torch.nn.Module) or not numbers.are_finite(found, may_mask=True):
             self._before_write()
 
     def _before_write(self, /, *_: object, **__: object) -> None:

@@ -1,7 +1,7 @@
 """Record a few numbers of each step, and compare those of the steps that a resume repeats.
 
-Batches, inputs and settings must be equal with any kernels. If a loss or the gradients differ only by rounding, the
-kernels are nondeterministic, and later results cannot be compared. No step waits for a GPU, except a repeated one.
+Batches must be equal with any kernels. If an input, a loss or the gradients differ only by rounding, the kernels are
+nondeterministic, and the next step has other weights. No step waits for a GPU, except a repeated one.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from rdzv.state import exchange, shards, tensors
 BATCH, INPUT, LOSS, SETTINGS, GRADIENTS = "batch", "input", "loss", "settings", "gradients"
 EACH_MAX = 4  # of a kind in one step, such as the losses of its micro-batches
 NUMBERS = 8  # of a sketch
+LEAST_LOSS = 0.01  # rounding is measured against this, because the loss of a policy may be 0
 
 
 def kernels() -> Kernels:
@@ -86,14 +87,14 @@ class StepCheck:
     def note_batch(self, batch: Any, kind: str = BATCH) -> None:
         if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
             found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
-            self._note_tensors(kind, found, lambda it: Sketch("other", str(zlib.crc32(batch_marks.bytes_of(it)))))
+            self._note_tensors(kind, found, _of_elements)
 
     def note_update(self, optimizers: Iterable[Any]) -> None:
         if self._record is not None and not self._record.has_updated:
             groups = (group for it in optimizers for group in getattr(it, "param_groups", ()))
-            found = [(key, it) for group in groups for key, it in group.items() if type(it) in (float, tuple)]
+            pairs = ((key, at) for group in groups for key, it in group.items() for at in _floats_in(it))
+            text = repr(found := sorted(pairs))
             rate = next((f"lr={it}" for key, it in found if key == "lr"), "")
-            text = repr(sorted((it for it in found if type(it[1]) is float or _are_floats(it[1])), key=repr))
             self._record.has_updated = True
             self._note(SETTINGS, None, lambda: Sketch("other", f"{rate} {zlib.crc32(text.encode())}"))
 
@@ -140,7 +141,7 @@ class StepCheck:
         if self._wants(LOSS, EACH_MAX) and not (self._earlier and infers_shapes()):
             found = map(shards.local_of, tensors.leaves(args[0] if args else named.get("tensors")))
             if losses := [it.detach().clone() for it in found if tensors.is_readable(it) and it.numel() == 1]:
-                self._note_tensors(LOSS, losses[:1], lambda it: _folded([it[0].real.item()]))
+                self._note_tensors(LOSS, losses[:1], lambda it: _folded([it[0].real.item()], LEAST_LOSS))
 
     def _note_tensors(self, kind: str, found: list[Tensor], read: Callable[[list[Tensor]], Sketch]) -> None:
         gpu = next((it.device for it in found if it.is_cuda), None)
@@ -158,8 +159,7 @@ class StepCheck:
         if (then := self._earlier.get(step, {}).pop(name, None)) is None:
             return
         kind, _, number = name.partition("#")
-        is_result = kind in (LOSS, GRADIENTS)
-        if is_result and not is_same(then, now):
+        if kind != BATCH and not is_same(then, now):
             is_later = self._is_rounded and step > min(self._compared)
             if is_later or rounding_gap({name: then}, {name: now}, kernels()) is not None:
                 self._is_rounded, now = True, then
@@ -184,13 +184,21 @@ class StepCheck:
         launcher.send("checked", len(kinds) + len(steps), f"{which} the same as before the failure{rounded}{parts}")
 
 
-def _are_floats(values: Iterable[object]) -> bool:
-    return all(type(it) is float for it in values)
+def _floats_in(value: Any) -> list[float]:
+    found = value if type(value) is tuple else [value]
+    return [float(it) for it in found if isinstance(it, float) or (type(it) is Tensor and it.is_cpu and not it.ndim)]
 
 
-def _folded(found: list[float]) -> Sketch:
+def _of_elements(found: list[Tensor]) -> Sketch:
+    """The signs alternate, or all images would have about the same sums."""
+    cells = [it for tensor in found for it in tensor.real.flatten().tolist()]
+    sums = (sum(cells[at :: 2 * NUMBERS]) - sum(cells[at + NUMBERS :: 2 * NUMBERS]) for at in range(NUMBERS))
+    return Sketch("tensor", str(zlib.crc32(batch_marks.bytes_of(found))), tuple(sums))
+
+
+def _folded(found: list[float], *more: float) -> Sketch:
     sums = [sum(found[at::NUMBERS]) for at in range(min(NUMBERS, len(found)))]
-    return Sketch("float", repr(found[0]) if len(found) == 1 else str(zlib.crc32(repr(found).encode())), tuple(sums))
+    return Sketch("float", repr(found[0] if len(found) == 1 else zlib.crc32(repr(found).encode())), (*sums, *more))
 
 
 def _difference(kind: str, number: int, then: Sketch, now: Sketch) -> str:
