@@ -199,7 +199,7 @@ def test_a_new_result_of_a_compiled_extension_is_named_before_any_failure(job, c
         for _, batch in rdzv.batches(script.state, script.loader):
             script.learn(batch + (tree is None))
             tree = make(torch.rand(9, 4).numpy()) if place == "step" else tree
-    assert ["KDTree, which a rescue cannot make again" in it for it in lines(caplog)] == [True]
+    assert ["`tree" in it and "is not carried" in it for it in lines(caplog)] == [True]
 
 
 def test_the_next_round_of_a_refused_training_does_not_blame_a_lost_shard(job, worker):

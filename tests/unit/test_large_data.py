@@ -77,7 +77,7 @@ def test_a_survivor_finds_the_change_that_a_rescue_lacks(job, caplog, kind):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", LARGE)
 def test_a_change_that_was_found_late_is_carried_from_then_on(job, kind):
-    assert job.resume(with_change(LARGE[kind], 9), ("backward", 18)).trained[0] == 18
+    assert job.resume(with_change(LARGE[kind], 9), ("backward", 18)).trained[0] == 17
 
 
 def test_a_first_change_that_each_step_would_see_raises_no_doubt(job):

@@ -85,7 +85,8 @@ def variables(environ: Mapping[str, str]) -> dict[str, str]:
     found = {}
     for name, value in sorted(environ.items()):
         if name.startswith(("NCCL_", "GLOO_")) and not _OF_HOST.search(name):
-            is_plain = not _SECRET.search(name) and (_HAS_WORDS.fullmatch(name) or _NUMBER.fullmatch(value))
+            has_words = _HAS_WORDS.fullmatch(name) and re.fullmatch(r"[\w^,;:+ -]*", value)
+            is_plain = not _SECRET.search(name) and (has_words or _NUMBER.fullmatch(value))
             found[_text(name)] = (_text(value) or '""') if is_plain else f"hidden@{_digest(os.fsencode(value), 3)}"
     return dict(list(found.items())[:VARIABLES_MAX])
 
