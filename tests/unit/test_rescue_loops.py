@@ -595,7 +595,7 @@ def test_a_stream_of_datasets_has_all_samples_in_later_epochs(job, shuffles):
         script.learn = lambda row: Script.learn(script, torch.tensor(row["x"]))
         return script
 
-    assert len(job.resume(Script.by_epochs, ("backward", 3), make).trained) == 3 * BATCHES - 3
+    assert len(job.resume(Script.by_epochs, ("backward", 3), make).trained) == 3 * BATCHES - 2
 
 
 @pytest.mark.parametrize(

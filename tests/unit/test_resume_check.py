@@ -8,6 +8,7 @@ import logging
 import os
 import random
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -126,6 +127,15 @@ def test_the_option_keeps_the_steps_instead(job, monkeypatch):
     run(Script())
     assert "`script.noise`" in job.said("differs")[0]
     assert not job.said("unfit")
+
+
+def test_an_extension_below_many_wrappers_is_named(job, caplog):
+    simulator, script = hashlib.blake2b(), Script()
+    for _ in range(20):
+        simulator = SimpleNamespace(env=simulator)
+    for _, batch in rdzv.batches(script.state, script.loader):
+        script.learn(batch * bool(simulator))
+    assert ".env.env` (memory of a compiled extension) is not carried" in caplog.text
 
 
 def test_the_memory_of_an_extension_is_named_and_alone_sends_no_job_back(job, caplog):

@@ -402,6 +402,7 @@ class ObjectGraph:
             return []
         if is_new and (is_long or is_deepest) and not issubclass(kind, set):
             node.columns = columns_of(node.first)
+            self._unseen.update([node.name] if is_deepest and reach.leads_to_extension(of.value) else ())
         columns = [] if node.columns is None else [Visit(f"{stem}[]", node.columns, of.part)]
         if is_long or is_deepest or issubclass(kind, set):
             return columns

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import suppress
 from enum import Enum
-from itertools import chain
+from itertools import chain, islice
 from operator import is_
 from typing import Any, NamedTuple, cast
 
@@ -29,6 +29,7 @@ from torch.nn import Module
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
+from rdzv.observer import policy
 from rdzv.observer.policy import ADDED, FOREIGN, OF_LOADER, OF_MODULE, STATE_OF, is_foreign, is_inert, is_library
 from rdzv.state import shards, values
 
@@ -189,6 +190,16 @@ def as_tensor(value: Any, *, as_bytes: bool = False) -> Tensor | None:
 def is_shared_value(value: Any) -> bool:
     """Return whether this is the memory of a `multiprocessing.Value` or `Array`."""
     return issubclass(type(value), _OF_CTYPES) and "_wrapper" in vars(value) and ctypes.sizeof(value) > 0
+
+
+def leads_to_extension(value: object) -> bool:
+    """Return whether one of the nearest parts of a value has a compiled state."""
+    found, seen = [value], {id(value)}
+    for members in filter(None, map(members_of, islice(found, policy.LONG))):
+        parts = members.place.values() if isinstance(members.place, Mapping) else members.place
+        found += (it for it in islice(parts, policy.SAMPLED) if id(it) not in seen)
+        seen.update(map(id, found[-policy.SAMPLED :]))
+    return any(map(has_compiled_state, set(map(type, found))))
 
 
 @functools.cache
