@@ -8,6 +8,7 @@ import hashlib
 import os
 import signal
 import sys
+import threading
 import time
 
 import torch
@@ -27,6 +28,7 @@ kernels.install()
 os.chdir(sys.argv[2])
 torch.manual_seed(0)
 rows, waits = torch.randn(8 * STEPS, WIDTH), []
+(this_round := threading.local()).waits = []  # a rescue carries the other list
 
 
 class Model(nn.Module):
@@ -39,6 +41,7 @@ class Model(nn.Module):
 
     def forward(self, inputs):
         waits.append(kernels.waits() if "STAND_IN_HOST" in os.environ else 0)
+        this_round.waits.append(waits[-1])
         if "kill" in WORDS and (os.environ["RENDEZVOUSD_ROUND"], RANK, len(waits)) == ("1", 1, 7):
             time.sleep(0.5)
             os.kill(os.getpid(), signal.SIGKILL)
@@ -115,7 +118,7 @@ for trained in (with_loop if KIND.endswith("loop") else with_lightning if KIND =
         own = own.detach().cpu().double()
         assert own.isfinite().all()
         digest.update(own.numpy().tobytes())
-usual = waits[5] - waits[4]  # the first four steps of a round have more checks, and its last may load no batch
+usual = this_round.waits[5] - this_round.waits[4]  # the first four steps of a round have more checks
 print(f"rank {RANK}: {digest.hexdigest()[:16]} after {len(waits)} steps with {usual} waits\n", end="", flush=True)
 if dist.is_initialized():
     dist.destroy_process_group()

@@ -114,11 +114,11 @@ class StepCheck:
         with self._lock:
             while self._pending and self._fd is not None:
                 record, name, event, read = self._pending[0]
-                if event is not None and not event.query() and record.step not in self._earlier:
-                    return
-                self._pending.popleft()
-                if event is not None:
+                if event is not None and not event.query():
+                    if record.step not in self._earlier:
+                        return
                     event.synchronize()
+                self._pending.popleft()
                 record.values[name] = list(found := read())
                 records.write(self._fd, record)
                 self._compare(record.step, name, found)
