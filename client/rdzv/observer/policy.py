@@ -14,7 +14,8 @@ LOGGERS = {"tqdm", "rich", "loguru", "wandb", "mlflow", "comet_ml", "clearml", "
 RECORDS = {"abc", "typing", "types", "argparse", "collections", "builtins"}  # of Python; their objects are followed
 # Their objects belong to the process. An adapter saves what matters of them.
 FOREIGN = (FRAMEWORKS | SERVICES | LOGGERS | sys.stdlib_module_names) - RECORDS
-# Parts of those whose attributes are plain state.
+LOGGING_PARTS = ("mmengine.visualization.",)  # of other packages
+# Parts of the foreign ones whose attributes are plain state.
 OPEN = (
     *("torch.nn.modules.", "torch.nn.utils.", "torch.ao.", "torch.optim.", "torch.amp.", "torch.cuda.amp."),
     *("torch.utils.data.", "torch.distributed.algorithms.ddp_comm_hooks.", "torch.distributed.fsdp.sharded_grad"),
@@ -137,7 +138,7 @@ def is_foreign(module: str | None) -> bool:
     """Return whether the objects of this module belong to their process."""
     name = module or ""
     is_open = name.startswith(OPEN) and ".tokenization_" not in name
-    return name.partition(".")[0] in FOREIGN and not is_open and is_library(name)
+    return (name.partition(".")[0] in FOREIGN and not is_open and is_library(name)) or name.startswith(LOGGING_PARTS)
 
 
 def is_inert(module: str) -> bool:

@@ -149,8 +149,6 @@ class Run:
         self._may_be_set_aside = is_ours and not is_named
         if self._may_be_set_aside:
             launcher.send("resumes", int(self.resumed is not None), str(self.folder.stem))
-        if self.resumed is not None:
-            rehearsal.note(rehearsal.RESUME)
         self._processes.begin(None if self.resumed is None else self.resumed.drawn)
         return chosen.checkpoint
 
@@ -289,6 +287,7 @@ class Run:
         saved, training = self.resumed, str(self.folder.stem)
         origin, earlier = "" if saved is None else saved.round, list[records.StepRecord]()
         if saved is not None:
+            rehearsal.note(rehearsal.RESUME)
             own = [it for it in records.read(training) if origin in it.rounds and it.size == saved.size == self._size]
             own = [it for it in own if 0 < it.step - saved.step <= 2 and it.values]
             moved = [vars(it) for it in own if it.rank != exchange.rank()]
