@@ -81,3 +81,18 @@ def test_a_requeued_command_repeats_no_finished_launch(jobs):
     second = start(jobs, "b", *command, RENDEZVOUSD_LINEAGE="job", PAUSE="0")
     assert (second.ends(), steps_of(second, "one"), steps_of(second, "two")) == (0, [7], [*range(8)] * 2)
     assert [it.name for it in (jobs.directory / "run").rglob("*")] == ["work", "loop.py"]
+
+
+@pytest.mark.slow
+def test_a_requeue_tells_two_launches_with_the_same_line_apart(jobs):
+    launch = f"{sys.executable} -m torch.distributed.run --standalone loop.py it"
+    command = "--rescue", "--wrap", "sh", "-c", f"{launch} && echo between && SECOND=1 {launch}"
+    pause = "__import__('time').sleep(step > 2 and 'SECOND' in os.environ)"
+    first = start(jobs, "a", *command, RENDEZVOUSD_LINEAGE="job", FAULT=pause)
+    jobs.until(lambda: "step 3" in first.text().partition("between")[2], "the second launch trains")
+    first.send(signal.SIGTERM)
+    first.ends()
+    second = start(jobs, "b", *command, RENDEZVOUSD_LINEAGE="job")
+    assert second.ends() == 0
+    one, two, *_ = steps_of(second, "it")
+    assert (one, 3 <= two < 7) == (7, True)

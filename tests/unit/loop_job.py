@@ -1,6 +1,7 @@
 """A hand-written loop, and a job that breaks and resumes it in this process."""
 
 import os
+import sys
 import threading
 from collections import Counter, defaultdict
 from itertools import count
@@ -179,6 +180,7 @@ def gradients(monkeypatch):
 def job(worker, monkeypatch, caplog):
     monkeypatch.chdir(worker.path.parent)
     monkeypatch.setattr(pace, "FREE_S", 60)  # each step is copied, also on a busy machine
+    monkeypatch.setattr(launcher, "end_worker", sys.exit)
     threads = torch.get_num_threads()
     torch.set_num_threads(1)  # beside other tests, more take ten times as long
     made = Job(worker.messages, monkeypatch, caplog)

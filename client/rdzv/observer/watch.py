@@ -110,6 +110,8 @@ class Watch(ObjectGraph):
         kind, node = type(value), self.node_of(value)
         if kind in codec.VALUES.values() or callable(value) or reach.as_tensor(value) is not None:
             return False
+        if kind.__module__.startswith("rdzv.") or hasattr(kind, "load_state_dict"):  # an adapter saves these
+            return False
         if node is not None:
             return contents.serves_thread(node.place) or (policy.is_foreign(kind.__module__) and not node.first)
         return not (issubclass(kind, tuple | frozenset) or self._has_own_state(value) or kind.__name__ == "module")

@@ -15,7 +15,7 @@ import traceback
 import weakref
 from collections.abc import Callable, Hashable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 from rdzv.bare.wire import RESCUE_SOCKET
 from rdzv.page import mine
@@ -113,6 +113,14 @@ def not_resumed(why: str) -> None:
 def not_checked(why: str) -> None:
     """Say why this rank cannot compare a repeated step. The launcher prints one line for all its workers."""
     send("checked", 0, f"the resume is not checked, because {why}")
+
+
+def end_worker(why: str) -> NoReturn:
+    """A script could catch any exception, or save a wrong state on its way out."""
+    with suppress(OSError, ValueError):
+        sys.stdout.flush()
+        print(f"rdzv: {why}", file=sys.stderr, flush=True)
+    os._exit(1)
 
 
 def report_snapshots(steps: tuple[int, int] | None) -> None:

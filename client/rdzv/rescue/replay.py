@@ -272,6 +272,7 @@ class TrainerRun(Run):
     def saving(self, path: str, step: int, *, can_resume: bool) -> Iterator[None]:
         """Record a regular checkpoint that the block writes, so that a script without code to resume can go back."""
         path, began_at = os.path.abspath(path), time.monotonic()
+        rehearsal.note(rehearsal.CHECKPOINT)
         self.release_weights()
         if self.record.is_kept:
             room.give_way()

@@ -303,16 +303,16 @@ class Run:
         self.check.begin(training, earlier, origin)
 
     def _on_difference(self, difference: str) -> None:
-        """Raises SystemExit to go back to the last checkpoint. A script may catch any other exception."""
+        """Never returns if the job goes back to its last checkpoint."""
         self.left_out.note(self._processes.left_out())
         text = f"the resume differs: {difference}. {self.left_out.as_cause()}"
         if self.left_out.has_changed and self._may_be_set_aside and not self._job.is_inexact:
             launcher.send("unfit", text="its resume differs")
-            raise SystemExit(f"rdzv: {text}. The job goes back to its checkpoint; --rescue-inexact would train on")
+            launcher.end_worker(f"{text}. The job goes back to its checkpoint; --rescue-inexact would train on")
         launcher.send("differs", text=text)
 
     def _at_break(self) -> None:
-        with suppress(Exception, SystemExit):  # such as a sticky error of CUDA
+        with suppress(Exception):  # such as a sticky error of CUDA
             self.check.flush()
         self._doubts.look_once_more()
 

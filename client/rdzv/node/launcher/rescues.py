@@ -58,7 +58,8 @@ class Rescues:
         warn: Callable[[str], None],
         inform: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._options, self._node_uid = options, node_uid
+        earlier = ended_launches.read(options.ended_launches) if options.rescue and options.ended_launches else []
+        self._options, self._node_uid = _numbered(options, earlier), node_uid
         self._on_fact, self._warn = on_fact, warn
         self._links = WorkerLinks(RESCUE_SOCKET)
         self.slots, self._checks = Slots(warn, inform), Checks(id if options.rehearse else inform)
@@ -66,9 +67,9 @@ class Rescues:
         self._round_uid = ""  # of this node's last workers
         self._trainings: set[str] = set()  # that this node's workers have used, in all rounds
         self._of_job: tuple[str, ...] = ()
-        self._of_launches: list[str] = []  # the trainings of earlier launches under --wrap
+        self._of_launches = [path for it in earlier for path in it.trainings]  # under --wrap
         self._recorded: tuple[str, ...] = ()
-        self._file, self._recording = LineageFile(options), asyncio.Lock()
+        self._file, self._recording = LineageFile(self._options), asyncio.Lock()
         self._has_old_daemon = self._is_on_volume = self._has_ended = False
         self._adopted: dict[str, str] = {}  # the trainings of `--rescue-from`, and their jobs
         self._group_rank, self._has_new_training = RECORDERS, asyncio.Event()
@@ -99,9 +100,6 @@ class Rescues:
     async def of_earlier_jobs(self) -> tuple[str, ...]:
         """Look for what earlier jobs have left. Return the trainings that this one continues."""
         it = self._options
-        with suppress(TimeoutError):
-            if it.rescue and it.ended_launches:
-                await run_blocking(self._begin_launch, within_s=FILES_S)
         with suppress(OSError, TimeoutError):
             self._is_on_volume = it.rescue and await run_blocking(leftovers.is_on_a_mount_point, within_s=MOUNTS_S)
         try:
@@ -114,13 +112,6 @@ class Rescues:
             self._warn(f"cannot read where the last job has its rescues: {_problem(error)}")
             return ()
         return remember(found, self._adopted)
-
-    def _begin_launch(self) -> None:
-        """A wrapped command that makes the same launch twice wants two trainings."""
-        for it in ended_launches.read(self._options.ended_launches):
-            self._of_launches += it.trainings
-            if it.command == self._options.rescue_command:
-                it.remove()
 
     def _end_launch(self) -> None:
         """Another host has no wrapper, so it keeps only what the wrapper's host can remove."""
@@ -328,6 +319,14 @@ class Rescues:
                     round_uid=round_uid, local_rank=local_rank, word=facts.RescueWord(word), number=number, text=text
                 )
             )
+
+
+def _numbered(options: Options, earlier: list[ended_launches.EndedLaunch]) -> Options:
+    """A wrapped command that makes the same launch twice wants two trainings, also in its requeue."""
+    count = sum(it.command.partition("-")[0] == options.rescue_command for it in earlier)
+    end = f"-{count}" if count else ""
+    lineage = options.lineage and options.lineage + end
+    return replace(options, rescue_command=options.rescue_command + end, lineage=lineage)
 
 
 def _folder(training: str) -> Folder:
