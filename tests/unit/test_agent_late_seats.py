@@ -13,7 +13,7 @@ from rdzv.node.agent.model import Cause, LoopPhase, Waiting
 from rdzv.node.agent.orders import Exit, LogLine, Spawn, Stop
 from rdzv.node.agent.step import report
 from rdzv.node.cli.options import UsageError, parse
-from rendezvousd.common.model import LateSeat, WaitReason
+from rendezvousd.common.model import NO_RETRY, LateSeat, WaitReason
 from tests.unit.agent_node import GATHERING, AgentSim, none, only
 
 UID = "set-up-1"
@@ -77,6 +77,7 @@ def test_a_failed_set_up_is_repeated_when_the_daemon_has_used_a_restart(sim: Age
     [
         LoopChanged(round_uid=UID, local_rank=1, phase=LoopPhase.STARTS, text="reads RANK"),
         WorkerEnded(round_uid=UID, local_rank=1, exit_code=0, signal=0, at=0.0),
+        WorkerEnded(round_uid=UID, local_rank=1, exit_code=42, signal=0, at=0.0, kind=NO_RETRY),
     ],
 )
 def test_a_script_that_needs_a_round_gets_a_line_and_no_further_set_up(sim: AgentSim, fact) -> None:

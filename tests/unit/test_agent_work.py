@@ -9,6 +9,7 @@ from rdzv.node.agent.facts import (
     CollectiveFailed,
     DaemonAway,
     LeaveRequested,
+    LinkClosed,
     LoopChanged,
     TimePassed,
     WorkersBegan,
@@ -97,6 +98,16 @@ def test_a_node_answers_only_while_the_daemon_asks():
     assert (report(sim.agent).work.answers, report(sim.agent).work.busy) == (True, EVALUATES[0])
     sim.seat(1)
     assert (report(sim.agent).work.answers, report(sim.agent).work.busy) == (False, "")
+
+
+def test_no_node_joins_while_a_worker_is_beyond_its_loop():
+    sim = AgentSim(watches_work=True, in_process=True).running()
+    moves(sim, 0, "done")
+    sim.seat(1, work=JobWork(asks=True))
+    sees(sim)
+    assert report(sim.agent).work.busy == "a worker has left its loop"
+    sim.receive(LinkClosed(local_rank=0))
+    assert report(sim.agent).work.busy
 
 
 @pytest.mark.parametrize("ends", [True, False])

@@ -125,6 +125,12 @@ def test_a_loopback_endpoint_in_a_step_of_several_hosts(host, more, meets_at) ->
     fits(f"warning: {line}")
 
 
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_later_node_that_names_itself_as_the_master_gets_its_cure(rank) -> None:
+    options = parse(["--nnodes=2", f"--node-rank={rank}", "--master-addr=10.0.0.2", __file__], {})
+    assert ("the address of node 0" in hosts_alone(options, {}, is_late=True)) is bool(rank)
+
+
 def test_a_node_without_a_daemon_gets_each_cure() -> None:
     hint = host_hint(parse(["--nnodes=2", "--rdzv-endpoint=203.0.113.5", __file__], {}))
     assert all(it in hint for it in ("--secure", "--listen", "--host-daemon=always"))

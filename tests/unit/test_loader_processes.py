@@ -124,7 +124,8 @@ def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
 
 
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*LEFT_OUT, "shared", "sharedcounts"]))
-def test_what_cannot_be_carried_is_named_and_sends_the_job_back(job, caplog, kind, is_persistent):
+def test_what_cannot_be_carried_is_named_and_sends_the_job_back(job, caplog, request, kind, is_persistent):
+    request.addfinalizer(end_loader_processes)  # they have the socket of the launcher
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 19)))
     assert (named := LEFT_OUT.get(kind, "`dataset.calls`")) in caplog.messages[0]
     assert "not carried" in caplog.text

@@ -144,7 +144,8 @@ def _fails_again(facts: Facts) -> Diagnosis | None:
     job, cause = facts.job, facts.job.last_break
     again = _each_time(facts)
     recovered = job.state == "running" and (job.round_age_s or 0) > QUICK_S
-    if cause is None or not again or recovered:
+    trains_on = job.state == "running" and any(node.state == "getting ready" for node in facts.nodes)
+    if cause is None or cause.kind != "worker-failed" or not again or recovered or trains_on:
         return None
     text = f"Workers of {job.id} fail on every start: {cause.text}{again}. "
     text += f"{job.restarts_used} of {job.max_restarts} restarts are used."

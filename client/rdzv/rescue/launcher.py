@@ -119,7 +119,7 @@ def end_worker(why: str) -> NoReturn:
     """A script could catch any exception, or save a wrong state on its way out."""
     with suppress(OSError, ValueError):
         sys.stdout.flush()
-        print(f"rdzv: {why}", file=sys.stderr, flush=True)
+        os.write(2, f"rdzv: {why}\n".encode(errors="replace"))
     os._exit(1)
 
 

@@ -17,7 +17,7 @@ from rdzv.node.agent.facts import RoundFact, SpawnFailed, WorkerEnded, WorkersGo
 from rdzv.node.agent.model import RESTART_REQUESTED, Assignment, DesiredState, LoopPhase, Waiting
 from rdzv.node.agent.orders import Dismiss, LogLine, Order, Spawn, Stop, Topic
 from rdzv.node.agent.state import Agent
-from rendezvousd.common.model import LateSeat
+from rendezvousd.common.model import NO_RETRY, LateSeat
 
 Step = tuple[Agent, list[Order]]
 
@@ -70,6 +70,8 @@ def apply(agent: Agent, fact: RoundFact) -> Step:
         text, code = fact.text, 1
     elif not fact.exit_code and not fact.signal:
         return turn_off(agent, "ends")
+    elif fact.kind == NO_RETRY:  # in a round, this code ends the job
+        return turn_off(agent, f"exits with code {fact.exit_code}")
     elif agent.config.has_worker_lease and agent.away is not None:
         return _stop(agent)  # the watchdog has ended all processes
     else:

@@ -249,10 +249,12 @@ def _work(agent: Agent) -> Work:
     if group is None:
         return of_job
     answers, waits = group.watched is Watch.ANSWER, agent.held_stop is not None and agent.held_stop.is_overdue
+    # A worker that has left its loop cannot go on in another round, and would begin its training again.
+    busy = group.busy or ("a worker has left its loop",) * (LoopPhase.DONE in agent.loops.values())
     return replace(
         of_job,
         answers=answers,
-        busy=agent.rescue.busy or (group.busy[0] if group.busy and (answers or waits) else ""),
+        busy=agent.rescue.busy or (busy[0] if busy and (answers or waits) else ""),
         saves=group.saves,
         holds_state=agent.held_stop is None and agent.holds_state,  # by then it is reported with the end of the stop
         reached=agent.reached_step,

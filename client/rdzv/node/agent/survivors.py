@@ -52,8 +52,10 @@ def apply(agent: Agent, fact: LoopChanged | LinkClosed) -> tuple[Agent, list[Ord
     """Return the agent after a worker's message, or after the end of its socket."""
     group, before = agent.worker_group, agent.loops.get(fact.local_rank)
     if isinstance(fact, LinkClosed):
+        if before in (None, LoopPhase.DONE):  # the second one stays, so that no node joins before its process has ended
+            return agent, []
         agent = replace(agent, loops={rank: it for rank, it in agent.loops.items() if rank != fact.local_rank})
-        return (agent if before in (None, LoopPhase.DONE) else _follow(agent, messages.PROCESS_ENDED)), []
+        return _follow(agent, messages.PROCESS_ENDED), []
     is_over = group is not None and group.round_uid == fact.round_uid and group.stop_at is not None
     orders: list[Order] = []
     if fact.phase is LoopPhase.IN and is_over:  # it has just reached its loop

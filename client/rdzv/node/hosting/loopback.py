@@ -47,9 +47,12 @@ def at_first_host(options: Described, environ: Mapping[str, str]) -> Described:
 
 
 def hosts_alone(options: NodeOptions, environ: Mapping[str, str], *, is_late: bool) -> str:
-    """Return a warning for a node that is alone at its own daemon, if the allocation has several hosts. The first one
-    may rightly have a loopback endpoint, so it warns only if the others are late."""
-    if not is_loopback(host := options.endpoints[0].host) or not _has_several_hosts(environ):
+    """Return a warning for a node that is alone at its own daemon, if others may be at theirs. The first host may
+    rightly have a loopback endpoint, so it warns only if the others are late."""
+    if not is_loopback(host := options.endpoints[0].host):
+        cure = f"{host} is this host, whose node rank is {options.node_rank}; give all nodes the address of node 0"
+        return cure if is_late and options.node_rank and options.min_nodes > 1 else ""
+    if not _has_several_hosts(environ):
         return ""
     if not (is_late or options.node_rank or any(environ.get(name, "0") != "0" for name in _PLACES)):
         return ""

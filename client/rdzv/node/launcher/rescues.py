@@ -6,6 +6,7 @@ rdzv.node.agent.rescue has the decisions, and rdzv.rescue.launcher the other end
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import os
 from collections.abc import Callable
@@ -326,7 +327,7 @@ def _numbered(options: Options, earlier: list[ended_launches.EndedLaunch]) -> Op
     count = sum(it.command.partition("-")[0] == options.rescue_command for it in earlier)
     end = f"-{count}" if count else ""
     lineage = options.lineage and options.lineage + end
-    return replace(options, rescue_command=options.rescue_command + end, lineage=lineage)
+    return dataclasses.replace(options, rescue_command=options.rescue_command + end, lineage=lineage)
 
 
 def _folder(training: str) -> Folder:
