@@ -68,6 +68,7 @@ def run(job, monkeypatch, tmp_path, request):
         (f"if not @log: {OPEN}\nif not @is_set: @is_set = True; batch = batch * 2\n{WRITE}", ""),
         ("if not @is_set: torch.nn.init.normal_(script.model[0].bias); str(wandb); @is_set = True", ""),
         ("if not @mixes and i == 1: wandb.init(); @mixes = True\nif @mixes: batch = batch * 2", ""),
+        (f"done = i == 9\nif not done and @log is None: {OPEN}", ""),
         (f"if not @is_set: {OPEN}; @is_set = True\n{WRITE}", "is_set"),
         (f"if not @is_set: {OPEN}\n{WRITE}\n@is_set = True", "is_set"),
         (f"is_new = not @is_set\nif is_new: {OPEN}; @is_set = True\n{WRITE}", "is_set"),

@@ -66,7 +66,7 @@ class Guards:
                 return False
             if type(was := old.get(key, first.get(key))) in (bool, str, tuple) and was in (it, (GUARD, it)):
                 return was != it
-            return self._guards(key, it, opened)
+            return (key in first or bool(self.own_names)) and self._guards(key, it, opened)  # not a new variable
 
         return [(key, (GUARD, it) if is_guard(key, it) else it) for key, it in entries]
 

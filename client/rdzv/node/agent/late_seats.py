@@ -20,6 +20,7 @@ from rdzv.node.agent.state import Agent
 from rendezvousd.common.model import NO_RETRY, LateSeat
 
 Step = tuple[Agent, list[Order]]
+GRACE_S = 2.0  # of a worker that sets up. It has nothing to save, and all may wait for its node
 
 
 def follow(agent: Agent, now: float) -> Step:
@@ -110,7 +111,7 @@ def _stop(agent: Agent) -> Step:
     """Stop the workers that have not reached the loop. The others wait on."""
     if agent.set_up.is_stopping:
         return agent, []
-    kept, grace_s = survivors.waiting(agent), agent.config.stop_grace_s
+    kept, grace_s = survivors.waiting(agent), min(agent.config.stop_grace_s, GRACE_S)
     stop = Stop(
         round_uid=agent.set_up.uid, signal=int(signal.SIGTERM), grace_s=grace_s, next_round=True, survivors=kept
     )
