@@ -185,11 +185,9 @@ class EpochTop:
         saved = {name: decoding.unpacked(it) for name, it in entries.items()}
         table = {key: it for _, found in saved.values() for key, it in found.items()}
         of_older, differing = self._parts_of_older_rows(), self._differing(entries, saved)
-        made = {
-            name: it
-            for name, it in self._new.items()
-            if name not in differing or (codec.name_of(type(it)) == saved[name][0] and id(it) not in of_older)
-        }
+        fits = (it for it in differing & self._new.keys() if codec.name_of(type(self._new[it])) == saved[it][0])
+        unfit = differing - {it for it in fits if id(self._new[it]) not in of_older}
+        made = {name: it for name, it in self._new.items() if name not in unfit}
         arrays = TopDecoder(self._graph.named, table, dict(made), moved)
         other, later = list[str](), list[str]()
         for name in (it for it in entries if it in differing and it in made):

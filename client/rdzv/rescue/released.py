@@ -108,10 +108,8 @@ class ReleasedRestore:
                 self._lost.add(name)
 
     def _weights(self) -> dict[str, Tensor]:
-        found = {
-            name: it if shards.is_distributed(it) else shards.local_of(it)
-            for name, it in self._model.parameters.items()
-        }
+        own = self._model.parameters
+        found = {name: it if shards.is_distributed(it) else shards.local_of(it) for name, it in own.items()}
         masters = [] if self._objects.masters is None else self._objects.masters.tensors()
         found |= {f"optimizer.{at}": it for at, it in enumerate(modules.optimized(self._objects.optimizers))}
         return found | {f"partition {at}": it for at, it in enumerate(masters)}

@@ -417,10 +417,8 @@ class Run:
         if self.is_copied:
             ranks = {at: row_of(at) for at in self._copied.replicas}
             return Contents({"": saved | self._layout | {"ranks": ranks}}, ())
-        saved |= {
-            "ranks": list(map(row_of, range(self._size))),
-            "tensors": {key: it.detach() for key, it in large.items()},
-        }
+        saved["ranks"] = list(map(row_of, range(self._size)))
+        saved["tensors"] = {key: it.detach() for key, it in large.items()}
         # No failure has asked for the last rescue, so it must leave room for the script's results.
         spare = self._checkpoint_bytes() + room.SPARE_BYTES if fields["is_final"] else 0
         finite = [it for key, it in large.items() if key[1] != OTHER]

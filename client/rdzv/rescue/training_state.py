@@ -158,11 +158,8 @@ class TrainingState:
         """Return a copy of this rank's small state in these parts, as data. `fetch`: see `tensors.fetching`."""
         found = self.graph.capture(parts, is_audit=is_audit, apart=self._buffers, fetch=fetch)
         resized = {} if self.objects.declared is None else per_rank_of(self.objects.declared)
-        return found | {
-            "random": generators.read(),
-            "learning": bytes(map(_LEARNS, self._parameters.values())),
-            "resized": {it: detached(values.read_content(self._declared()[it])) for it in resized if resized[it]},
-        }
+        found["resized"] = {it: detached(values.read_content(self._declared()[it])) for it in resized if resized[it]}
+        return found | {"random": generators.read(), "learning": bytes(map(_LEARNS, self._parameters.values()))}
 
     def of_step(
         self, parts: Iterable[GraphPart], *, is_audit: bool, fetch: Callable[[object], object] = id

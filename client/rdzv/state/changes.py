@@ -152,11 +152,9 @@ class Probe:
 
     def holds(self) -> bool:
         """Return whether nothing has changed. It waits for the present stream of a GPU. Raises Refused as `Samples`."""
-        return (
-            self._stamps == torch_private.stamps(self._stamped)
-            and self._samples.are_those_of(self._sampler.tensors)
-            and all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
-        )
+        if self._stamps != torch_private.stamps(self._stamped) or not self._samples.are_those_of(self._sampler.tensors):
+            return False
+        return all(bytes_of(now) == bytes_of(seen) for now, seen in self._whole)
 
     def holds_quickly(self) -> bool:
         """The same, with kernels in the place of many small copies. The GPU must not be stuck in a collective."""

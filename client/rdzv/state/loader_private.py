@@ -64,10 +64,8 @@ def _hooks() -> _LoaderHooks:
     stock_begin, stock_next = kind.__init__, kind._next_index
 
     def is_followed(batches: Any) -> bool:
-        return (
-            type(batches).__module__.startswith(("torch.", "torchdata."))
-            and "MultiProcessing" in type(batches).__name__
-        )
+        kind = type(batches)
+        return kind.__module__.startswith(("torch.", "torchdata.")) and "MultiProcessing" in kind.__name__
 
     def begin(batches: Any, loader: Any, *more: Any, **named: Any) -> None:
         stock_begin(batches, loader, *more, **named)

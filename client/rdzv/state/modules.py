@@ -198,11 +198,8 @@ def named_modules(state: Mapping[str, Any]) -> dict[Name, Module]:
 def groups(state: Mapping[str, Any]) -> dict[str, list[list[Name | None]]]:
     """Return the parameters in the groups of each optimizer. None: one that is not in the state."""
     names = {id(parameter): name for name, parameter in parameters(state).items()}
-    return {
-        name: [[names.get(id(parameter)) for parameter in group["params"]] for group in value.param_groups]
-        for name, value in state.items()
-        if values.is_optimizer(value)
-    }
+    found = {name: it.param_groups for name, it in state.items() if values.is_optimizer(it)}
+    return {name: [[names.get(id(it)) for it in group["params"]] for group in own] for name, own in found.items()}
 
 
 def layout_of(state: Mapping[str, Any], earlier: Modes | None = None) -> dict[str, Any]:

@@ -203,10 +203,8 @@ class Reloads:
         if trainer.datamodule is not None and (self._has_begun or trainer.ckpt_path):
             with suppress(Exception):  # it may need its loader
                 data = trainer.datamodule.state_dict()
-        return {
-            "counters": (trainer.current_epoch, trainer.global_step),
-            "declared": values.encode((metrics, detached(data))),
-        }
+        counters = trainer.current_epoch, trainer.global_step
+        return {"counters": counters, "declared": values.encode((metrics, detached(data)))}
 
     @contextmanager
     def _as_at(self, source: _Source, call: _Call) -> Iterator[None]:

@@ -344,10 +344,8 @@ class LightningAdapter:
         self.run.place = str(getattr(self._trainer.checkpoint_callback, "dirpath", None) or "")
 
     def _read_savers(self) -> list[tuple[dict[str, Any], dict[str, Any]]]:
-        return [
-            (it.state_dict(), {name: getattr(it, name) for name in OF_SAVER if hasattr(it, name)})
-            for it in self._savers()
-        ]
+        savers = self._savers()
+        return [(it.state_dict(), {at: getattr(it, at) for at in OF_SAVER if hasattr(it, at)}) for it in savers]
 
     def _outputs(self) -> dict[str, Any]:
         """Return what `training_step` has returned for the present update."""

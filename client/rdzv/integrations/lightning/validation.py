@@ -27,11 +27,8 @@ class ValidationData:
         sources = {f"val_{name}{at or ''}": getattr(it, name) for at, it in enumerate(loaders) for name in PARTS}
         shared |= {id(it): it for it in sources.values() if type(it) is DistributedSampler}  # Lightning sets its epoch
         if sources:
-            self._state = DataState(
-                sources,
-                is_foreign=lambda it: id(it) in shared or id(it) in graph.names,
-                bytes_max=policy.PROCESS_BYTES_MAX,
-            )
+            names, limit = graph.names, policy.PROCESS_BYTES_MAX
+            self._state = DataState(sources, is_foreign=lambda it: id(it) in shared or id(it) in names, bytes_max=limit)
 
     def note_validation(self) -> None:
         self._has_loaded = True

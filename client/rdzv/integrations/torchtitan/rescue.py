@@ -121,12 +121,8 @@ class TitanAdapter:
             model, data, home = config.model_spec, config.dataloader, config.dump_folder
         names = {"the model": f"{model.name} {model.flavor}", "the data set": str(getattr(data, "dataset", ""))}
         settings = fingerprints.settings_of(found) | names
-        return Description(
-            model=self._trainer.model_parts[0],
-            output=os.path.join(home, config.checkpoint.folder),
-            home=home,
-            settings=settings,
-        )
+        output = os.path.join(home, config.checkpoint.folder)
+        return Description(model=self._trainer.model_parts[0], output=output, home=home, settings=settings)
 
     def _put_position(self, position: dict[str, Any], size: int) -> None:
         if size != exchange.size():

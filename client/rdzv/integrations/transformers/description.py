@@ -39,14 +39,8 @@ def describe(trainer: Any) -> Description:
     settings |= fingerprints.settings_of(of_engine, "deepspeed.")
     collator = trainer.data_collator
     details = {"collators": getattr(collator, "__qualname__", type(collator).__qualname__)}
-    return Description(
-        model=trainer.model,
-        output=args.output_dir,
-        settings=settings,
-        details=details,
-        data=trainer.train_dataset,
-        samples=samples,
-    )
+    model, output, data = trainer.model, args.output_dir, trainer.train_dataset
+    return Description(model=model, output=output, settings=settings, details=details, data=data, samples=samples)
 
 
 def saved_embeddings(model: Any) -> list[Tensor]:
