@@ -124,12 +124,17 @@ def test_what_a_data_set_changes_goes_on(job, caplog, kind, is_persistent):
 
 
 @pytest.mark.parametrize(("kind", "is_persistent"), first_is_fast([*LEFT_OUT, "shared", "sharedcounts"]))
-def test_what_cannot_be_carried_is_named_and_sends_the_job_back(job, caplog, request, kind, is_persistent):
+def test_what_cannot_be_carried_is_named_and_sends_the_job_back_if_it_matters(
+    job, caplog, request, kind, is_persistent
+):
     request.addfinalizer(end_loader_processes)  # they have the socket of the launcher
     job.fail(run := keeping(kind, is_persistent, shuffle=True), Script(("backward", 19)))
     assert (named := LEFT_OUT.get(kind, "`dataset.calls`")) in caplog.messages[0]
     assert "not carried" in caplog.text
-    assert named in job.goes_back(run, Script())
+    if kind in ("mosaic", "advancing"):
+        assert named in job.goes_back(run, Script())
+    else:
+        job.resume(run, ("backward", 20))
 
 
 @pytest.mark.slow
@@ -177,9 +182,8 @@ def test_a_shared_value_that_the_loop_sets_goes_on(job, caplog):
 
 
 @pytest.mark.slow
-def test_a_cache_whose_samples_change_is_named(job, caplog):
-    keeping("spoiled", is_persistent=True)(Script())
-    assert "`dataset.kept` of its data gets other changes than a cache" in caplog.text
+def test_a_cache_whose_samples_change_is_carried(job):
+    job.resume(keeping("spoiled", True, shuffle=True), ("backward", 12))
 
 
 @pytest.mark.parametrize(
