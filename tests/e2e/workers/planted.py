@@ -1,4 +1,4 @@
-"""A training with an error that only a resume causes: a carried flag says that this process has made its folder.
+"""A training with an error that only a resume causes: only the first step makes the folder of its process.
 
 Arguments: loop or trainer, and a seed. That chooses the kills, and the place and the steps at which the folder is used.
 """
@@ -21,15 +21,11 @@ PLACE, RANK, EVERY = chance.choice(PLACES), chance.randrange(2), chance.choice((
 
 
 class Log:
-    def __init__(self):
-        self.is_ready = False
-
     def at(self, place, step):
         folder = Path(f"logs/{os.getpid()}")
         if (place, dist.get_rank()) == (PLACE, RANK) and (step == 1 or step % EVERY == 0):
-            if not self.is_ready:
+            if step == 1:
                 folder.mkdir(parents=True)
-            self.is_ready = True
             (folder / "step").write_text(str(step))
         if place == "end" and dist.get_rank() == 1 and step in KILLS and not os.path.exists(f"killed-{step}"):
             os.mkdir(f"killed-{step}")

@@ -9,7 +9,7 @@ import os
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -204,11 +204,11 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             self._stack.callback(loader_private.after_each_load(loader.dataset, self._fetches.note))
             NAMES.wrap(self._stack, trainer, "get_batch_samples", self._fetches.fetch)
 
-        def fetch(stock: Callable[..., Any], *more: Any, **named: Any) -> Any:
-            found = stock(*more, **named)
-            for batch in found[0]:
-                run.check.note_batch(batch)
-            return found
+        # Its collective fails if a peer has died, so each batch is recorded as it comes.
+        noted = lru_cache(1)(lambda batches: map(run.check.note_batch, batches))
+
+        def fetch(stock: Callable[..., Any], batches: Any, *more: Any, **named: Any) -> Any:
+            return stock(noted(batches), *more, **named)
 
         NAMES.wrap(self._stack, trainer, "get_batch_samples", fetch)
 

@@ -84,10 +84,11 @@ class StepCheck:
         self._first.step = step
         self._record = None if self._fd is None else replace(self._first, values={})
 
-    def note_batch(self, batch: Any, kind: str = BATCH) -> None:
+    def note_batch(self, batch: Any, kind: str = BATCH) -> Any:
         if self._wants(kind, 1 if kind == INPUT else EACH_MAX):
             found = list(islice(batch_marks.tensors_in(batch), tensors.SPREAD))
             self._note_tensors(kind, found, _of_elements)
+        return batch
 
     def note_update(self, optimizers: Iterable[Any]) -> None:
         if self._record is not None and not self._record.has_updated:
