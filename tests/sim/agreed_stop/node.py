@@ -46,7 +46,7 @@ class Worker:
         self.view, self.launchers_view = View(page, world.give_way), View(page, world.give_way)
         self._world, self._node = world, node
         space = {**vars(stopping), "time": SimpleNamespace(sleep=self._nap)}
-        space["_state"] = SimpleNamespace(words=self.view, stopped=False, callbacks=[])
+        space["_state"] = SimpleNamespace(words=self.view, has_handed_over=False, stopped=False, callbacks=[])
         space["_answer"] = with_globals(stopping._answer, space)
         self._should_stop: Callable[[], bool] = with_globals(stopping.should_stop, space)
         self._process = greenlet(self._train)
@@ -90,6 +90,10 @@ class Pages(pages.Pages):
         self._pages = [SimpleNamespace(words=view) for view in views]  # type: ignore[misc]
         space = {**vars(pages), "asyncio": SimpleNamespace(sleep=sleep)}
         self.promise = types.MethodType(with_globals(pages.Pages.promise, space), self)  # type: ignore[method-assign]
+
+    async def wants_sigterm(self) -> bool:
+        """These scripts have no handler of their own."""
+        return False
 
 
 class Launcher:
