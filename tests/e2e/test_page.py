@@ -70,18 +70,18 @@ def test_a_job_is_followed_from_the_list_to_the_loss_of_a_node_and_of_the_daemon
 def test_an_odd_node_is_shown_in_the_list_on_its_page_and_by_rdzvctl(jobs, browser):
     port = free_port()
     served = jobs.daemon(f"--http=127.0.0.1:{port}")
-    for name, env in (("a", {}), ("b", {}), ("c", {"NCCL_ALGO": "<b>Ring</b>", "NCCL_X_TOKEN": "hunter2"})):
+    for name, env in (("a", {}), ("b", {}), ("c", {"NCCL_<b>A</b>": "17", "NCCL_X_TOKEN": "hunter2"})):
         jobs.launch(name, "3", env=env)
     page = browser.new_page(bypass_csp=True)
     page.goto(f"http://127.0.0.1:{port}/")
-    page.locator("#job-table", has_text="c has NCCL_ALGO <b>Ring</b> (not none)").wait_for()
+    page.locator("#job-table", has_text="c has NCCL_<b>A</b> 17 (not none)").wait_for()
     page.get_by_role("link", name="job", exact=True).click()
     page.locator("#node-legend", has_text=re.compile("(?=.*2 running)(?=.*1 slow or odd)")).wait_for()
-    page.locator("#description-table tr", has_text="NCCL_ALGO (differs)none<b>Ring</b>").wait_for()
+    page.locator("#description-table tr", has_text="NCCL_<b>A</b> (differs)none17").wait_for()
     assert (violations(page), colours_differ(page)) == ([], True)
     command = [RDZVRUN.with_name("rdzvctl"), f"--endpoint={served.endpoint}", "describe"]
     table = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-    assert re.search(r"NCCL_ALGO \* +- +<b>Ring</b>", table)
+    assert re.search(r"NCCL_<b>A</b> \* +- +17", table)
     assert "hunter2" not in table + page.content() + served.text()
 
 
