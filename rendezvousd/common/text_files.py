@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 from collections.abc import Iterator
+from pathlib import Path
 
 from rendezvousd.common.memory_file import memory_file
 
@@ -37,3 +38,11 @@ def _decode(data: bytes, errors: str) -> str:
     encoding = "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     text = data.decode(encoding, errors).replace("\r\n", "\n").replace("\r", "\n")
     return text.replace("\n\ufeff", "\n")  # files that were joined have further marks
+
+
+def read_or_empty(path: Path) -> str:
+    """Return the text of a file that may be missing or closed to this user, as those of /proc and /sys."""
+    try:
+        return path.read_text(errors="replace")
+    except OSError:
+        return ""

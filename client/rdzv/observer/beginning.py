@@ -6,12 +6,13 @@ capture has none. Texts stay as they are, because they may be the paths of this 
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
 
 from rdzv.observer.graph import GraphPart, ObjectGraph
+from rdzv.observer.nodes import Node
 from rdzv.observer.policy import LONG
 from rdzv.state import tensors
 
@@ -22,7 +23,7 @@ _NUMBERS = frozenset({int, float, bool, type(None)})
 def read(graph: ObjectGraph) -> dict[str, Any]:
     """Call this before the first step."""
     members: dict[str, Any] = {}
-    for name, node in (it for part in _PARTS for it in graph.section(part).nodes.items()):
+    for name, node in _nodes(graph):
         if node.is_sleepy or len(node.first) > LONG:
             continue
         if type(node.place) in (list, dict) and (node.has_order or not node.is_mapping) and not node.first:
@@ -39,7 +40,7 @@ def read(graph: ObjectGraph) -> dict[str, Any]:
 
 def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = ()) -> list[str]:
     """Give the graph this beginning, except in the containers with these ids. Return the large tensors that differ."""
-    for name, node in (it for part in _PARTS for it in graph.section(part).nodes.items()):
+    for name, node in _nodes(graph):
         if (found := saved["members"].get(name, {})) == {} or id(node.place) in spared:
             continue
         if type(found) is dict and node.is_mapping:
@@ -53,6 +54,10 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
     other = [name for name, it in graph.tensors.idle_checksums().items() if saved["sums"].get(name, it) != it]
     graph.tensors.put({name: saved["tensors"][name] for name in other if name in saved["tensors"]})
     return [it for it in other if it not in saved["tensors"]]
+
+
+def _nodes(graph: ObjectGraph) -> Iterator[tuple[str, Node]]:
+    return (it for part in _PARTS for it in graph.section(part).nodes.items())
 
 
 def _is_number(value: Any) -> bool:

@@ -214,7 +214,7 @@ def _check_scale(calls: Iterator[int], scaler: Any, /, *_: object, **__: object)
 
 
 def _weights(optimizer: Optimizer) -> list[torch.Tensor]:
-    return [it for group in optimizer.param_groups for it in group["params"] if it.requires_grad]
+    return [it for it in modules.optimized([optimizer]) if it.requires_grad]
 
 
 def _stamps(given: list[torch.Tensor]) -> object:

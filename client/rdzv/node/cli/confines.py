@@ -10,6 +10,8 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
+from rendezvousd.common.text_files import read_or_empty
+
 FILES_WANTED = 65536  # not more, because some programs close each possible descriptor before they start a child
 FILES_LOW = 1024
 _SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh")
@@ -46,7 +48,7 @@ def _few_cpus(workers: int, root: Path) -> str:
 
 def _quotas(root: Path) -> Iterator[float]:
     """Yield the CPU quota of each cgroup above this process. In a container, only the top of the mount may exist."""
-    for line in _read(root / "proc/self/cgroup").splitlines():
+    for line in read_or_empty(root / "proc/self/cgroup").splitlines():
         controllers, _, path = line.partition(":")[2].partition(":")
         is_first_version = "cpu" in controllers.split(",")
         if controllers and not is_first_version:
@@ -54,7 +56,7 @@ def _quotas(root: Path) -> Iterator[float]:
         names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_first_version else ("cpu.max",)
         mount, own = root / "sys/fs/cgroup" / ("cpu" * is_first_version), Path(path.lstrip("/"))
         for group in (own, *own.parents):
-            words = [word for name in names for word in _read(mount / group / name).split()]
+            words = [word for name in names for word in read_or_empty(mount / group / name).split()]
             if len(words) == 2 and all(word.isdecimal() and int(word) for word in words):
                 yield int(words[0]) / int(words[1])
 
@@ -71,7 +73,7 @@ def swallowed_sigterm(root: Path = _ROOT) -> str:
     discards a SIGTERM that process 1 does not handle. An interactive shell handles or ignores it."""
     pid = os.getppid()
     while pid:
-        lines = _read(root / f"proc/{pid}/status").splitlines()
+        lines = read_or_empty(root / f"proc/{pid}/status").splitlines()
         status = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
         if not _is_shell(root, pid):
             return ""
@@ -89,11 +91,4 @@ def swallowed_sigterm(root: Path = _ROOT) -> str:
 
 def _is_shell(root: Path, pid: int) -> bool:
     """The name of a process may be that of its script, but its first argument is the interpreter."""
-    return os.path.basename(_read(root / f"proc/{pid}/cmdline").partition("\0")[0]) in _SHELLS
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""
+    return os.path.basename(read_or_empty(root / f"proc/{pid}/cmdline").partition("\0")[0]) in _SHELLS

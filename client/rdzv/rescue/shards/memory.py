@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from rendezvousd.common.text_files import read_or_empty
+
 # By the controllers in /proc/self/cgroup: the mount, the limit, the usage, and the prefix in memory.stat.
 _VERSIONS = {
     "": ("sys/fs/cgroup", "memory.max", "memory.current", ""),
@@ -27,24 +29,19 @@ def free_or_shared_bytes(root: Path = Path("/")) -> int | None:
 
 def _limits(root: Path) -> Iterator[tuple[int, int]]:
     """Yield the free and the shared memory of the host and of each cgroup with a limit."""
-    host = dict(re.findall(r"^(MemAvailable|Shmem): +(\d+) kB", _read(root / "proc/meminfo"), re.MULTILINE))
+    host = dict(re.findall(r"^(MemAvailable|Shmem): +(\d+) kB", read_or_empty(root / "proc/meminfo"), re.MULTILINE))
     if "MemAvailable" in host:
         yield 1024 * int(host["MemAvailable"]), 1024 * int(host.get("Shmem", 0))
-    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", _read(root / "proc/self/cgroup"), re.MULTILINE):
+    for controllers, path in re.findall(r"^\d+:([^:]*):/(.*)$", read_or_empty(root / "proc/self/cgroup"), re.MULTILINE):
         if (version := _VERSIONS.get("memory" if "memory" in controllers.split(",") else controllers)) is None:
             continue
         mount, limit, usage, prefix = version
         for level in (Path(path), *Path(path).parents):  # a container's own cgroup is the top of its mount
             folder = root / mount / level
             with suppress(ValueError):  # there is no limit
-                if (allowed := int(_read(folder / limit))) < _UNLIMITED:
-                    counts = dict(re.findall(rf"^{prefix}(\w+) (\d+)$", _read(folder / "memory.stat"), re.MULTILINE))
+                if (allowed := int(read_or_empty(folder / limit))) < _UNLIMITED:
+                    counts = dict(
+                        re.findall(rf"^{prefix}(\w+) (\d+)$", read_or_empty(folder / "memory.stat"), re.MULTILINE)
+                    )
                     cached = sum(int(counts.get(it, 0)) for it in ("active_file", "inactive_file"))  # it can be dropped
-                    yield max(0, allowed - int(_read(folder / usage)) + cached), int(counts.get("shmem", 0))
-
-
-def _read(path: Path) -> str:
-    try:
-        return path.read_text(errors="replace")
-    except OSError:
-        return ""
+                    yield max(0, allowed - int(read_or_empty(folder / usage)) + cached), int(counts.get("shmem", 0))
