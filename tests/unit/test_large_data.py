@@ -22,7 +22,7 @@ from rdzv import stopping
 from rdzv.observer import watch
 from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
-from rdzv.rescue import training_state
+from rdzv.rescue import large_state
 from rdzv.rescue.shards import copier
 from rdzv.state import changes
 from tests.slow import mostly_slow, slow
@@ -367,8 +367,8 @@ def test_a_replaced_shard_of_tokens_is_staged_only_if_that_is_frequent_and_no_sl
                 shards.append(tokens := torch.rand(40_000))
             script.learn(tokens[step : step + 8].view(2, 4))
 
-    monkeypatch.setattr(training_state, "MOVING_STEPS", 3)
-    state, mapped = training_state.TrainingState, copier._Mapped
+    monkeypatch.setattr(large_state, "MOVING_STEPS", 3)
+    state, mapped = large_state.LargeState, copier._Mapped
     with (
         mock.patch.object(state, "_stage", autospec=True, side_effect=state._stage) as stage,
         mock.patch.object(copier, "_Mapped", wraps=mapped) as map_slot,

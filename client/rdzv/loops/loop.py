@@ -242,7 +242,7 @@ class ResumableLoop:
                 self._arrive()
         if not self._points:
             with self.run.reading():
-                self.run.state.watch_until_update()
+                self.run.state.large.watch_until_update()
         return self.present
 
     def fetch(self, present: Pass) -> tuple[int, Any] | None:

@@ -27,6 +27,7 @@ from rdzv.loops.channel import SideChannel, open_channel
 from rdzv.observer import GraphPart
 from rdzv.rescue import launcher, resuming, run
 from rdzv.rescue.adapter import Adapter
+from rdzv.rescue.large_state import UPDATED
 from rdzv.rescue.replicas import COMPARED_STEPS
 from rdzv.rescue.restore import packed_row
 from rdzv.rescue.shards import slots
@@ -34,7 +35,6 @@ from rdzv.rescue.shards.files import Files
 from rdzv.rescue.shards.parts import Key, locals_of
 from rdzv.rescue.stores.each_step import EachStep
 from rdzv.rescue.stores.store import FinishedStep
-from rdzv.rescue.training_state import UPDATED
 from rdzv.state import exchange, nccl, torch_private, values
 from rdzv.state.changes import Probe, Sampler
 from rdzv.state.errors import NoRoom, Refused, reason
@@ -89,10 +89,10 @@ class LoopRun(run.Run):
             return  # the ranks are far apart, and points must not pile up
         with self.reading():
             small = self._read_step(step, PARTS, is_audit=is_audit, remade=remade)
-            point.large, point.probe = self.state.settled(keeps_addresses=self.is_copied)
+            point.large, point.probe = self.state.large.settled(keeps_addresses=self.is_copied)
             point.small = small
             if is_audit or self._needs_comparison(point.large):
-                self.state.watch_until_update()
+                self.state.large.watch_until_update()
 
     def watch_loaders(self) -> None:
         """Call this when the state has the objects of the training's beginning."""
@@ -129,7 +129,7 @@ class LoopRun(run.Run):
         self.submit()
         self.release_weights(is_update=True)
         with self.reading():
-            self.state.before_update()
+            self.state.large.before_update()
         if (store := self.store) is not None and not self.is_copied:
             store.end_update(None)  # this never returns while a survivor writes the point
 

@@ -108,7 +108,7 @@ class StepWatch:
             used = set() if self._is_forward_last else set(map(id, modules.optimized(self._stepped)))
             left = (it for it in modules.optimized(optimizers) if id(it) not in used and it.grad is not None)
             self.gradients |= {names[id(it)]: it.grad.detach() for it in left if id(it) in names}
-            self._run.state.stage(f"gradients^.{name}*" for name in self.gradients)
+            self._run.state.large.stage(f"gradients^.{name}*" for name in self.gradients)
 
     def read_buckets(self) -> dict[str, list[list[int]]]:
         for name, it in self._wrappers.items():

@@ -17,7 +17,7 @@ watchdog.py        reports a failed collective of NCCL, for which torch would en
 
 adapter.py         what a framework or a loop tells about its training
 run.py             one training; replay.py has the steps of a trainer
-training_state.py  reads its state; layer_hooks.py lists the hooks of its layers
+training_state.py  reads its state, with large_state.py; layer_hooks.py lists the hooks of its layers
 sharing.py         finds which tensors are the same on which ranks
 restore.py         the format of a saved step, and how it is put back; released.py has earlier formats
 torch_hooks.py     replaces methods of torch's classes while it runs

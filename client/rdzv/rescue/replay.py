@@ -35,6 +35,7 @@ from rdzv.rescue import launcher, reading, rehearsal, resuming, room
 from rdzv.rescue.adapter import Adapter
 from rdzv.rescue.data import samplers
 from rdzv.rescue.data.trainer_data import PARTS, TrainerData
+from rdzv.rescue.large_state import UPDATED
 from rdzv.rescue.numbers import are_finite
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.replicas import COMPARED_STEPS
@@ -42,7 +43,6 @@ from rdzv.rescue.restore import Restore, packed_row
 from rdzv.rescue.run import Run
 from rdzv.rescue.shards.parts import Key
 from rdzv.rescue.stores.store import FinishedStep
-from rdzv.rescue.training_state import UPDATED
 from rdzv.rescue.writer import Contents
 from rdzv.state import exchange, loader_private, tensors, values
 from rdzv.state.changes import is_audit
@@ -200,7 +200,7 @@ class TrainerRun(Run):
             self.store.give_up(NO_UPDATE)
         if self.is_armed and is_audit(self._steps):
             with self.reading():
-                self.state.watch_until_update()
+                self.state.large.watch_until_update()
 
     def begin_update(self) -> None:
         self._skipping.close()
@@ -208,7 +208,7 @@ class TrainerRun(Run):
             self.check.note_update(self.state.optimizers)
             if self.state.objects.masters is None:  # otherwise the update is over
                 self._sentinel.look_ahead()
-            self.state.before_update()
+            self.state.large.before_update()
         self._rows, self._own = None, self._read_data()
         if self._restore is not None and self.resumed is not None and self.is_replaying:
             with self.restoring():
@@ -219,7 +219,7 @@ class TrainerRun(Run):
         if self.store is not None:
             with tensors.fetching(self._ranks.collectives.wait) as fetch:
                 read = partial(self._read_row, fetch)
-                self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large()))
+                self._rows = self.store.begin_update(read, lambda: self._needs_comparison(self.state.large.found()))
         if self._rows is not None:
             self.check.flush()
             self.left_out.print_new(self._rows)
@@ -258,7 +258,7 @@ class TrainerRun(Run):
         """Call this before an evaluation, whose hooks may swap the weights, and before an update that precedes
         `begin_update`."""
         if self.store is not None and self.store.is_armed:
-            (self.state.before_update if is_update else self.check.note_pause)()
+            (self.state.large.before_update if is_update else self.check.note_pause)()
             self.store.release_weights(is_update=is_update)
 
     def swap(self, swap: Callable[[], None]) -> None:
@@ -430,7 +430,7 @@ class TrainerRun(Run):
                 self.left_out.note(state.left_out(UPDATED))
             elif state.graph.new_large(GraphPart.OBJECTS):  # a hook may have replaced them
                 state.parts([GraphPart.OBJECTS], is_audit=False)
-            self._large, probe = state.settled(keeps_addresses=self.is_copied)
+            self._large, probe = state.large.settled(keeps_addresses=self.is_copied)
             if not (update.is_saved or update.is_final or self.problem):
                 read = self._reader(update, self._large, self._refreshes)
                 step = FinishedStep(step=update.step, target=self.folder.file(".pt"), probe=probe, read=read)

@@ -133,7 +133,7 @@ class Restore:
     def __init__(self, saved: SavedStep, state: TrainingState) -> None:
         self._saved, self._state, self._left = saved, state, Restoring()
         self._weights: set[str] = set()  # the saved ones
-        self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large())
+        self._known, self._placing = set(state.graph.tensors.all), sharing.placing_of(state.large.found())
 
     def put_weights(self) -> None:
         """Put back the large tensors that the script has made before its training."""

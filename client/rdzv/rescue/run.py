@@ -162,8 +162,8 @@ class Run:
                 raise Refused(NO_PLACE)
             self.state = TrainingState(objects, self.iterators.follow)
             self._doubts = Doubts(self.folder, self.state.graph)
-            self._copied.found = self.state.large()
-            self._copied.verify = lambda: self.state.check_masters()
+            self._copied.found = self.state.large.found()
+            self._copied.verify = lambda: self.state.large.check_masters()
         if (search := self._chosen.search) is not None:
             self._start = search.start(resumes=self.resumed is not None and self.resumed.snapshot is not None)
         try:

@@ -1,15 +1,12 @@
 """Read the state of a training: all that its steps have changed in the objects of its adapter.
 
-The *small* state of a rank is copied in each step. *Large* tensors are read later, so they must stay as they are until
-the next update. Those that are seen to change earlier, like a queue in the forward pass, are *staged*: copied at once.
+The *small* state of a rank is copied in each step. *Large* tensors are read later; see rdzv.rescue.large_state.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import chain
-from operator import attrgetter, is_
+from collections.abc import Callable, Collection, Iterable
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -21,16 +18,14 @@ from torch.utils.data import Sampler as IndexSampler
 from rdzv.observer import GraphPart, LeftOut, Positioned, Watch, detached, spelled
 from rdzv.rescue import launcher
 from rdzv.rescue.adapter import Objects
+from rdzv.rescue.large_state import LargeState
 from rdzv.rescue.layer_hooks import LayerHooks
-from rdzv.rescue.shards.parts import COPIES, MOMENT, OTHER, WEIGHT, Key, locals_of, reshard
-from rdzv.state import fsdp, generators, modules, shards, tensors, torch_private, values
-from rdzv.state.changes import Probe, Sampler, checksums
+from rdzv.rescue.shards.parts import COPIES, locals_of, reshard
+from rdzv.state import fsdp, generators, modules, shards, tensors, values
 from rdzv.state.declared import per_rank_of
 from rdzv.state.errors import Refused
 
-UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
 SCORES_BYTES = 64 << 20  # of a tensor on a GPU from which a pass may take its order
-MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is staged
 _LEARNS = attrgetter("requires_grad")
 # Their layers and optimizers may keep state in global variables or in native code.
 _UNTESTED = {"apex", "bitsandbytes", "colossalai", "fairscale", "megatron", "torchao", "torchrec", "transformer_engine"}
@@ -64,21 +59,9 @@ class TrainingState:
         self.graph = Watch(follow, hidden=derived, hides_main=objects.declared is not None)
         self.lost: dict[str, LeftOut] = {}  # by a restore
         self._masters = [] if objects.masters is None else objects.masters.tensors()
-        self.check_masters: Callable[[], object] = bool  # of the last `settled`. On a GPU, the copy's thread calls it
+        self.large = LargeState(self.graph, objects.masters, lambda: self._trained)
         self._trained: set[str] = set()
         self._buffers: set[str] = set()
-        self._early: set[str] = set()  # these change before the update
-        self._overwritten: set[str] = set()  # DDP gives these the same elements again in each forward pass
-        self._moves: dict[str, tuple[int, float]] = {}  # the last address, and the step at which it has changed
-        self._steps = 0
-        self._addresses: list[int] = []
-        self._moved: set[str] = set()
-        self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
-        self._members: list[object] = []  # the names and tensors of `_large`
-        self._large: dict[Key, Tensor] = {}
-        self._probed: tuple[object, object, Sampler] = None, None, Sampler([])
-        self._staged: dict[str, Tensor] = {}
-        self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
         self.hooks, self._has_named_cost = LayerHooks(), False
         self.add(self._roots(), with_globals=objects.declared is None)  # a loop adds its variables first
         if any(shards.is_borrowed(it) and id(it) not in self._lenders for it in self._parameters.values()):
@@ -193,79 +176,6 @@ class TrainingState:
     def _find_parameters(self) -> dict[str, Any]:
         """A sharded one has the class DTensor."""
         return {name: it for name, it in self.of_kind(Tensor).items() if isinstance(it, Parameter)}
-
-    def large(self) -> dict[Key, Tensor]:
-        """Return the large tensors themselves, as the last captures have found them."""
-        graph, trained = self.graph, self._trained
-        *others, moments = sources = [graph.tensors.large, *map(graph.new_large, (GraphPart.OBJECTS, *UPDATED))]
-        known, self._sources = self._sources, (graph.tensors.changes, sources)
-        if known[0] == graph.tensors.changes and all(map(is_, known[1], sources)):  # a capture changes none in place
-            return self._large
-        members = list(chain.from_iterable(chain(it, it.values()) for it in sources))
-        if len(members) != len(self._members) or not all(map(is_, members, self._members)):
-            keyed = {(name, WEIGHT if name in trained else OTHER): it for part in others for name, it in part.items()}
-            self._members, self._large = members, keyed | {(name, MOMENT): it for name, it in moments.items()}
-        return self._large
-
-    def settled(self, *, keeps_addresses: bool) -> tuple[dict[Key, Tensor], Probe]:
-        """Return the large tensors or their staged copies, and a probe of them. `keeps_addresses`: also stage those
-        that steps replace. Raises Refused."""
-        if self.objects.masters is not None:
-            self.check_masters = self.objects.masters.begin_check()
-            if not (keeps_addresses and torch.cuda.is_initialized()):
-                self.check_masters()
-        found = large = self.large()
-        staged = self._early | self._moving(found) if keeps_addresses else self._early
-        if odd := staged | self._overwritten:
-            pairs = ((key, it) for key, it in found.items() if key[0] in odd)
-            found = found | {key: self._stage(key[0], it) if key[0] in staged else it.data for key, it in pairs}
-        if self._probed[0] is not large or self._probed[1] != (len(staged), len(odd)):
-            probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
-            self._probed = large, (len(staged), len(odd)), Sampler(probed)
-        return found, Probe(self._probed[2].tensors, self._probed[2])
-
-    def stage(self, names: Iterable[str]) -> None:
-        self._early.update(names)
-
-    def watch_until_update(self) -> None:
-        """Find out, in `before_update`, which large tensors change from now on. This waits for a GPU."""
-        found = {name: shards.local_of(it) for (name, kind), it in self.large().items() if kind != MOMENT}
-        found = {name: it for name, it in found.items() if name not in self._early and tensors.is_readable(it)}
-        self._watched = found, checksums(list(found.values())), list(map(torch_private.version, found.values()))
-
-    def before_update(self) -> None:
-        if self._watched is not None:
-            (found, sums, versions), self._watched = self._watched, None
-            present = checksums(list(found.values()))
-            for (name, it), before, now, version in zip(found.items(), sums, present, versions, strict=True):
-                if before != now:
-                    self._early.add(name)
-                elif version != torch_private.version(it):
-                    self._overwritten.add(name)
-
-    def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:
-        """Return the tensors that have moved twice within MOVING_STEPS. Each move would need a new layout."""
-        addresses, self._steps = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + 1
-        if addresses != self._addresses:
-            self._addresses = addresses
-            for (name, _), address in zip(found, addresses, strict=True):
-                last, step = self._moves.setdefault(name, (address, -math.inf))
-                if last != address:
-                    self._moves[name] = address, self._steps
-                    self._moved |= {name} if self._steps - step <= MOVING_STEPS else set()
-        return self._moved
-
-    @torch.no_grad()  # type: ignore[untyped-decorator]
-    def _stage(self, name: str, tensor: Tensor) -> Tensor:
-        """The copy of a GPU's tensor is in pinned memory of the host, and complete when the stream gets here."""
-        copy = self._staged.get(name)
-        if copy is None or (copy.shape, copy.dtype) != (tensor.shape, tensor.dtype):
-            if shards.is_distributed(tensor):
-                copy = torch.empty_like(tensor, requires_grad=False)
-            else:
-                copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=tensor.is_cuda)
-        self._staged[name] = copy.copy_(tensor, non_blocking=True)
-        return copy
 
     def _roots(self) -> list[tuple[str, Any, GraphPart]]:
         it = self.objects

@@ -58,7 +58,7 @@ class Costs(transformers.TrainerCallback):
 
     def compare(self, run):
         run.release_weights()
-        found = {".".join(key): it for key, it in run.state.large().items()}
+        found = {".".join(key): it for key, it in run.state.large.found().items()}
         sources = copier.locals_of(found.values())
         self.shard_mb = sum(it.nbytes for it in sources) / 1e6
         self.slots_mb = sum(it.allocated_bytes for it in slots.of_this_worker()) / 1e6

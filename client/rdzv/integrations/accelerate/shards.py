@@ -14,13 +14,14 @@ from rdzv.integrations.private_names import wrap_method
 from rdzv.observer import GraphPart
 from rdzv.rescue import launcher, sharing
 from rdzv.rescue.adapter import Objects
+from rdzv.rescue.large_state import UPDATED
 from rdzv.rescue.points.continuation import PointCounters
 from rdzv.rescue.points.offer import Offer, packed, unpacked
 from rdzv.rescue.released import ReleasedRestore
 from rdzv.rescue.restore import Restore, SavedStep, packed_row
 from rdzv.rescue.shards.finding import Resumed
 from rdzv.rescue.shards.parts import ShardTensors
-from rdzv.rescue.training_state import UPDATED, TrainingState
+from rdzv.rescue.training_state import TrainingState
 from rdzv.state import tensors, values
 from rdzv.state.errors import Refused
 from rdzv.state.exchange import Exchange, RankStates
@@ -88,7 +89,7 @@ class OfShardedAccelerator:
     def read(self, state: Any, target: Path) -> None:
         self._updated = values.encode(self._state.parts(UPDATED, is_audit=False))
         self._row = packed_row(self._state.small([GraphPart.OBJECTS], is_audit=False))
-        self._copied.found, _ = self._state.settled(keeps_addresses=True)
+        self._copied.found, _ = self._state.large.settled(keeps_addresses=True)
 
     def rank_state(self, with_buffers: bool) -> dict[str, Any]:
         loaders = {"framework": {"loaders": packed([it.state_dict() for it in self._loaders()])}}

@@ -242,7 +242,9 @@ class Reloads:
     def _write_large(self, source: _Source) -> int | None:
         """Keep the large tensors that are no weights, such as a score for each sample. Return the file's checksum."""
         state, found, left = self._run.state, {}, LARGE_BYTES
-        others = [(name, it) for (name, kind), it in state.large().items() if kind == OTHER and tensors.is_plain(it)]
+        others = [
+            (name, it) for (name, kind), it in state.large.found().items() if kind == OTHER and tensors.is_plain(it)
+        ]
         for name, it in sorted(others, key=lambda it: it[1].nbytes):
             if not isinstance(state.graph.named.get(name), Parameter) and (left := left - it.nbytes) >= 0:
                 found[name] = it.detach()
