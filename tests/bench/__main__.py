@@ -30,6 +30,8 @@ from tests.bench import (
 )
 from tests.bench.harness import BenchFailed
 from tests.bench.report import Case, machine, write_json
+from tests.bench.structures import measure
+from tests.bench.structures import options as cell_options
 from tests.paths import ROOT
 
 OTHERS = {
@@ -74,7 +76,7 @@ benchmarks:
   state_step       what world.step() adds to a step, with a state of 500 MB
   state_transfer   this state to a new worker, against one tensor of its size; time and memory
   in_process_real  a worker or a node dies -> first step of real models, with both kinds of recovery
-  rescue      what --rescue adds to a step and to the memory of GPT-2 124M; a rescue against Trainer's own checkpoint
+  rescue      what --rescue adds to real structures, against its budget; with GPT-2 124M, its memory and its write
   shards      what the copy of its shards costs under FSDP2 and ZeRO-3, against dcp.async_save and a plain copy
   snapshots   a sharded step with and without a copy, the bytes written in an hour, and the time to leave
   exchange    a rank's CPU time for the exchange of --rescue, at 8 to 1,024 ranks of a fake group
@@ -108,8 +110,8 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
         "--side",
         action="append",
         default=[],
-        choices=["torchrun", "ours", "echo"],
-        help="measure only this side; may be repeated",
+        choices=["torchrun", "ours", "echo", *measure.SIDES],
+        help="measure only this side; may be repeated. The side rescue alone is compared with the last plain run",
     )
     parser.add_argument(
         "--nodes",
@@ -143,6 +145,7 @@ def parse(arguments: list[str] | None) -> argparse.Namespace:
     parser.add_argument("--torchft", type=Path, metavar="DIR", help="late_seats: also measure the torchft in DIR")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all other measurements to FILE")
     parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the saved results of failure as an SVG file")
+    cell_options.add_to(parser)
     options = parser.parse_args(arguments)
     if options.repeat < 1 or (options.peer_repeat or 1) < 1:
         parser.error("--repeat and --peer-repeat are at least 1")
@@ -157,6 +160,15 @@ def _compile_packages() -> None:
         compileall.compile_dir(path, quiet=2, workers=0)
 
 
+def _run_rescue(options: argparse.Namespace, cases: list[Case], tables: dict[str, object]) -> None:
+    """Run the selected cells of the benchmark `rescue`, and add their results. Raises BenchFailed."""
+    cells = cell_options.selected(options)
+    if cell_options.GPT2 in cells:
+        cells.remove(cell_options.GPT2)
+        cases += rescue.overhead(options.repeat)
+    tables["rescue"] = measure.run(cells, cell_options.settings(options))
+
+
 def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict[str, object]) -> bool:
     """Run one benchmark, and add its results. Return False, or raise BenchFailed, if it could not be measured."""
     if name == "failure":
@@ -168,6 +180,8 @@ def _run(name: str, options: argparse.Namespace, cases: list[Case], tables: dict
         tables[name] = watchers.run(options.nodes or [10_000], options.repeat, options.idle)
     elif name == "late_seats":
         cases += late_seats.run(options.repeat, options.set_up, options.torchft)
+    elif name == "rescue":
+        _run_rescue(options, cases, tables)
     elif name == "shards":
         cases += rescue.shards(options.repeat, options.sharding or rescue.SHARDINGS, is_small=options.small)
     elif name == "snapshots":

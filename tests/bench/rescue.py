@@ -21,8 +21,6 @@ def overhead(_repeat):
     """Run GPT-2 124M in Trainer on two workers, without and with --rescue."""
     cases = []
     titles = {
-        "step_ms": ("a step without the model's own work", "ms"),
-        "cpu_ms": ("the same, in CPU time of the training thread", "ms"),
         "memory_mb": ("peak memory of a worker", "MB"),
         "save_s": ("Trainer's own checkpoint, and a rescue", "s"),
         "flushed_s": ("the same, until the files are on the disk", "s"),
@@ -36,9 +34,8 @@ def overhead(_repeat):
             if launcher.wait(BOUND_S):
                 raise BenchFailed(scene.log_tails(30))
             for key, values in json.loads(scene.events_file.with_name("costs.json").read_text()).items():
-                figure, _, side = key.partition(" ")
                 for value in values:
-                    found[figure].add(side or name, value)
+                    found[key].add(name, value)
     return cases + loop()
 
 

@@ -1,15 +1,12 @@
 """What --rescue costs with the state of GPT-2 124M. It writes costs.json beside the file that its argument names.
 
-Two cores need seconds for a step of this model, which would hide a millisecond. So only the first steps are real ones,
-for the memory and the optimizer's state. In the others only the last layer norm has a gradient.
+Two cores need seconds for a step of this model. So only the first steps are real ones, for the memory and the
+optimizer's state. In the others only the last layer norm has a gradient.
 """
 
-import array
-import itertools
 import json
 import os
 import resource
-import statistics
 import sys
 import time
 from pathlib import Path
@@ -20,7 +17,7 @@ import transformers
 from rdzv.publishing import flush
 
 FOLDER = Path(sys.argv[1]).parent
-REAL, STEPS, SAVES = 2, 1000, 3
+REAL, STEPS, SAVES = 2, 10, 3
 IS_RESCUED = "RENDEZVOUSD_RESCUE" in os.environ
 
 
@@ -31,22 +28,12 @@ class Costs(transformers.Trainer):
         weight = self.model.transformer.ln_f.weight
         weight.grad = torch.full_like(weight, 1e-3)
         torch.distributed.all_reduce(weight.grad)
-        ends.append(time.perf_counter())
-        used.append(time.thread_time())
-        if IS_RESCUED:  # every other step leaves out the check of its gradients, so that both meet the same noise
-            self.callback_handler.callbacks[-1].run._sentinel.retries = len(ends) % 2 == 1
         return weight.grad[0]
 
 
 class Saves(transformers.TrainerCallback):
     def on_step_end(self, args, state, control, **_):
-        if state.global_step == STEPS:
-            for key, clock in (("step_ms", ends), ("cpu_ms", used)):
-                times = [1000 * (now - last) for last, now in itertools.pairwise(clock[10:])]
-                costs[key] = [statistics.median(times[at::6]) for at in (0, 2, 4)]
-                if IS_RESCUED:
-                    costs[f"{key} unchecked"] = [statistics.median(times[at::6]) for at in (1, 3, 5)]
-        elif state.global_step > STEPS:
+        if state.global_step > STEPS:
             torch.distributed.barrier()
             began = time.perf_counter()
             if IS_RESCUED:
@@ -59,7 +46,7 @@ class Saves(transformers.TrainerCallback):
             costs["flushed_s"].append(time.perf_counter() - began)
 
 
-ends, used, costs = array.array("d"), array.array("d"), {"save_s": [], "flushed_s": []}
+costs = {"save_s": [], "flushed_s": []}
 arguments = transformers.TrainingArguments(
     FOLDER / "out",
     max_steps=STEPS + SAVES,

@@ -1,0 +1,1 @@
+"""What --rescue adds to trainings that have real structures and narrow tensors."""
