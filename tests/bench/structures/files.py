@@ -58,10 +58,13 @@ def _chats(folder: Path, cell: Cell) -> None:
 def _arrow(folder: Path, cell: Cell) -> None:
     import datasets
     import numpy as np
+    import pyarrow as pa
 
-    tokens = np.resize(np.arange(61, dtype=np.int32), (cell.scaled(1_000_000), 32))
+    offsets = 32 * np.arange(cell.scaled(1_000_000) + 1, dtype=np.int32)
+    table = pa.table({"input_ids": pa.ListArray.from_arrays(offsets, np.arange(offsets[-1], dtype=np.int32) % 61)})
     datasets.disable_progress_bars()
-    datasets.Dataset.from_dict({"input_ids": tokens}).save_to_disk(folder)
+    # Without a fingerprint, dill pickles the table, which fails if pyarrow is outside of site-packages.
+    datasets.Dataset(table, fingerprint="generated").save_to_disk(folder)
 
 
 def _shards(folder: Path, cell: Cell) -> None:
