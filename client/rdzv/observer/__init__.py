@@ -23,11 +23,11 @@ tensor_watch.py  notices changes of tensors
 contents.py      the content of buffers, queues and tables
 columns.py       the insides of the items of long containers; digests.py notices their changes
 rows.py          recognises those items in another process
-sweep.py         spreads large comparisons over the steps
+sweep.py         spreads large comparisons over the steps, within the time of allowance.py
 codec.py         new values as data, with tables.py; decoding.py makes them again
 """
 
-from rdzv.observer import beginning, policy
+from rdzv.observer import allowance, beginning, policy
 from rdzv.observer.assignments import SanityChanges
 from rdzv.observer.codec import Uncarried, detached
 from rdzv.observer.data_state import DataState
@@ -42,5 +42,5 @@ from rdzv.observer.watch import LeftOut, Watch
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
-    "Variables", "Arguments", "outer_counters", "release_locals",
+    "Variables", "Arguments", "outer_counters", "release_locals", "allowance",
 ]  # fmt: skip

@@ -65,7 +65,7 @@ class Columns(SweptContent):
         is_item = (self._carried or len(self.rows.items) <= ITEMS_MAX) and id(value) in self.rows.ids
         return self.rows if is_item and WHOLE not in as_records([value])[0] else None
 
-    def has_changed(self) -> bool:
+    def has_changed(self, at: int = 0) -> bool:
         cells, idle = self._cells(), self._idle
         changed = [key for key in cells | idle if not (key in cells and key in idle and idle[key].holds(cells[key]))]
         for key in changed:

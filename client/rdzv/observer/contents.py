@@ -61,9 +61,14 @@ class SweptContent(MutableMapping[Any, Any]):
     def begin(self, named: Container[int]) -> None:
         """Take the data as it is now for unchanged. `named`: the ids of the objects that have their own nodes."""
 
+    @property
+    def slices(self) -> int:
+        """Of `has_changed`; see `Comparison`."""
+        return 1
+
     @abstractmethod
-    def has_changed(self) -> bool:
-        """Compare the data, and bring the members up to date."""
+    def has_changed(self, at: int = 0) -> bool:
+        """Compare this slice of the data, and bring the members up to date."""
 
     def looks_unchanged(self) -> bool:
         """Each step can afford this."""
@@ -90,7 +95,7 @@ class TableContent(_OneMember, SweptContent):
     def looks_unchanged(self) -> bool:
         return list(map(id, self._arrays)) == list(map(id, tables.arrays_of(self.owner)))
 
-    def has_changed(self) -> bool:
+    def has_changed(self, at: int = 0) -> bool:
         self._arrays = tables.arrays_of(self.owner)
         if self._digest.of([self.owner]) == self._sum:
             return False

@@ -141,21 +141,22 @@ class Node:
     def comparisons(self) -> Iterator[Comparison]:
         """Yield those that may cost too much for each step. After one has found a change, the node does not hold."""
         if isinstance(content := self.place, contents.SweptContent):
-            yield self._comparison("", content.work, lambda: content.looks_unchanged() and content.has_changed())
-            yield self._comparison("?", GLANCE, lambda: not content.looks_unchanged() and content.has_changed())
+            whole = self._finder(lambda at: content.looks_unchanged() and content.has_changed(at))
+            glance = self._finder(lambda _: not content.looks_unchanged() and content.has_changed())
+            yield Comparison(self.name, content.work, whole, content.slices)
+            yield Comparison(f"{self.name}?", GLANCE, glance)
         elif self.is_long:
-            yield self._comparison(
-                "", len(self.first), lambda: self.is_long and (self.is_sleepy or self.holds()) and self.has_changed()
-            )
+            whole = self._finder(lambda _: self.is_long and (self.is_sleepy or self.holds()) and self.has_changed())
+            yield Comparison(self.name, len(self.first), whole)
 
-    def _comparison(self, tag: str, work: int, has_changed: Callable[[], object]) -> Comparison:
-        def find() -> str:
-            if not has_changed():
+    def _finder(self, has_changed: Callable[[int], object]) -> Callable[[int], str]:
+        def find(at: int) -> str:
+            if not has_changed(at):
                 return ""
             self._is_stale = True
             return self.name
 
-        return Comparison(self.name + tag, work, find)
+        return find
 
     def has_changed(self) -> bool:
         return bool(self.changed()) or self._is_reordered()
@@ -376,7 +377,7 @@ class Section:
     def capture(self, encoder: Encoder, names: Mapping[int, str], *, is_audit: bool) -> dict[str, Any]:
         """Return the dirty members. Small tensors are copied."""
         sorts = is_audit or self._calm is None or not self._calm.holds()
-        changed = map(self.nodes.__getitem__, self.sweep.step(is_whole=is_audit, also=ASLEEP * sorts))
+        changed = map(self.nodes.__getitem__, self.sweep.step(is_audit=is_audit))
         sorts = sorts or any(not it.dirty or it not in self._hot or type(it.place) is Columns for it in changed)
         nodes = list(self.nodes.values()) if sorts else self._hot
         stale, opened = {it: it.entries for it in nodes if not it.holds()}, dict[setups.Guards, set[str]]()
@@ -426,7 +427,7 @@ class Section:
         self.records = {it.name: it.place.rows_with for it in nodes if type(it.place) is Columns}
         is_wary = any(it.is_sleepy and it.dirty for it in nodes)
 
-        def find() -> str:
+        def find(_slice: int) -> str:
             return "" if sight and sight.holds() else next((it.name for it in asleep if it.has_changed()), "")
 
         work = 0 if is_wary else sum(contents.size_of(it.place) for it in asleep)

@@ -2,49 +2,85 @@
 
 from __future__ import annotations
 
-import math
 import time
 from bisect import bisect
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable
 from itertools import accumulate
 from typing import NamedTuple
 
+from rdzv.observer import allowance
+
 
 class Comparison(NamedTuple):
+    """Compares some data with its beginning. A slice should take less than a millisecond."""
+
     name: str
-    work: float
-    find: Callable[[], str]  # returns the name of what has changed. Empty: nothing has
+    work: float  # of all slices
+    find: Callable[[int], str]  # gets the number of a slice, and returns the name of what has changed, if anything has
+    slices: int = 1
 
 
 class Sweep:
-    """Each step compares the smallest data, every second one twice as much, every fourth one four times, and so on.
-    A change is *late* if the step before has skipped its comparison."""
+    """Each step compares the smallest data whole. The rest takes turns, one slice at a time: for as much work again,
+    and then while the allowance lasts. A change is *late* if the step before has not compared all of its data."""
 
     def __init__(self, affordable: int) -> None:
-        """`affordable`: the work of a step that does the least."""
-        self._affordable, self._count = affordable, 0
-        self.skipped: Sequence[Comparison] = ()  # by the last step
+        """`affordable`: the work of the data that each step compares whole."""
+        self._affordable = affordable
+        self._next: dict[str, int] = {}  # the slice whose turn it is, by name
+        self._turns: deque[Comparison] = deque()
+        self._compared: dict[str, int] | None = None  # the number of slices in the last step. None: all
         self.late: list[str] = []  # the caller empties this
         self.plan(())
 
     def plan(self, comparisons: Iterable[Comparison]) -> None:
-        self._planned = sorted(comparisons, key=lambda it: it.work)
-        self._totals = list(accumulate(it.work for it in self._planned))
-        names = {it.name for it in self.skipped}
-        self.skipped = [it for it in self._planned if it.name in names]
+        """Those with the names of earlier ones keep their turn."""
+        planned = sorted(comparisons, key=lambda it: it.work)
+        end = bisect(list(accumulate(it.work for it in planned)), self._affordable)
+        places = {it.name: at for at, it in enumerate(self._turns)}
+        self._smallest = planned[:end]
+        self._turns = deque(sorted(planned[end:], key=lambda it: places.get(it.name, -1)))
+        self._next = {it.name: self._next.get(it.name, 0) % it.slices for it in self._turns}
+        self._slices = sum(it.slices for it in self._turns)
 
-    def step(self, *, is_whole: bool = False, also: str = "") -> list[str]:
-        """Return what has changed, of the comparisons whose turn it is, and of the one with the name `also`."""
-        self._count += 1
-        end = bisect(self._totals, math.inf if is_whole else self._affordable * (self._count & -self._count))
-        due, rest = self._planned[:end], self._planned[end:]
-        if also:
-            due, rest = due + [it for it in rest if it.name == also], [it for it in rest if it.name != also]
-        if changed := {it.name: name for it in due if (name := it.find())}:
-            self.late += [changed[it.name] for it in self.skipped if it.name in changed]
-        self.skipped = rest
+    @property
+    def is_whole(self) -> bool:
+        """Whether the last step has compared everything."""
+        return self._compared is None or not self._turns
+
+    def has_skipped(self, comparison: Comparison) -> bool:
+        return self._compared is not None and self._compared.get(comparison.name, 0) < comparison.slices
+
+    def step(self, *, is_audit: bool = False) -> list[str]:
+        """Return what has changed. Without an allowance an audit compares everything, and another step the least."""
+        changed = {it.name: name for it in self._smallest if (name := _first_change(it))}
+        has_time = allowance.share() if is_audit or allowance.is_limited() else bool
+        compared, ended, work = dict[str, int](), list[Comparison](), 0.0
+        while self._turns and (work < self._affordable or has_time()):
+            it = self._turns.popleft()
+            at, compared[it.name] = self._next[it.name], compared.get(it.name, 0) + 1
+            self._next[it.name], work = (at + 1) % it.slices, work + it.work / it.slices
+            (self._turns if compared[it.name] < it.slices else ended).append(it)
+            if (name := it.find(at)) and changed.get(it.name) != name:
+                changed[it.name] = name
+                self.late += [name] * self.has_skipped(it)
+        self._compared = compared if self._turns else None
+        self._turns += ended
         return list(changed.values())
 
     def overlooked(self, until: float) -> list[str]:
-        """Return what has changed of that which the last step has skipped. No comparison begins after this time."""
-        return [name for it in self.skipped if time.monotonic() < until and (name := it.find())]
+        """Return what has changed of that which the last step has skipped. No slice begins after this time."""
+        left = deque((it, 0) for it in self._turns if self.has_skipped(it))
+        found = []
+        while left and time.monotonic() < until:
+            it, count = left.popleft()
+            if name := it.find((self._next[it.name] + count) % it.slices):
+                found.append(name)
+            elif count + 1 < it.slices:
+                left.append((it, count + 1))
+        return found
+
+
+def _first_change(comparison: Comparison) -> str:
+    return next(filter(None, map(comparison.find, range(comparison.slices))), "")

@@ -7,7 +7,6 @@ compared whole, as often as their size allows. Of many alike, such as a row for 
 
 from __future__ import annotations
 
-import math
 import weakref
 from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import dataclass
@@ -99,7 +98,8 @@ class TensorWatch:
         has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake.tensors)
         now = self._awake.take() if has_stamps else None
         fetch(now and now.joined)
-        skipped, has_samples = self.sweep.skipped, now is None or self._samples.digest() == now.digest()
+        has_samples = now is None or self._samples.digest() == now.digest()
+        skipped = [] if self.sweep.is_whole else [it for it in self._idle if it in self._weights]
         if now is not None and has_samples and not self.sweep.step():
             return
         found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
@@ -111,7 +111,7 @@ class TensorWatch:
                 changed.append(name)
                 unstamped |= {name} if has_samples and (idle.is_sleepy or idle.stamp == stamp) else set()
             idle.checksum, idle.stamp = checksum, stamp
-        self.sweep.late += [it.name for it in skipped if it.name in unstamped and self._has_its_sample(it.name)]
+        self.sweep.late += [it for it in skipped if it in unstamped and self._has_its_sample(it)]
         kinds = {self._kind_of(it) for it in changed if self._idle[it].family}
         self.carry([*changed, *(it for it in found if kinds and self._kind_of(it) in kinds)])
         self._plan({name: it for name, it in found.items() if name in self._idle})
@@ -123,10 +123,9 @@ class TensorWatch:
             name: max(it.nbytes, TENSOR_BYTES) for name, it in idle.items() if it.is_cpu and name not in self._weights
         }
         find = partial(TensorWatch._find, weakref.proxy(self))  # a cycle would keep the model until a collection
-        self.sweep.plan(Comparison(it, data.get(it, math.inf), partial(find, it)) for it in idle)
-        self.sweep.skipped = ()
+        self.sweep.plan(Comparison(it, work, partial(find, it)) for it, work in data.items())
 
-    def _find(self, name: str) -> str:
+    def _find(self, name: str, _slice: int) -> str:
         """Return the name of a tensor of the host if only a whole comparison shows its change."""
         if (idle := self._idle.get(name)) is None or not tensors.is_readable(it := shards.local_of(self.all[name])):
             return ""
