@@ -24,7 +24,6 @@ from rdzv.observer.contents import TableContent
 from rdzv.observer.tensor_watch import Idle, TensorWatch
 from rdzv.rescue import large_state
 from rdzv.rescue.shards import copier
-from rdzv.state import changes
 from tests.slow import mostly_slow, slow
 from tests.unit.loop_job import Notes, Script, job  # noqa: F401  a fixture
 from tests.unit.test_rescue_worker import worker  # noqa: F401  a fixture
@@ -90,11 +89,6 @@ def test_a_first_change_that_each_step_would_see_raises_no_doubt(job):
             script.learn(torch.rand(2, 4) * array[7] * tensor[7] * items[0])
 
     job.resume(run, ("backward", 10))
-
-
-def test_all_elements_of_a_huge_array_are_compared(job, monkeypatch):
-    monkeypatch.setattr(changes, "SUMMED_BYTES", 1000)
-    job.resume(with_change(lambda: np.ones(100_000), 10), ("backward", 11))
 
 
 @pytest.mark.parametrize("make", [np.zeros, torch.zeros, lambda count: [0] * count])
@@ -239,7 +233,7 @@ def test_all_cells_of_a_table_that_has_changed_are_compared():
     (content := TableContent(table := pd.Series([[] for _ in range(9000)]))).begin()
     for at in (0, 1):
         table[at].append(1)
-        assert content.has_changed()
+        assert any(map(content.has_changed, range(content.slices)))
 
 
 def test_a_view_of_a_column_stays_one(job):

@@ -199,9 +199,8 @@ def test_a_batch_that_a_wrapper_has_read_ahead_gets_the_state_that_it_had(job, c
     assert ["resuming" in it for it in caplog.messages] == [True] * 5
 
 
-def test_a_process_notices_that_a_huge_array_is_overwritten(monkeypatch):
-    monkeypatch.setattr(data_state, "WHOLE_BYTES", 1000)
-    state = data_state.DataState({"dataset": {"rows": (rows := np.zeros(9999))}}, is_process=True)
+def test_a_process_notices_that_a_huge_array_is_overwritten():
+    state = data_state.DataState({"dataset": {"rows": (rows := np.zeros(99_999))}}, is_process=True)
     assert state.read(is_audit=True) == b""
     rows[:100] = 1
     state.read(is_audit=False)

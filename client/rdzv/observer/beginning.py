@@ -35,7 +35,7 @@ def read(graph: ObjectGraph) -> dict[str, Any]:
             members[name] = list(node.first)
     sums = graph.tensors.idle_checksums()
     small = {name: it.detach().to("cpu", copy=True) for name in sums if tensors.is_small(it := graph.tensors.all[name])}
-    return {"members": members, "tensors": small, "sums": sums}
+    return {"members": members, "tensors": small, "slices": sums}
 
 
 def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = ()) -> list[str]:
@@ -51,9 +51,15 @@ def put(graph: ObjectGraph, saved: Mapping[str, Any], spared: Container[int] = (
             if found:
                 node.place.extend(found)
         node.begin_anew()
-    other = [name for name, it in graph.tensors.idle_checksums().items() if saved["sums"].get(name, it) != it]
+    sums = saved.get("slices", {})
+    other = [name for name, it in graph.tensors.idle_checksums().items() if _differ(sums.get(name, it), it)]
     graph.tensors.put({name: saved["tensors"][name] for name in other if name in saved["tensors"]})
     return [it for it in other if it not in saved["tensors"]]
+
+
+def _differ(one: list[int | None], other: list[int | None]) -> bool:
+    """Return whether a slice differs that both processes have read."""
+    return len(one) != len(other) or any(None not in it and it[0] != it[1] for it in zip(one, other, strict=True))
 
 
 def _nodes(graph: ObjectGraph) -> Iterator[tuple[str, Node]]:

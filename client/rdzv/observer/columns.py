@@ -1,6 +1,7 @@
 """Carry changes inside the items of a long container, which are too many to give each one a node.
 
 The members of all items under one key are a *column*. Once one of them has changed, the whole column is carried.
+The items are compared in slices, each of which has a checksum for each key.
 """
 
 from __future__ import annotations
@@ -9,30 +10,16 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from itertools import chain, compress, islice, repeat
 from typing import Any
 
+from rdzv.observer import allowance
 from rdzv.observer.codec import Uncarried
 from rdzv.observer.contents import SweptContent
 from rdzv.observer.digests import Digest
-from rdzv.observer.policy import COLUMN_WORK, COLUMNS_MAX, ITEMS_MAX, TRIED
+from rdzv.observer.policy import COLUMNS_MAX, ITEMS_MAX, LONG, SAMPLED, SLICE_WORK
 from rdzv.observer.rows import WHOLE, Mark, Rows, as_records
+from rdzv.observer.sweep import Readings
 from rdzv.state.tensors import CONSTANT
 
 CHANGED_ITEM = "a change deep inside one of its items"
-
-
-class _Column:
-    def __init__(self, cells: list[Any], named: Container[int]) -> None:
-        (trial := Digest(named)).of(tried := cells[:: 1 + len(cells) // TRIED])
-        self._stride = 1 + trial.work * len(cells) // len(tried) // COLUMN_WORK
-        self._digest = Digest(named)
-        self._first = self._read(cells)
-        self.work = 2 * len(cells) + self._digest.work
-
-    def holds(self, cells: list[Any]) -> bool:
-        return self._read(cells) == self._first
-
-    def _read(self, cells: list[Any]) -> tuple[int, int]:
-        """An assignment to a cell whose inside is not read gives it another id."""
-        return hash(tuple(map(id, cells))) if self._stride > 1 else 0, self._digest.of(cells[:: self._stride])
 
 
 class Columns(SweptContent):
@@ -47,18 +34,25 @@ class Columns(SweptContent):
         self.rows.basis.clear()  # so no reference to one of the old ones holds
         self.rows = _rows_of(items)
         self._records: tuple[Mark, list[dict[Any, Any]]] = (), []
-        self._watched: list[dict[Any, Any]] = []
-        self._idle: dict[Any, _Column] = {}
+        self._watched: list[Any] = []
+        self._readings, self._step, self._work = Readings(0), 1, 0
         self._carried: dict[Any, None] = {}
 
     @property
     def work(self) -> int:
-        return sum(it.work for it in self._idle.values()) + len(self._watched)
+        return self._work
+
+    @property
+    def slices(self) -> int:
+        return max(1, len(self._readings.first))
 
     def begin(self, named: Container[int]) -> None:
         self.rows.names = dict(named) if isinstance(named, Mapping) else {}
-        self._watched = as_records([it for it in _spaced(self.rows.items) if id(it) not in named])
-        self._idle = {key: _Column(it, named) for key, it in self._cells().items()}
+        self._watched, self._digest = self.rows.items, Digest(self.rows.names)
+        work = self._digest.work_of_one(self._watched[:: 1 + len(self._watched) // SAMPLED])
+        self._step, self._work = max(1, SLICE_WORK // work), work * len(self._watched)
+        self._readings = Readings(-(-len(self._watched) // self._step))
+        self._readings.begin(self._read, allowance.share())
 
     def rows_with(self, value: object) -> Rows | None:
         """Return the rows if other objects may refer to this one of them. Of very many, only after a change."""
@@ -66,8 +60,10 @@ class Columns(SweptContent):
         return self.rows if is_item and WHOLE not in as_records([value])[0] else None
 
     def has_changed(self, at: int = 0) -> bool:
-        cells, idle = self._cells(), self._idle
-        changed = [key for key in cells | idle if not (key in cells and key in idle and idle[key].holds(cells[key]))]
+        if at >= len(self._readings.first) or self._readings.hold(at, now := self._read(at)):
+            return False
+        first = self._readings.first[at]
+        changed = [key for key in now | first if key not in self._carried and now.get(key) != first.get(key)]
         for key in changed:
             self._carry(key)
         return bool(changed)
@@ -109,32 +105,30 @@ class Columns(SweptContent):
     def _carry(self, key: Any) -> None:
         self._carried[key] = None
         self.rows.leave_out(key)
-        self._idle.pop(key, None)
 
-    def _cells(self) -> dict[Any, list[Any]]:
-        if len(keys := set(chain.from_iterable(self._watched))) > COLUMNS_MAX:
-            return {} if WHOLE in self._carried else {WHOLE: self._watched}
-        return {key: list(map(dict.get, self._watched, repeat(key))) for key in keys - self._carried.keys()}
+    def _read(self, at: int) -> dict[Any, int]:
+        """Return the checksums of the columns of a slice that are not carried."""
+        items, names = self._watched[at * self._step : (at + 1) * self._step], self.rows.names
+        rows = as_records([it for it in items if id(it) not in names])
+        if len(keys := set(chain.from_iterable(rows))) > COLUMNS_MAX:
+            return {} if WHOLE in self._carried else {WHOLE: self._digest.of(rows)}
+        return {key: self._digest.of(map(dict.get, rows, repeat(key))) for key in keys - self._carried.keys()}
 
 
 def columns_of(items: Collection[Any]) -> Columns | None:
     """None: these items cannot change."""
-    return None if _are_fixed(_spaced(items.values() if isinstance(items, dict) else items)) else Columns(items)
+    found = items.values() if isinstance(items, dict) else items
+    is_fixed = _are_fixed(list(islice(found, 1))) and _are_fixed(_spaced(found))
+    return None if is_fixed else Columns(items)
 
 
 def _rows_of(items: Iterable[Any]) -> Rows:
-    """Another process may fill a dictionary in another order."""
-    if not isinstance(items, dict):
-        return Rows(list(items))
-    try:
-        keys = sorted(items)
-    except TypeError:
-        keys = list(items)
-    return Rows([items[it] for it in keys], keys)
+    return Rows(list(items.values()), list(items)) if isinstance(items, dict) else Rows(list(items))
 
 
 def _spaced(items: Collection[Any]) -> list[Any]:
-    return list(islice(items, 0, None, 1 + len(items) // ITEMS_MAX))
+    step = 1 + len(items) // LONG
+    return items[::step] if type(items) is list else list(islice(items, 0, None, step))
 
 
 def _are_fixed(items: list[Any]) -> bool:

@@ -12,8 +12,9 @@ from collections.abc import Container, Iterator, MutableMapping
 from operator import is_
 from typing import Any
 
-from rdzv.observer import codec, decoding, policy, reach, tables
-from rdzv.observer.digests import Digest
+from rdzv.observer import allowance, codec, decoding, policy, reach, tables
+from rdzv.observer.digests import Digest, work_in
+from rdzv.observer.sweep import Readings
 from rdzv.state import values
 
 BUFFERS = (bytearray, array.array)
@@ -52,6 +53,8 @@ class _OneMember(MutableMapping[str, Any]):
 class SweptContent(MutableMapping[Any, Any]):
     """Stands for data whose comparison may cost too much for each step. Its members show what that has found."""
 
+    _readings = Readings(0)
+
     @property
     @abstractmethod
     def work(self) -> int:
@@ -74,31 +77,51 @@ class SweptContent(MutableMapping[Any, Any]):
         """Each step can afford this."""
         return True
 
+    def unread(self) -> float:
+        """Return the seconds of a whole comparison if a slice lacks its first reading, and otherwise 0."""
+        return 0 if self._readings.are_whole else self.work * policy.WORK_S
+
 
 class TableContent(_OneMember, SweptContent):
-    """Its member is None until the table has changed, and has its bytes from then on."""
+    """Its member is None until the table has changed, and has its bytes from then on.
+
+    Slice 0 is the table without its large arrays, and the others are parts of these."""
 
     def __init__(self, owner: Any) -> None:
-        self.owner, self._digest = owner, Digest(())
+        self.owner = owner
         self._packed: bytes | codec.Uncarried | None = None
         self._first = self._arrays = tables.arrays_of(owner)
+        self._parts: list[Any] = []
+        self._work = 0
 
     @property
     def work(self) -> int:
         """A table that has changed once is compared in each step, whatever that costs."""
-        return self._digest.work if self._packed is None else 0
+        return self._work if self._packed is None else 0
+
+    @property
+    def slices(self) -> int:
+        return 1 + len(self._parts)
 
     def begin(self, named: Container[int] = ()) -> None:
-        self._digest, self._arrays = Digest((), reads_all_cells=self._packed is not None), tables.arrays_of(self.owner)
-        self._sum = self._digest.of([self.owner])
+        self._digest, self._arrays, large = Digest(), tables.arrays_of(self.owner), list[Any]()
+        self._sum = self._digest.of([self.owner], large if self._packed is None else None)
+        self._work = self._digest.work + sum(map(work_in, large))
+        self._parts = [part for it in large for part in _parts_of(it)]
+        self._readings = Readings(len(self._parts))
+        self._readings.begin(self._read, allowance.share())
 
     def looks_unchanged(self) -> bool:
         return list(map(id, self._arrays)) == list(map(id, tables.arrays_of(self.owner)))
 
     def has_changed(self, at: int = 0) -> bool:
-        self._arrays = tables.arrays_of(self.owner)
-        if self._digest.of([self.owner]) == self._sum:
-            return False
+        if at:
+            if at > len(self._parts) or self._readings.hold(at - 1, self._read(at - 1)):
+                return False
+        else:
+            self._arrays = tables.arrays_of(self.owner)
+            if self._digest.of([self.owner], [] if self._packed is None else None) == self._sum:
+                return False
         places = {id(it): at for at, it in enumerate(self._first)}
         try:
             self._packed = values.encode((codec.detached(self.owner), [places.get(id(it)) for it in self._arrays]))
@@ -106,6 +129,9 @@ class TableContent(_OneMember, SweptContent):
             self._packed = what
         self.begin()
         return True
+
+    def _read(self, at: int) -> int:
+        return self._digest.of([self._parts[at]])
 
     def __getitem__(self, _: str) -> Any:
         return self._packed
@@ -117,6 +143,15 @@ class TableContent(_OneMember, SweptContent):
             tables.overwrite(self.owner, decoding.attached(table), [first.get(at, lambda: None)() for at in places])
             self._packed = content
             self.begin()
+
+
+def _parts_of(array: Any) -> list[Any]:
+    """Return views of an array, each of which fits into a slice."""
+    if array.flags.c_contiguous or array.flags.f_contiguous:
+        array = array.ravel("K")
+    array = array.swapaxes(0, array.shape.index(max(array.shape)))
+    step = max(1, len(array) * policy.SLICE_WORK // max(1, work_in(array)))
+    return [array[at : at + step] for at in range(0, len(array), step)]
 
 
 class _Content(_OneMember):

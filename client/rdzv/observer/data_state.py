@@ -19,18 +19,30 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils.data import IterableDataset
 
-from rdzv.observer import codec, decoding, reach, setups, statics, tables, uses
+from rdzv.observer import codec, decoding, memory, reach, setups, statics, tables, uses
 from rdzv.observer.codec import path_of
 from rdzv.observer.columns import Columns
+from rdzv.observer.glances import Glance
 from rdzv.observer.graph import GraphPart, Visit
 from rdzv.observer.nodes import Node, entries_and_table
-from rdzv.observer.policy import BYTES_MAX, DROPS_MAX, ENTRY_BYTES, PROCESS_BYTES_MAX, RACES, SLOW_OBJECTS, WHOLE_BYTES
+from rdzv.observer.policy import (
+    BYTES_MAX,
+    DROPS_MAX,
+    ENTRY_BYTES,
+    GLANCED_WORK,
+    PROCESS_BYTES_MAX,
+    PROCESS_ITEMS,
+    RACES,
+    SAMPLED,
+    SHARED_BYTES,
+    SLOW_OBJECTS,
+)
 from rdzv.observer.watch import LeftOut, Watch
-from rdzv.state import tensors, values
-from rdzv.state.changes import AUDITED, checksums, is_audit
+from rdzv.state import changes, tensors, values
 from rdzv.state.errors import Refused, reason
 from rdzv.state.loader_private import Load
 
+_LARGE = LeftOut("a change of large data")
 _PART = GraphPart.OBJECTS
 
 
@@ -43,17 +55,22 @@ class _DataGraph(Watch):
         super().__init__(self._leave_iterator)
         self.followed: dict[str, tuple[reach.Positioned, int]] = {}  # iterators, with their first index
         self.shared: dict[str, Tensor] = {}  # memory that other processes have too
-        self.sampled: dict[str, tuple[Tensor, list[int]]] = {}  # some elements of huge data, and their checksum
+        self.glances: dict[str, Glance] = {}  # at the large data of a loader's process
+        self.files = memory.MappedFiles()
+        self._items_left = PROCESS_ITEMS
         self._borrowed: dict[MethodType, reach.Members] = {}  # the attributes of a model that its method uses
         self._rewinds_globals = not is_process
         self._is_foreign, self._carried, self._is_process = is_foreign, carried, is_process
 
     def replace(self, roots: Iterable[tuple[str, Any, GraphPart]]) -> None:
         """New objects get the names of those that they replace."""
-        self._roots = list(roots)
+        self._roots, self.files = list(roots), memory.MappedFiles()
         if self.named:
             self.collect()
         self.add([], with_globals=True)
+        rows = max(1, sum(it.length for it in self.glances.values()))
+        for it in self.glances.values():
+            it.begin(GLANCED_WORK * it.length // rows)
 
     def drop(self, name: str, what: str) -> None:
         """Leave out the container with this name, or else all attributes of the object that has it. These may depend on
@@ -86,15 +103,35 @@ class _DataGraph(Watch):
             self.followed.setdefault(it.name, (value, value.state_dict()["index"]))
         elif self._is_left_out(value):
             return []
-        elif not self._is_process or (found := reach.as_tensor(value, as_bytes=True)) is None:
-            return super()._visit(it, tag)
-        elif is_shared(value):
-            self.shared |= {it.name: found} if found.nbytes <= WHOLE_BYTES else {}
-        elif tensors.is_plain(found) and found.nbytes > WHOLE_BYTES:
-            self.sampled.setdefault(it.name, (some := tensors.sample(found, AUDITED), checksums([some])))
-        else:
+        elif not (self._is_process and self._sets_aside(it, is_new=tag is not None)):
             return super()._visit(it, tag)
         return []
+
+    def _sets_aside(self, it: Visit, *, is_new: bool) -> bool:
+        """Return whether a loader's process gives a value no node, because it is shared or large."""
+        if (name := self.names.get(id(value := it.value))) is not None or not is_new:
+            return name in self.glances
+        if (found := reach.as_tensor(value, as_bytes=True)) is not None:
+            if is_shared(value) and found not in self.files:
+                if found.nbytes <= SHARED_BYTES:
+                    self.shared[it.name] = found
+                else:
+                    self.glances[it.name] = Glance(found, is_shared=True)
+                return True
+            is_large = tensors.is_plain(found) and found.nbytes > PROCESS_BYTES_MAX
+        elif tables.is_table(value) or (issubclass(type(value), reach.CONTAINERS) and reach.members_of(value)):
+            count = value.size if tables.is_table(value) else len(value)
+            is_large = count > max(SAMPLED, self._items_left)
+            self._items_left -= 0 if is_large or count <= SAMPLED else count
+        else:
+            return False
+        if is_large:
+            name = it.name
+            while name in self.named:
+                name += "'"
+            self.named[name], self.names[id(value)] = value, name
+            self.glances[name] = Glance(value if found is None else found)
+        return is_large
 
     def _is_left_out(self, value: Any) -> bool:
         if self._is_foreign(value):
@@ -144,37 +181,52 @@ class DataState:
         self._is_stream = isinstance(sources.get("dataset"), IterableDataset)
         with self._noting_problem():
             self._graph.replace((name, it, _PART) for name, it in sources.items())
-            self._first_elements = _copy_smallest(self._graph.tensors.all, self._bytes_max)
+            self._first_elements = _copy_smallest(self._graph.tensors.all, self._bytes_max, self._graph.files)
             if sources and not self._first:
                 self._first = self._packed(is_audit=True)
 
     def load(self, load: Load, indexes: object) -> object:
         """Return a batch, and note what its load does."""
         self.loads += 1
-        is_due = self.loads <= RACES and is_audit(self.loads)
+        is_due = self.loads <= RACES and changes.is_audit(self.loads)
         shared = {name: it for name, it in self._graph.shared.items() if is_due or tensors.is_small(it)}
-        sums, batch = checksums(list(shared.values())), load(indexes)
-        for name, old, new in zip(shared, sums, checksums(list(shared.values())), strict=True):
-            if old != new and self.loads <= self._races_until:
+        glances = self._graph.glances if changes.is_audit(self.loads) else {}
+
+        def sums() -> dict[str, int]:
+            found = {name: memory.tensor_checksum(it) for name, it in shared.items()}
+            with self._noting_problem():
+                found |= {name: it.rows(indexes) for name, it in glances.items()}
+            return found
+
+        before, batch = sums(), load(indexes)
+        for name in (name for name, it in sums().items() if before.get(name, it) != it):
+            if name in self._graph.named:
+                self.left_out[name] = _LARGE
+                continue
+            if self.loads <= self._races_until:
                 self.left_out[name.removesuffix("._obj")] = LeftOut("shared between the processes that load")
-            self._races_until = self.loads + RACES if old != new else self._races_until
+            self._races_until = self.loads + RACES
         return batch
 
     def read(self, *, is_audit: bool, may_be_late: bool = False) -> bytes:
         """Empty: nothing has changed. `may_be_late`: no earlier result is used."""
-        data, graph = self._first, self._graph
+        data, graph, is_due = self._first, self._graph, is_audit or changes.is_audit(self.loads)
         with self._noting_problem():
             data, late = self._packed(is_audit=is_audit), graph.take_late()
             moved = [name for name, (it, index) in graph.followed.items() if it.state_dict()["index"] != index]
-            changed = [name for name, (it, first) in graph.sampled.items() if checksums([it]) != first]
+            changed = [name for name, it in graph.glances.items() if not it.holds(with_rows=is_due)]
             self.left_out |= graph.left_out() | dict.fromkeys(moved, LeftOut("the position of an iterator"))
-            self.left_out |= dict.fromkeys(changed + late * (not may_be_late), LeftOut("a change of large data"))
+            self.left_out |= dict.fromkeys(changed + late * (not may_be_late), _LARGE)
         return b"" if data == self._first else data
 
     @property
     def first(self) -> bytes:
         """The state that an empty result of `read` stands for. Empty: it has no generator and no `state_dict()`."""
         return self._first if self._graph.with_own_state(_PART) else b""
+
+    def unread(self) -> dict[str, float]:
+        """See `Watch.unread`."""
+        return self._graph.unread()
 
     def read_whole(self) -> bytes:
         """The same without a limit, for a result that stays in this process."""
@@ -268,8 +320,9 @@ def is_shared(value: Any) -> bool:
     return reach.is_shared_value(value) or (type(value) is Tensor and bool(value.is_shared()))
 
 
-def _copy_smallest(found: Mapping[str, Tensor], bytes_left: int) -> dict[str, Tensor]:
-    readable = sorted((it for it in found.items() if tensors.is_readable(it[1])), key=lambda it: it[1].nbytes)
+def _copy_smallest(found: Mapping[str, Tensor], bytes_left: int, files: memory.MappedFiles) -> dict[str, Tensor]:
+    readable = [it for it in found.items() if tensors.is_readable(it[1]) and it[1] not in files]
+    readable.sort(key=lambda it: it[1].nbytes)
     return {
         name: it.detach().to("cpu", copy=True) for name, it in readable if (bytes_left := bytes_left - it.nbytes) >= 0
     }

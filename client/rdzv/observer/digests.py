@@ -11,24 +11,25 @@ from typing import Any
 
 from torch import Tensor
 
-from rdzv.observer import codec, policy, reach, tables
-from rdzv.observer.policy import CALL_WORK, CELLS, PICKLED_BYTES, RAW_BYTES
+from rdzv.observer import codec, memory, policy, reach, tables
+from rdzv.observer.policy import CALL_WORK, PICKLED_BYTES, RAW_BYTES, SLICE_WORK
 from rdzv.state import tensors, torch_private
 
 
 class Digest:
-    """Reads values with all their parts, except the `named` ones, and except the objects of libraries."""
+    """Reads values with all their parts, except the `named` ones, the objects of libraries, and mapped files."""
 
-    def __init__(self, named: Container[int], *, reads_all_cells: bool = False) -> None:
-        self._named, self._reads_all_cells = named, reads_all_cells
-        self._opaque: dict[int, object] = {}  # of the first reading. They live on, so no other object gets their ids
-        self._is_first = True
+    def __init__(self, named: Container[int] = ()) -> None:
+        self._named, self.files = named, memory.MappedFiles()
+        self._opaque: dict[int, object] = {}  # they live on, so no other object gets their ids
         self._seen: dict[int, object] = {}
         self._waiting: list[list[Any]] = []
+        self._large: list[Any] | None = None
         self._sum = self.work = 0  # of the last reading
 
-    def of(self, values: Iterable[Any]) -> int:
-        self._sum, self.work, self._waiting = 0, 0, [list(values)]
+    def of(self, values: Iterable[Any], large: list[Any] | None = None) -> int:
+        """`large` gets the arrays that are too large for a slice. Then only their addresses count."""
+        self._sum, self.work, self._waiting, self._large = 0, 0, [list(values)], large
         writer = _Walker(self, pickle.HIGHEST_PROTOCOL)
         writer.fast, writer.digest = True, self  # without a memo, equal values have the same bytes
         while self._waiting:
@@ -36,8 +37,18 @@ class Digest:
             self.work += 4 * len(found)
             with suppress(ValueError, RecursionError):  # containers that contain themselves
                 writer.dump(found)
-        self._seen, self._is_first = {}, False
+        self._seen, self._large = {}, None
         return self._sum
+
+    def work_of_one(self, rows: Iterable[Any]) -> int:
+        """Return the average work of these rows. It reads only as many as fit into a slice."""
+        count = work = 0
+        for row in rows:
+            self.of([row])
+            if (work := work + self.work) > SLICE_WORK:
+                return work // (count + 1)
+            count += 1
+        return 1 + work // max(1, count)
 
     def write(self, data: Any, /) -> None:
         self._sum, self.work = zlib.crc32(data, self._sum), self.work + len(data) // PICKLED_BYTES
@@ -45,10 +56,8 @@ class Digest:
     def stand_in(self, value: Any) -> object:
         """Return plain data that changes with a value. NotImplemented: its own pickle does."""
         kind, self.work = type(value), self.work + CALL_WORK
-        if id(value) in self._opaque or id(value) in self._seen or issubclass(kind, type):
+        if id(value) in self._seen or id(value) in self._named or issubclass(kind, type):
             return id(value)
-        if self._is_first and id(value) in self._named:
-            return self._identity(value)
         if issubclass(kind, Tensor) or kind.__name__ == "ndarray":
             return self._elements(value)
         if (package := kind.__module__.partition(".")[0]) == "pyarrow":  # it never changes
@@ -62,29 +71,36 @@ class Digest:
         return kind.__name__
 
     def _elements(self, value: Any) -> object:
+        self.work += CALL_WORK
         if isinstance(value, Tensor):
-            if value.requires_grad or not (tensors.is_readable(value) and value.is_cpu):
+            if value.requires_grad or not (tensors.is_readable(value) and value.is_cpu) or value in self.files:
                 return self._identity(value), value.requires_grad or torch_private.version(value)
-            block: Any = tensors.bytes_of(value)
+            found = memory.tensor_checksum(value)
+        elif (is_mapped := value in self.files) or (self._large is not None and work_in(value) > SLICE_WORK // 16):
+            if self._large is not None and not is_mapped:
+                self._large.append(value)
+            return value.shape, value.__array_interface__["data"]
         elif value.dtype.hasobject:
-            cells = value.flat[:: 1 if self._reads_all_cells else 1 + value.size // CELLS].tolist()
-            self._waiting.append(cells)
-            block = value.tobytes()
+            self._waiting.append(value.ravel("K").tolist())
+            found = zlib.crc32(value.tobytes())
         else:
-            block = value.ravel("K").view("u1") if value.nbytes else b""
-        self.work += CALL_WORK + len(block) // RAW_BYTES
-        return tuple(value.shape), zlib.crc32(block)
+            found = memory.checksum(value.ravel("K").view("u1").data) if value.nbytes else 0
+        self.work += value.nbytes // RAW_BYTES
+        return tuple(value.shape), found
 
     def _identity(self, value: object) -> int:
-        if self._is_first:
-            self._opaque[id(value)] = value
+        self._opaque[id(value)] = value
         return id(value)
 
     def _without_named(self, values: list[Any]) -> list[Any]:
-        known = self._named if self._is_first else self._opaque
-        if not any(map(known.__contains__, map(id, values))):
+        if not self._named or not any(map(self._named.__contains__, map(id, values))):
             return values
-        return [self._identity(it) if id(it) in known else it for it in values]
+        return [id(it) if id(it) in self._named else it for it in values]
+
+
+def work_in(array: Any) -> int:
+    """Return about the work of reading an array."""
+    return int(16 * array.size if array.dtype.hasobject else array.nbytes // RAW_BYTES)
 
 
 class _Walker(pickle.Pickler):

@@ -89,7 +89,11 @@ class ObjectGraph:
         self.tensors = TensorWatch()
         self._follow, self._hidden = follow, {id(it): it for it in (*hidden, *statics.of_main() * hides_main)}
         self._sections = {it: Section() for it in GraphPart}
-        self._sweeps = [*(it.sweep for it in self._sections.values()), self.tensors.sweep]
+        self._sweeps = [
+            *(it.sweep for it in self._sections.values()),
+            self.tensors.sweep,
+            self.tensors.sweep_of_weights,
+        ]
         self._roots: list[tuple[str, Any, GraphPart]] = []
         self._declared: set[int] = set()
         self.imported = set(sys.modules)  # by each process, before its training

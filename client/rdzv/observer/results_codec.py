@@ -59,7 +59,8 @@ class TopEncoder(Encoder):
 
     def _rows(self, owner: str) -> Rows:
         if self._unread.pop(owner, None) is not None:  # the top may have changed a column
-            self.columns[owner].has_changed()
+            for at in range(self.columns[owner].slices):
+                self.columns[owner].has_changed(at)
         return self.columns[owner].rows
 
     def _mutable(self, value: Any, key: str) -> Any:

@@ -12,6 +12,7 @@ import marshal
 import pickle
 import zlib
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
 from types import FunctionType
@@ -198,6 +199,10 @@ class Rows:
         return found
 
     def _numbered(self, basis: tuple[Any, ...]) -> tuple[Mark, list[Any]]:
+        if self._keys is not None and not self._last[0]:  # another process may fill a dictionary in another order
+            with suppress(TypeError):
+                order = sorted(range(len(self._keys)), key=self._keys.__getitem__)
+                self.items, self._keys = [self.items[at] for at in order], [self._keys[at] for at in order]
         if self._last[0][1:] != basis:
             digests, found = self._digests(basis[1:]), self.items
             if basis[0]:
@@ -218,6 +223,8 @@ class Rows:
 
 
 def as_records(items: list[Any]) -> list[dict[Any, Any]]:
+    if {dict}.issuperset(map(type, items)):
+        return items
     examples = dict(zip(map(type, items), items, strict=True))
     own = {kind for kind, it in examples.items() if _is_record(it)}
     return [it if isinstance(it, dict) else vars(it) if type(it) in own else {WHOLE: it} for it in items]

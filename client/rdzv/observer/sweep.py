@@ -7,7 +7,7 @@ from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import accumulate
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from rdzv.observer import allowance
 
@@ -19,6 +19,30 @@ class Comparison(NamedTuple):
     work: float  # of all slices
     find: Callable[[int], str]  # gets the number of a slice, and returns the name of what has changed, if anything has
     slices: int = 1
+
+
+class Readings:
+    """The first reading of each slice of some data. A slice that `begin` has left gets it at its first turn."""
+
+    def __init__(self, slices: int) -> None:
+        self.first: list[Any] = [None] * slices
+
+    @property
+    def are_whole(self) -> bool:
+        return None not in self.first
+
+    def begin(self, read: Callable[[int], object], has_time: Callable[[], bool]) -> None:
+        """Read the last slice, and others while there is time. A sweep starts at the other end."""
+        for at in (at for at in reversed(range(len(self.first))) if self.first[at] is None):
+            self.first[at] = read(at)
+            if not has_time():
+                return
+
+    def hold(self, at: int, now: object) -> bool:
+        """Return whether a reading is equal to the first one of its slice."""
+        if self.first[at] is None:
+            self.first[at] = now
+        return bool(self.first[at] == now)
 
 
 class Sweep:
@@ -42,12 +66,11 @@ class Sweep:
         self._smallest = planned[:end]
         self._turns = deque(sorted(planned[end:], key=lambda it: places.get(it.name, -1)))
         self._next = {it.name: self._next.get(it.name, 0) % it.slices for it in self._turns}
-        self._slices = sum(it.slices for it in self._turns)
 
-    @property
-    def is_whole(self) -> bool:
-        """Whether the last step has compared everything."""
-        return self._compared is None or not self._turns
+    def skip(self) -> list[str]:
+        """Call this in the place of `step` for a step that compares nothing."""
+        self._compared = {}
+        return []
 
     def has_skipped(self, comparison: Comparison) -> bool:
         return self._compared is not None and self._compared.get(comparison.name, 0) < comparison.slices

@@ -1,8 +1,9 @@
 """Notice which of the tensors that a script has made before its training are changed in place.
 
-A tensor is *idle* until it has changed, and *carried* from then on. Each step compares the stamps and some elements of
-idle tensors, and an audit compares all elements. An array has no stamp, so arrays and other data of the host are also
-compared whole, as often as their size allows. Of many alike, such as a row for each sample, all are carried at once.
+A tensor is *idle* until it has changed, and *carried* from then on. Each step compares the stamps of idle tensors, and
+samples of some. An array has no stamp, so all elements are compared too, in slices: data of the host in each step, and
+weights and the memory of a GPU in audits. Of a mapped file only the stamp is read. Of many alike, such as a row for
+each sample, all are carried at once.
 """
 
 from __future__ import annotations
@@ -14,10 +15,11 @@ from functools import partial
 
 from torch import Tensor
 
-from rdzv.observer.policy import ALARMS, SWEPT_BYTES, TENSOR_BYTES
-from rdzv.observer.sweep import Comparison, Sweep
+from rdzv.observer import allowance, memory
+from rdzv.observer.policy import ALARMS, SAMPLED, SWEPT_BYTES, TENSOR_BYTES
+from rdzv.observer.sweep import Comparison, Readings, Sweep
 from rdzv.state import shards, tensors, torch_private
-from rdzv.state.changes import Sampler, Samples, checksums, excerpt
+from rdzv.state.changes import Sampler, Samples
 
 
 @dataclass
@@ -27,9 +29,23 @@ class Idle:
     is_sleepy: bool = False  # one of many, whose stamp and sample no step reads
     family: str = ""  # the container that has those
     is_array: bool = False
-    checksum: int | None = None
-    stamp: object = None
+    is_mapped: bool = False
+    stamp: tuple[int, int] | None = None  # None: it has not had memory yet
+    form: object = None  # which decides on its slices
+    sample: Tensor | None = None
+    readings: Readings | None = None
     alarms: int = 0
+
+
+class _Group:
+    """Tensors whose samples are compared at once."""
+
+    def __init__(self, found: Mapping[str, Tensor]) -> None:
+        self.names, self.sampler = list(found), Sampler(list(found.values()))
+        self.stamps, self.first = torch_private.stamps(self.sampler.tensors), self.sampler.take()
+
+    def holds(self, now: list[Tensor]) -> bool:
+        return torch_private.stamps(now) == self.stamps and self.sampler.take().digest() == self.first.digest()
 
 
 class TensorWatch:
@@ -43,14 +59,18 @@ class TensorWatch:
         self.changes = 0  # of the members of `large`
         self._weights: set[str] = set()
         self._idle: dict[str, Idle] = {}
-        self._awake = Sampler([])
-        self._stamps: object = None
-        self._samples = Samples([])
-        self.sweep = Sweep(SWEPT_BYTES)
+        self.sweep, self.sweep_of_weights, self._sweep_of_gpu = Sweep(SWEPT_BYTES), Sweep(0), Sweep(0)
+        self._has_new, self._turn = False, 0
+        self._unread: list[str] = []
+        self._absent: list[str] = []  # without memory
+        self._stamped: dict[str, Tensor] = {}
+        self._stamps: object = None  # None: the plan is out of date
+        self._groups: list[_Group] = []
+        self._by_turns: set[str] = set()  # not each step samples these
 
     def add(self, name: str, tensor: Tensor, idle: Idle, *, is_weight: bool) -> None:
         """Call `look` after the last one."""
-        self.all[name], self._idle[name], self._stamps = tensor, idle, None
+        self.all[name], self._idle[name], self._has_new = tensor, idle, True
         self._weights |= {name} if is_weight or shards.is_distributed(tensor) else set()
 
     def carry(self, names: Iterable[str], *, as_large: bool = False) -> None:
@@ -74,7 +94,8 @@ class TensorWatch:
             for name in [it for it in found if it not in names]:
                 del found[name]
                 self.changes += 1
-                self._stamps, self._awake, self._samples = None, Sampler([]), Samples([])
+                self._stamps, self._stamped, self._absent = None, {}, []
+        self._groups = [it for it in self._groups if all(map(self._idle.__contains__, it.names))]
 
     def follow_shards(self) -> None:
         """With offload, the first forward pass of FSDP1 moves its shards to pinned memory."""
@@ -84,62 +105,143 @@ class TensorWatch:
                 self.large |= {name: shard} if name in self.large else {}
 
     def constant_weights(self) -> dict[str, int | None]:
-        """Return the checksums of the weights that are not carried."""
-        return {name: it.checksum for name, it in self._idle.items() if name in self._weights}
+        """Return the checksums of the weights that are not carried. None: not all of it was read."""
+        found = ((name, it.readings) for name, it in self._idle.items() if name in self._weights)
+        return {name: hash(tuple(it.first)) if it and it.are_whole else None for name, it in found}
 
-    def idle_checksums(self) -> dict[str, int]:
-        """Return the checksums of the tensors that are not carried, except for those that are one of many."""
-        found = ((name, it) for name, it in self._idle.items() if not it.is_sleepy and tensors.is_plain(self.all[name]))
-        return {name: it.checksum for name, it in found if it.checksum is not None}
+    def idle_checksums(self) -> dict[str, list[int | None]]:
+        """Return those of the slices of the tensors that are not carried, except for those that are one of many."""
+        found = {name: it.readings for name, it in self._idle.items() if it.readings and not it.is_sleepy}
+        self._begin([it for it in found if tensors.is_small(self.all[it])], lambda: True)
+        return {name: list(it.first) for name, it in found.items() if tensors.is_plain(self.all[name])}
+
+    def unread(self) -> dict[str, float]:
+        """Return the tensors that lack a part of their first reading, with the seconds of a whole comparison."""
+        found = ((name, it.readings) for name, it in self._idle.items())
+        return {name: len(it.first) * memory.SLICE_S for name, it in found if it and not it.are_whole}
 
     def look(self, *, is_audit: bool, fetch: Callable[[object], object] = id) -> None:
         """Carry the tensors that have changed. With idle tensors on a GPU, this waits for it once, in `fetch` if
-        that is the one of `tensors.fetching`."""
-        has_stamps = not is_audit and self._stamps == torch_private.stamps(self._awake.tensors)
-        now = self._awake.take() if has_stamps else None
-        fetch(now and now.joined)
-        has_samples = now is None or self._samples.digest() == now.digest()
-        skipped = [] if self.sweep.is_whole else [it for it in self._idle if it in self._weights]
-        if now is not None and has_samples and not self.sweep.step():
-            return
-        found = {name: it for name in self._idle if tensors.is_readable(it := shards.local_of(self.all[name]))}
-        changed, unstamped = [], set[str]()
-        for (name, tensor), checksum in zip(found.items(), self._checksums(found), strict=True):
-            idle, stamp = self._idle[name], torch_private.stamp(tensor)
-            idle.alarms += idle.stamp not in (None, stamp)
-            if idle.checksum not in (None, checksum) or idle.alarms >= ALARMS:
-                changed.append(name)
-                unstamped |= {name} if has_samples and (idle.is_sleepy or idle.stamp == stamp) else set()
-            idle.checksum, idle.stamp = checksum, stamp
-        self.sweep.late += [it for it in skipped if it in unstamped and self._has_its_sample(it)]
-        kinds = {self._kind_of(it) for it in changed if self._idle[it].family}
-        self.carry([*changed, *(it for it in found if kinds and self._kind_of(it) in kinds)])
-        self._plan({name: it for name, it in found.items() if name in self._idle})
+        that is the one of `tensors.fetching`. An audit waits for each slice."""
+        has_new, self._has_new = self._has_new, False
+        if is_audit and any(map(tensors.is_readable, map(self._local, self._absent))):
+            has_new = True
+        now = None if has_new else self._samples(is_audit=is_audit)
+        fetch([it.joined for _, it in now or ()])
+        if now is None or any(first.digest() != it.digest() for first, it in now):
+            self._groups = [it for it in self._groups if self._lasts(it)]
+            calm, files, has_time = self._grouped(), memory.MappedFiles(), allowance.share()
+            self._carry_kinds([it for it in self._idle if it not in calm and self._has_changed(it, files, has_time)])
+            self._plan()
+        if has_new or (is_audit and self._unread):
+            self._unread = self._begin(list(self._idle) if has_new else self._unread, allowance.share())
+        changed = self.sweep.step(is_audit=is_audit)
+        for it in (self.sweep_of_weights, self._sweep_of_gpu):
+            changed += it.step(is_audit=True) if is_audit else it.skip()
+        self.sweep.late, self._sweep_of_gpu.late = self.sweep.late + self._sweep_of_gpu.late, []
+        self._carry_kinds(changed)
 
-    def _plan(self, idle: dict[str, Tensor]) -> None:
-        self._awake = Sampler([it for name, it in idle.items() if not self._idle[name].is_sleepy])
-        self._stamps, self._samples = torch_private.stamps(self._awake.tensors), self._awake.take()
-        data = {
-            name: max(it.nbytes, TENSOR_BYTES) for name, it in idle.items() if it.is_cpu and name not in self._weights
-        }
+    def _samples(self, *, is_audit: bool) -> list[tuple[Samples, Samples]] | None:
+        """Return first and present samples: of the first group, and of one other by turns. None: a stamp is new."""
+        if self._stamps is None:
+            return None
+        stamped = map(self._local, self._stamped) if is_audit else self._stamped.values()
+        if torch_private.stamps(list(stamped)) != self._stamps:
+            return None
+        self._turn = self._turn % max(1, len(self._groups) - 1) + 1
+        due = self._groups if is_audit else self._groups[:1] + self._groups[self._turn : self._turn + 1]
+        return [(it.first, it.sampler.take()) for it in due]
+
+    def _lasts(self, group: _Group) -> bool:
+        """Return whether the next plan can keep a group. Frozen weights are too many to look at each one again."""
+        names = [it for it in group.names if it in self._idle and it in self._weights]
+        return len(names) == SAMPLED and group.holds(list(map(self._local, names)))
+
+    def _grouped(self) -> set[str]:
+        return {name for it in self._groups for name in it.names}
+
+    def _has_changed(self, name: str, files: memory.MappedFiles, has_time: Callable[[], bool]) -> bool:
+        """Compare the stamp and the sample of a tensor, or take them. Only a new stamp makes this read more."""
+        idle = self._idle[name]
+        if (idle.is_sleepy and idle.stamp is not None) or not tensors.is_readable(tensor := self._local(name)):
+            return False
+        old, idle.stamp, form = idle.stamp, torch_private.stamp(tensor), (tensor.shape, tensor.dtype)
+        if old is None:
+            idle.is_mapped, idle.form = tensor in files, form
+            idle.is_sleepy &= not idle.is_mapped
+            idle.readings = None if idle.is_mapped else Readings(memory.slices_in(tensor))
+            idle.sample = None if idle.is_mapped or idle.is_sleepy else tensors.sample(tensor).clone()
+            return False
+        if idle.readings is None or idle.sample is None:
+            return old != idle.stamp
+        idle.alarms += old != idle.stamp
+        if idle.alarms >= ALARMS or idle.form != form:
+            return True
+        if not self._has_its_sample(name):
+            self.sweep.late += [name] * (old == idle.stamp and name in self._by_turns)
+            return True
+        for at, first in enumerate(idle.readings.first) if old != idle.stamp else ():
+            if first is None or (at and not has_time()):  # it may only have moved, and then its turn will show the rest
+                return old[1] != idle.stamp[1]
+            if first != memory.slice_checksum(tensor, at):
+                return True
+        return False
+
+    def _begin(self, names: list[str], has_time: Callable[[], bool]) -> list[str]:
+        """Make first readings, of the smallest tensors first. Return those that still lack one."""
+        found = {name: it for name in names if name in self._idle and (it := self._idle[name].readings)}
+        local = {name: self._local(name) for name, it in found.items() if not it.are_whole}
+        size = 0
+        for name, tensor in sorted(local.items(), key=lambda it: it[1].nbytes):
+            if tensors.is_readable(tensor) and ((size := size + tensor.nbytes) <= SWEPT_BYTES or has_time()):
+                found[name].begin(partial(memory.slice_checksum, tensor), has_time)
+        return [it for it in local if not found[it].are_whole]
+
+    def _plan(self) -> None:
+        found = {name: it for name in self._idle if tensors.is_readable(it := self._local(name))}
+        self._absent = [it for it in self._idle if it not in found]
+        self._stamped = {name: it for name, it in found.items() if not self._idle[name].is_sleepy}
+        self._stamps = torch_private.stamps(list(self._stamped.values()))
+        grouped = self._grouped()
+        loose = [it for it in self._stamped if it not in grouped and not self._idle[it].is_mapped]
+        loose.sort(key=self._weights.__contains__)
+        starts = range(0, len(loose), SAMPLED)
+        self._groups[:0] = (_Group({it: found[it] for it in loose[at : at + SAMPLED]}) for at in starts)
+        self._by_turns = self._grouped().difference(self._groups[0].names) if len(self._groups) > 2 else set()
         find = partial(TensorWatch._find, weakref.proxy(self))  # a cycle would keep the model until a collection
-        self.sweep.plan(Comparison(it, work, partial(find, it)) for it, work in data.items())
+        plans: dict[Sweep, list[Comparison]] = {self.sweep: [], self.sweep_of_weights: [], self._sweep_of_gpu: []}
+        for name, it in found.items():
+            if readings := self._idle[name].readings:
+                of_host = self.sweep_of_weights if name in self._weights else self.sweep
+                comparison = Comparison(name, max(it.nbytes, TENSOR_BYTES), partial(find, name), len(readings.first))
+                plans[of_host if it.is_cpu else self._sweep_of_gpu].append(comparison)
+        for sweep, plan in plans.items():
+            sweep.plan(plan)
 
-    def _find(self, name: str, _slice: int) -> str:
-        """Return the name of a tensor of the host if only a whole comparison shows its change."""
-        if (idle := self._idle.get(name)) is None or not tensors.is_readable(it := shards.local_of(self.all[name])):
+    def _find(self, name: str, at: int) -> str:
+        """Return the name of a tensor if this slice has changed, and neither its stamp nor its sample shows that."""
+        idle = self._idle.get(name)
+        if idle is None or idle.readings is None or not tensors.is_readable(tensor := self._local(name)):
             return ""
-        is_hidden = it.is_cpu and (idle.is_sleepy or idle.stamp == torch_private.stamp(it))
-        has_changed = is_hidden and self._checksums({name: it}) != [idle.checksum]
-        return name if has_changed and self._has_its_sample(name) else ""
+        if idle.stamp != (stamp := torch_private.stamp(tensor)):
+            is_unknown = idle.readings.first[at] is None and idle.stamp is not None and idle.stamp[1] != stamp[1]
+            if not idle.is_sleepy or is_unknown or idle.form != (tensor.shape, tensor.dtype):
+                return name * idle.is_sleepy
+        if idle.readings.hold(at, memory.slice_checksum(tensor, at)):
+            return ""
+        return name if name in self._by_turns or self._has_its_sample(name) else ""  # otherwise `look` sees it in time
 
     def _has_its_sample(self, name: str) -> bool:
-        """Return whether the samples show no change. Only those of the host can be read at any time."""
-        awake = filter(tensors.is_readable, self._awake.tensors)
-        return self._idle[name].is_sleepy or self._samples.are_those_of_host(list(awake))
+        sample, now = self._idle[name].sample, tensors.sample(self._local(name))
+        return sample is None or tensors.same_bits(sample, now.to(sample.device))
 
-    def _checksums(self, found: dict[str, Tensor]) -> list[int]:
-        return list(checksums([excerpt(it, is_in_memory=self._idle[name].is_array) for name, it in found.items()]))
+    def _carry_kinds(self, changed: list[str]) -> None:
+        kinds = {self._kind_of(it) for it in changed if self._idle[it].family}
+        alike = [name for name, it in self._idle.items() if not it.is_mapped] if kinds else []
+        self.carry([*changed, *(it for it in alike if self._kind_of(it) in kinds)])
+
+    def _local(self, name: str) -> Tensor:
+        return shards.local_of(self.all[name])
 
     def _kind_of(self, name: str) -> tuple[object, ...]:
         return self._idle[name].family, self.all[name].dtype, self.all[name].ndim

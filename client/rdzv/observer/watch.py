@@ -72,6 +72,12 @@ class Watch(ObjectGraph):
         found |= {name: LeftOut(what) for name, (what, _) in self.uncarried(parts).items()}
         return found | {name: LeftOut(what) for name, what in self._dropped.items()}
 
+    def unread(self) -> dict[str, float]:
+        """Return the data that lacks a part of its first reading, by name, with the seconds of a whole comparison."""
+        nodes = (it for part in GraphPart for it in self.section(part).nodes.values())
+        found = {it.name: it.place.unread() for it in nodes if isinstance(it.place, contents.SweptContent)}
+        return self.tensors.unread() | {name: it for name, it in found.items() if it}
+
     def handles(self) -> list[str]:
         """Return the names of the objects that are left to their process without a look, such as loggers and files."""
         found = [name for it in GraphPart for node in self.section(it).nodes.values() for name in node.new_handles()]

@@ -441,8 +441,8 @@ class Run:
     def _compare_beginnings(self) -> None:
         """Name what the script has made differently from the last round, and no saved state replaces."""
         old, objects = self.record.fields.get("at_begin", {}), self.state.objects
-        frozen = {name: str(it) for name, it in self.state.graph.tensors.constant_weights().items()}
-        before = old.get("constant", {}) if old.get("size") == exchange.size() or not self.is_copied else {}
+        frozen = {name: str(it) for name, it in self.state.graph.tensors.constant_weights().items() if it is not None}
+        before = old.get("frozen", {}) if old.get("size") == exchange.size() or not self.is_copied else {}
         settings = fingerprints.settings_of(getattr(objects.optimizers[0], "defaults", {}))
         saved = set() if self.resumed is None else self.resumed.names()
         if names := [name for name, it in frozen.items() if before.get(name, it) != it and name not in saved]:
@@ -455,4 +455,4 @@ class Run:
             launcher.log_on_rank_0(
                 f"the script has given its optimizer another {listed(names)}, and the saved value counts"
             )
-        self.record.update(at_begin={"constant": frozen, "size": exchange.size(), "optimizer": settings})
+        self.record.update(at_begin={"frozen": frozen, "size": exchange.size(), "optimizer": settings})

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from rdzv.observer import DataState, Uncarried, attached, detached, unpacked
+from rdzv.observer import DataState, Uncarried, allowance, attached, detached, policy, unpacked
 from rdzv.state import generators, tensors, values
 from rdzv.state.generators import States
 from rdzv.state.loader_private import Load, around_ends, around_loads
@@ -106,7 +106,8 @@ class _Process:
 
     def _watch(self, load: Load, setup: bytes | None) -> None:
         self._setup = {} if setup is None else {SETUP: setup}
-        self._data = DataState({"dataset": load.data, "collate_fn": load.collator}, is_process=True)
+        with allowance.within(policy.PROCESS_S):
+            self._data = DataState({"dataset": load.data, "collate_fn": load.collator}, is_process=True)
 
     def _put(self, load: Load, given: States) -> None:
         if CHANGES in given and self._data is not None:
@@ -120,7 +121,8 @@ class _Process:
         if (data := self._data) is None:
             return found
         # Later loads only sweep large data, because each epoch may start new processes.
-        found[CHANGES] = data.read(is_audit=data.loads == 1)
+        with allowance.within(policy.PROCESS_S * (data.loads == 1)):
+            found[CHANGES] = data.read(is_audit=data.loads == 1)
         return found | {LEFT_OUT: json.dumps(data.left_out).encode()} if data.left_out else found
 
 
