@@ -93,7 +93,7 @@ class Digest:
         return id(value)
 
     def _without_named(self, values: list[Any]) -> list[Any]:
-        if not self._named or not any(map(self._named.__contains__, map(id, values))):
+        if not any(map(self._named.__contains__, map(id, values))):
             return values
         return [id(it) if id(it) in self._named else it for it in values]
 

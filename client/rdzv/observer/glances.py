@@ -31,7 +31,7 @@ class Glance:
         if tables.is_of_pandas(value):
             self._digest.of([value], large := list[Any]())
             self._parts = [it.T for it in large]
-        self._parts = [it for it in self._parts if it not in self._digest.files and getattr(it, "ndim", 1)]
+        self._parts = [it for it in self._parts if it not in self._digest.files and getattr(it, "ndim", 1) > 0]
 
     @property
     def length(self) -> int:
@@ -51,7 +51,7 @@ class Glance:
 
     def rows(self, indexes: object) -> int:
         """Return a checksum of the rows that a batch with these indexes is likely to load."""
-        keys = indexes[:SAMPLED] if type(indexes) is list else [indexes]
+        keys: list[Any] = indexes[:SAMPLED] if type(indexes) is list else [indexes]
         keys = [it if type(it) in (int, str) else int(it) for it in keys if type(it) is str or _is_integer(it)]
         return self._digest.of(row for it in self._parts for row in _rows_of(it, keys))
 
@@ -92,5 +92,5 @@ def _cut(rows: Any) -> Any:
     """Return the beginning of some rows of a tensor or an array. One row may have most of its elements."""
     for axis in range(1, rows.ndim):
         length = 1 + rows.shape[axis] * GLANCED_BYTES * len(rows) // max(1, rows.nbytes)
-        rows = rows[(*[slice(None)] * axis, slice(length))]
+        rows = rows[(slice(None),) * axis + (slice(length),)]
     return rows

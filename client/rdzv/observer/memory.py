@@ -76,7 +76,7 @@ def slice_checksum(tensor: Tensor, at: int) -> int:
 
 def tensor_checksum(tensor: Tensor) -> int:
     if not tensor.is_cpu or not tensor.numel():
-        return changes.checksums([tensor])[0]
+        return int(changes.checksums([tensor])[0])
     block = tensor.detach().resolve_conj().resolve_neg().contiguous()
     return checksum(tensors.memory_of(block))
 
