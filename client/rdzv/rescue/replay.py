@@ -99,6 +99,7 @@ class TrainerRun(Run):
         self._data: TrainerData | None = None
         self._restore: Restore | ReleasedRestore | None = None
         self._shared: Callable[[], dict[str, Any]] = dict
+        self._trial: Callable[[], Any] = dict
         self._rows: RankStates | None = None  # of the present update, with `_own`
         self._own: dict[str, Any] = {}
         self._update: _LastUpdate | None = None
@@ -187,12 +188,15 @@ class TrainerRun(Run):
         table, is_cut = self._ranks.table(mine), self.is_copied and self.sharing is not None
         return [table[at] if not is_cut or at in self._copied.replicas else None for at in range(len(table))]
 
-    def begin_step(self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict) -> None:
+    def begin_step(
+        self, step: int, batch: str, shared: Callable[[], dict[str, Any]] = dict, trial: Callable[[], Any] | None = None
+    ) -> None:
         """`shared` returns what a rescue of this step has once for all ranks. The writer calls it, in any thread.
-        `step` counts from 1, and `batch` says where its data begins, for people."""
+        `step` counts from 1, and `batch` says where its data begins, for people. `trial` returns the part of
+        `shared` that may be unreadable."""
         self.end_step()
         self._step, self._batch = step, batch
-        self._shared, self._steps = shared, self._steps + 1
+        self._shared, self._trial, self._steps = shared, trial or shared, self._steps + 1
         self.pause()
         if self._steps == STEPS_WITHOUT_UPDATE and self.is_replaying:
             raise RuntimeError(f"rdzv: cannot resume: {NO_UPDATE}")
@@ -411,7 +415,7 @@ class TrainerRun(Run):
         if self._steps == TRIAL_STEP:
             reading.check_readable(self._own["framework"])
             try:
-                reading.check_readable(self._shared())
+                reading.check_readable(self._trial())
             except Refused:
                 raise
             except Exception:  # noqa: BLE001, S110  a hook of the script may need the first evaluation

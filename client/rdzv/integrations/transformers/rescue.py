@@ -24,6 +24,7 @@ from rdzv.integrations.transformers import RendezvousCallback, callback_of, trai
 from rdzv.integrations.transformers.batch import recording_in
 from rdzv.integrations.transformers.description import describe, saved_embeddings
 from rdzv.integrations.transformers.fetches import Fetches, skip_first_batches
+from rdzv.integrations.transformers.old_logs import OldLogs, with_old_logs
 from rdzv.integrations.transformers.old_loop import OldLoop, is_old, running_loop
 from rdzv.integrations.transformers.private import NAMES, OLD_NAMES, SUMS
 from rdzv.rescue import launcher
@@ -114,6 +115,7 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
         self._fetches, self._of_replay = Fetches(), stack.enter_context(ExitStack())
         self._draws: Draws | None = None  # of a stream that this process reads
         self._old: OldLoop | None = None
+        self._old_logs = OldLogs()
         self._arguments: dict[str, Any] = {}  # at the beginning
         self._epoch_random: list[Any] = []  # of each rank: random state, whether the loader draws a seed, samplers
         self._epoch = self._epoch_steps = self._steps_in_epoch = 0
@@ -156,7 +158,9 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             return None if path == folder else stock(engine, path, **named)  # the best checkpoint, at the end
 
         NAMES.wrap(self._stack, transformers.trainer, "deepspeed_load_checkpoint", load)
-        Path(folder, "trainer_state.json").write_text(saved.shared["state"])
+        Path(folder, "trainer_state.json").write_text(
+            with_old_logs(saved.shared["state"], saved.shared.get("old_logs"))
+        )
         return folder
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, train_dataloader: Any = None, **__: Any) -> None:
@@ -243,10 +247,12 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             name: [snapshot(it.state()) for it in callbacks] if callbacks[1:] else snapshot(callbacks[0].state())
             for name, callbacks in self._exportable().items()
         }
+        shared = partial(self._shared, mark, self._odd_position(), self._epoch_random)
         self.run.begin_step(
             state.global_step + 1,
             f"batch {self._epoch_steps * self._trainer.args.gradient_accumulation_steps} of epoch {self._epoch}",
-            partial(self._shared, mark, len(state.log_history), self._odd_position(), self._epoch_random),
+            partial(shared, len(state.log_history)),
+            partial(shared, 0),
         )
 
     def on_pre_optimizer_step(self, *_: Any, **__: Any) -> None:
@@ -304,12 +310,13 @@ class TransformersAdapter(TrainerCallback):  # type: ignore[misc]  # it has no t
             setattr(self._trainer, name, own)
 
     def _shared(
-        self, state: Any, logged: int, position: tuple[int, int] | None, epoch_random: list[Any]
+        self, state: Any, position: tuple[int, int] | None, epoch_random: list[Any], logged: int
     ) -> dict[str, Any]:
         fields = dataclasses.asdict(dataclasses.replace(state, log_history=[]))  # it would copy each entry
-        text = json.dumps(fields | {"log_history": state.log_history[:logged]}, default=float)
+        count, old = self._old_logs.pack(state.log_history, logged) if logged and self.run.is_copied else (0, None)
+        text = json.dumps(fields | {"log_history": state.log_history[count:logged]}, default=float)
         changed = {name: it for name, it in _settings(self._trainer.args).items() if self._arguments.get(name) != it}
-        more = {"position": position, "epoch_random": epoch_random, "arguments": changed}
+        more = {"position": position, "epoch_random": epoch_random, "arguments": changed, "old_logs": old}
         return {"state": text, "was_skipped": self._was_skipped, **more}
 
     def _put_shared(self, shared: dict[str, Any]) -> None:
