@@ -127,6 +127,9 @@ class StepWatch:
     def _trains(self, weights: Any) -> bool:
         return not self._weights.isdisjoint(map(id, weights))
 
+    def _updates_model(self, optimizer: Any) -> bool:
+        return any(self._trains(it["params"]) for it in optimizer.param_groups)
+
     def _note_use(self, module: Module, /, *_: object, **__: object) -> None:
         self.has_used_model |= id(module) in self._models
 
@@ -150,7 +153,7 @@ class StepWatch:
 
     def _before_step(self, optimizer: Any) -> None:
         is_known = id(modules.innermost(optimizer)) in self._run.state.graph.names
-        if self._trains(modules.optimized([optimizer])):
+        if self._updates_model(optimizer):
             if not is_known and self.is_in_body:
                 self._run.problem = "an optimizer that is not in its rdzv.State changes its model"
             self._before_update()
@@ -158,7 +161,7 @@ class StepWatch:
             self._run.release_weights(is_update=True)
 
     def _after_step(self, optimizer: Any) -> None:
-        if self._trains(modules.optimized([optimizer])):
+        if self._updates_model(optimizer):
             self._after_update(optimizer)
 
     def _before_update(self) -> None:

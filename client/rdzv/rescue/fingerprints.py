@@ -96,8 +96,9 @@ def of_layers(model: Module) -> str:
     """Return a digest of the classes of the layers and of their numbers, such as a rate of dropout."""
 
     def numbers(layer: Module) -> dict[str, str]:
-        return settings_of({name: it for name, it in vars(layer).items() if not _NOT_OF_LAYER.search(name)})
+        return settings_of({name: it for name, it in vars(layer).items() if not is_left_out(name)})
 
+    is_left_out = cache(_NOT_OF_LAYER.search)
     return digest([(type(it).__name__, sorted(numbers(it).items())) for it in model.modules()])
 
 

@@ -21,6 +21,7 @@ from rdzv.state import shards, tensors, torch_private
 from rdzv.state.changes import Probe, Sampler, checksums
 
 UPDATED = (GraphPart.SETTINGS, GraphPart.MOMENTS)
+CALM_STEPS = 8  # between two looks at the addresses, while no tensor moves or is replaced
 MOVING_STEPS = 16  # between two new addresses of a tensor, up to which it is staged
 
 
@@ -40,7 +41,10 @@ class LargeState:
         self._sources: tuple[int, list[dict[str, Tensor]]] = -1, []
         self._members: list[object] = []  # the names and tensors of `_large`
         self._large: dict[Key, Tensor] = {}
-        self._probed: tuple[object, object, Sampler] = None, None, Sampler([])
+        self._signs: tuple[object, object] = None, None  # of what `_settled` is made of
+        self._settled: tuple[dict[Key, Tensor], Sampler] = {}, Sampler([])
+        self._odd: tuple[object, set[str], list[Key]] = None, set(), []  # the staged and the overwritten ones
+        self._next_look = 0  # the step in which `_moving` reads all addresses
         self._staged: dict[str, Tensor] = {}
         self._watched: tuple[dict[str, Tensor], list[int], list[int]] | None = None
 
@@ -55,24 +59,29 @@ class LargeState:
         if len(members) != len(self._members) or not all(map(is_, members, self._members)):
             keyed = {(name, WEIGHT if name in trained else OTHER): it for part in others for name, it in part.items()}
             self._members, self._large = members, keyed | {(name, MOMENT): it for name, it in moments.items()}
+            self._next_look = 0
         return self._large
 
     def settled(self, *, keeps_addresses: bool) -> tuple[dict[Key, Tensor], Probe]:
         """Return the large tensors or their staged copies, and a probe of them. `keeps_addresses`: also stage those
-        that steps replace. Raises Refused."""
+        that steps replace. The same tensors come in the same dictionary. Raises Refused."""
         if self._masters is not None:
             self.check_masters = self._masters.begin_check()
             if not (keeps_addresses and torch.cuda.is_initialized()):
                 self.check_masters()
-        found = large = self.found()
-        staged = self._early | self._moving(found) if keeps_addresses else self._early
-        if odd := staged | self._overwritten:
-            pairs = ((key, it) for key, it in found.items() if key[0] in odd)
-            found = found | {key: self._stage(key[0], it) if key[0] in staged else it.data for key, it in pairs}
-        if self._probed[0] is not large or self._probed[1] != (len(staged), len(odd)):
+        large = self.found()
+        staged = self._early | self._moving(large) if keeps_addresses else self._early
+        if self._odd[0] is not large or self._odd[1] != staged | self._overwritten:
+            names = staged | self._overwritten
+            self._odd = large, names, [key for key in large if key[0] in names]
+        odd = {it: self._stage(it[0], large[it]) if it[0] in staged else large[it].data for it in self._odd[2]}
+        signs = [(key, it.shape, it.dtype, shards.local_of(it).data_ptr()) for key, it in odd.items()]
+        if self._signs[0] is not large or self._signs[1] != signs:
+            found = large | odd
             probed = locals_of(it for (name, kind), it in found.items() if kind != MOMENT and name not in staged)
-            self._probed = large, (len(staged), len(odd)), Sampler(probed)
-        return found, Probe(self._probed[2].tensors, self._probed[2])
+            self._signs, self._settled = (large, signs), (found if odd else large, Sampler(probed))
+        found, sampler = self._settled
+        return found, Probe(sampler.tensors, sampler)
 
     def stage(self, names: Iterable[str]) -> None:
         self._early.update(names)
@@ -81,7 +90,7 @@ class LargeState:
         """Find out, in `before_update`, which large tensors change from now on. This waits for a GPU."""
         found = {name: shards.local_of(it) for (name, kind), it in self.found().items() if kind != MOMENT}
         found = {name: it for name, it in found.items() if name not in self._early and tensors.is_readable(it)}
-        self._watched = found, checksums(list(found.values())), list(map(torch_private.version, found.values()))
+        self._watched = found, checksums(list(found.values())), torch_private.versions(list(found.values()))
 
     def before_update(self) -> None:
         if self._watched is not None:
@@ -95,9 +104,12 @@ class LargeState:
 
     def _moving(self, found: Mapping[Key, Tensor]) -> set[str]:
         """Return the tensors that have moved twice within MOVING_STEPS. Each move would need a new layout."""
-        addresses, self._steps = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + 1
+        self._steps += 1
+        if self._steps < self._next_look:
+            return self._moved
+        addresses, self._next_look = list(map(Tensor.data_ptr, locals_of(found.values()))), self._steps + CALM_STEPS
         if addresses != self._addresses:
-            self._addresses = addresses
+            self._addresses, self._next_look = addresses, 0
             for (name, _), address in zip(found, addresses, strict=True):
                 last, step = self._moves.setdefault(name, (address, -math.inf))
                 if last != address:

@@ -15,17 +15,21 @@ from rdzv.observer import policy, spelled
 
 Hook: TypeAlias = tuple[str, str]  # the names of its owner and of its function
 
+SKIPS_MAX = 15  # steps in a row that add hooks and make no search
 _OF_LAYER = ("_forward_hooks", "_forward_pre_hooks", "_backward_hooks", "_backward_pre_hooks")
 _OF_WEIGHT = ("_backward_hooks", "_post_accumulate_grad_hooks")
 
 
 class LayerHooks:
-    """torch numbers all hooks, so most steps compare one number."""
+    """torch numbers all hooks, so most steps compare one number. FSDP adds the same number of hooks to activations in
+    each step. If a search has shown that, the next steps with that number need none."""
 
     def __init__(self) -> None:
         self._owners: Mapping[str, Module | Tensor] = {}
         self._tables: list[tuple[str, dict[int, Any]]] = []  # that have had a hook of the script
         self._searched = -1  # the number of the next hook, at the last search
+        self._usual, self._skips = 0, 0  # hooks of a step in which the script has added none; steps without a search
+        self._numbers: list[int] = []  # of the script's hooks, at the last `read`
         self._first: Counter[Hook] | None = None
         self.added: list[str] = []  # the owners of hooks that steps have added
 
@@ -34,7 +38,14 @@ class LayerHooks:
 
     def read(self) -> list[Hook]:
         """Return the present ones, and note those that the first call has not found."""
-        found = [hook for hook, *_ in self._present()]
+        count, before = RemovableHandle.next_id - self._searched, self._numbers
+        if self._searched >= 0 and count == self._usual and self._skips < SKIPS_MAX:
+            self._searched, self._skips = RemovableHandle.next_id, self._skips + 1
+        elif count:
+            self._skips = 0
+        present = list(self._present())
+        found, self._numbers = [it[0] for it in present], [it[2] for it in present]
+        self._usual = count if self._numbers == before else 0
         self._first = Counter(found) if self._first is None else self._first
         self.added = [owner for owner, _ in Counter(found) - self._first] if found else []
         return found

@@ -5,12 +5,17 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import chain, repeat
+from operator import attrgetter, gt, mul
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from rdzv.rescue.shards.parts import locals_of
 from rdzv.state import shards, tensors
+
+_KIND = attrgetter("dtype", "device", "layout")
 
 
 def is_capturing() -> bool:
@@ -48,7 +53,7 @@ class Norms:
     def values(self) -> list[float]:
         """Return the norms. This waits only if a GPU has not reached them."""
         self.synchronize()
-        return [number for it in self._norms for number in it.tolist()]
+        return list(chain.from_iterable(map(Tensor.tolist, self._norms)))
 
     def is_finite(self) -> bool:
         """On a CPU, finite elements may have a norm that overflows."""
@@ -60,7 +65,7 @@ class Norms:
 
 
 def are_on_gpus(given: list[Tensor]) -> bool:
-    return bool(given) and all(it.is_cuda for it in given)
+    return bool(given) and all(map(attrgetter("is_cuda"), given))
 
 
 def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
@@ -71,8 +76,20 @@ def _readable(given: Iterable[Tensor]) -> Iterator[Tensor]:
             yield dense
 
 
-def _by_device(given: Iterable[Tensor]) -> dict[torch.device, list[Tensor]]:
+def _by_device(given: list[Tensor]) -> dict[torch.device, list[Tensor]]:
+    """The gradients of a step are nearly always alike, so one of them is examined for all."""
+    local = locals_of(given)
+    is_alike = len(set(map(type, local))) == 1 and len(set(map(_KIND, local))) == 1
+    if (
+        is_alike
+        and (filled := list(filter(Tensor.numel, local)))
+        and not filled[0].is_sparse
+        and list(_readable(filled[:1]))
+    ):
+        offsets = map(mul, map(Tensor.storage_offset, filled), repeat(filled[0].itemsize))
+        if all(map(gt, map(Tensor.data_ptr, filled), offsets)):  # FSDP has freed none
+            return {filled[0].device: filled}
     found = defaultdict(list)
-    for it in _readable(given):
+    for it in _readable(local):
         found[it.device].append(it)
     return found

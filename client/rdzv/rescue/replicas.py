@@ -41,7 +41,7 @@ class Writes:
 
     def after_update(self, optimizer: object, weights: list[Tensor]) -> None:
         weights = [*weights, *(local for it in weights if (local := torch_private.local(it)) is not it)]
-        self._updated[id(optimizer)] = weights, list(map(torch_private.version, weights))
+        self._updated[id(optimizer)] = weights, torch_private.versions(weights)
 
     def before_update(self, optimizer: object) -> None:
         self.addresses()
@@ -50,7 +50,7 @@ class Writes:
     def addresses(self) -> set[int]:
         """Return those of all weights that were written so far."""
         for weights, versions in list(self._updated.values()):
-            if (now := list(map(torch_private.version, weights))) != versions:
+            if (now := torch_private.versions(weights)) != versions:
                 self._written |= {_address(it) for it, a, b in zip(weights, now, versions, strict=True) if a != b}
         return self._written
 

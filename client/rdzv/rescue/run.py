@@ -79,7 +79,7 @@ class Run:
         self._adapter, self._ranks, self._gpu = adapter, Exchange(), Gpu()
         self._chosen = resuming.Chosen(folder=None)
         self._copied, self._start = ShardTensors(), Start()
-        self._compared: tuple[set[Key], bool] = set(), False  # the tensors of that comparison, and `_is_apart`
+        self._compared: tuple[list[Key], bool] = [], False  # the tensors of that comparison, and `_is_apart`
         self._layout: dict[str, Any] = {}
         self._is_apart = False
         self._vote = ReplicaVote()
@@ -377,7 +377,8 @@ class Run:
         return {name: it for name, it in row.items() if name not in unsent} | self.left_out.row()
 
     def _needs_comparison(self, large: Mapping[Key, Tensor]) -> bool:
-        return self.sharing is None or large.keys() != self._compared[0] or self._is_apart != self._compared[1]
+        keys, was_apart = self._compared
+        return self.sharing is None or self._is_apart != was_apart or (list(large) != keys and large.keys() != {*keys})
 
     def _compare(self, large: Mapping[Key, Tensor], step: int) -> None:
         """Find out which tensors differ between the ranks after this step. Raises Refused on all ranks."""
@@ -387,7 +388,7 @@ class Run:
         if self.store is not None:
             self.store.is_odd = exchange.rank() in self._vote.odd
         self._vote.report(step)
-        self._compared, copied = (set(large), self._is_apart), self._copied
+        self._compared, copied = (list(large), self._is_apart), self._copied
         copied.replicas, copied.shard_count = found.replicas, found.shard_count
         copied.is_portable = found.is_portable and self.is_shared and self.state.objects.is_portable
         copied.is_odd = exchange.rank() in self._vote.odd_shards
@@ -395,7 +396,7 @@ class Run:
         copied.may_grow = all(kind != MOMENT for _, kind in large)
         copiers = {key: (at, large[key].nbytes) for key, at in found.copiers.items()}
         self._layout = {"copiers": values.encode(copiers), "placing": sharing.placing_of(large)}
-        if found.is_uniform or not self.is_shared:
+        if found.is_uniform or not self.is_shared or (self.is_copied and before is not None and not before.is_uniform):
             return
         names = listed([spelled(name) for name, _ in found.own] or ["their small state"], 2)
         if not self.is_copied:

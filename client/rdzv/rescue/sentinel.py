@@ -218,7 +218,7 @@ def _weights(optimizer: Optimizer) -> list[torch.Tensor]:
 
 
 def _stamps(given: list[torch.Tensor]) -> object:
-    return [(id(it), torch_private.version(it)) for it in given]
+    return list(map(id, given)), torch_private.versions(given)
 
 
 def _gradients(optimizer: Optimizer) -> list[torch.Tensor]:

@@ -31,13 +31,13 @@ class Sharing:
     is_uniform: bool  # any rank could write the state of all
     is_portable: bool
 
-    def copied_here(self, found: Mapping[Key, Tensor]) -> dict[Key, Tensor]:
+    def copied_here(self, found: dict[Key, Tensor]) -> dict[Key, Tensor]:
         first, copiers = self.replicas[0], self.copiers
-        return {key: it for key, it in found.items() if copiers.get(key, first) == first}
+        return {key: it for key, it in found.items() if copiers.get(key, first) == first} if copiers else found
 
 
 def compare(
-    found: Mapping[Key, Tensor],
+    large: Mapping[Key, Tensor],
     ranks: Exchange,
     *,
     per_rank: Collection[str],
@@ -47,11 +47,13 @@ def compare(
     """All ranks call this. `per_rank`: beginnings of the names of tensors that may differ later. `is_apart`: no other
     rank has the small state of this one. Ranks that lose the `vote` copy none of the common tensors, so a restore gives
     them those of the majority. One with odd shards stays a replica of the majority. Raises Refused."""
-    rank, size = exchange.rank(), exchange.size()
-    sums = checksums(locals_of(found.values())) if size > 1 else [0] * len(found)
+    rank, size, starts = exchange.rank(), exchange.size(), tuple(per_rank)
+    found, lone = _without_lone(large)
+    summed = [it for it in found if it not in lone] if size > 1 else []
+    sums = dict(zip(summed, checksums(locals_of(map(found.__getitem__, summed))), strict=True))
     marks = {
-        key: int(fingerprints.digest((key, _place_of(it), total, key[0].startswith(tuple(per_rank)) and rank)), 16)
-        for (key, it), total in zip(found.items(), sums, strict=True)
+        key: int(fingerprints.digest((key, _place_of(it), sums.get(key), key[0].startswith(starts) and rank)), 16)
+        for key, it in found.items()
     }
     of_ranks = list(map(set, ranks.values(list(marks.values()))))
     common, vote = set.intersection(*of_ranks), vote or ReplicaVote()
@@ -77,7 +79,7 @@ def compare(
     firsts = sorted({kinds[at]: at for at in reversed(order)}.values())
     sound = [it for it in firsts if it not in vote.odd]
     return Sharing(
-        own=own,
+        own=tuple(dict.fromkeys(own) | lone),
         copiers=dict.fromkeys([*vote.outvoted, *sizes] if vote.odd else (), sound[0]) | divide(sizes, sound),
         replicas=tuple(at for at in order if kinds[at] == kinds[rank]),
         shard_count=len(firsts),
@@ -99,10 +101,11 @@ def placing_of(found: Mapping[Key, Tensor]) -> str:
     """Return a digest of this rank's place in the meshes. Empty: the regions of its shards describe that. Under tensor
     parallelism they do not, because a shard may have gaps."""
     size = exchange.size()
+    forms = {shards.placing(it): it for key, it in found.items() if key[1] == WEIGHT and shards.is_distributed(it)}
     odd = {
         repr((it.placements, tuple(it.device_mesh.shape), list(it.device_mesh.get_coordinate() or ())))
-        for key, it in found.items()
-        if key[1] == WEIGHT and shards.is_distributed(it) and not _is_chunk(it, size)
+        for it in forms.values()
+        if not _is_chunk(it, size)
     }
     return fingerprints.digest(sorted(odd)) if odd else ""
 
@@ -111,6 +114,25 @@ def _place_of(tensor: Tensor) -> object:
     if not shards.is_distributed(tensor):
         return tuple(tensor.shape)
     return tensor.device_mesh.get_coordinate()[-1] if _is_chunk(tensor, exchange.size()) else exchange.rank()
+
+
+def _without_lone(large: Mapping[Key, Tensor]) -> tuple[dict[Key, Tensor], dict[Key, None]]:
+    """Return the tensors to compare, and the shards that no other rank has. These need no checksums, so the first one
+    stands for all that are cut in the same way."""
+    found, lone, are_lone = dict[Key, Tensor](), dict[Key, None](), dict[object, bool]()
+    for key, it in large.items():
+        form = shards.is_distributed(it) and (shards.placing(it), key[1])
+        if (is_lone := are_lone.get(form)) is None:
+            is_lone, found[key] = are_lone.setdefault(form, bool(form) and not _has_replicas(it)), it
+        if is_lone:
+            lone[key] = None
+        else:
+            found[key] = it
+    return found, lone
+
+
+def _has_replicas(tensor: Tensor) -> bool:
+    return _is_chunk(tensor, exchange.size()) and tensor.device_mesh.shape[-1] < exchange.size()
 
 
 def _is_chunk(tensor: Tensor, size: int) -> bool:

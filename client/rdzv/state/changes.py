@@ -10,11 +10,12 @@ the optimizers do. So a constant table costs nothing in a step, and neither does
 
 from __future__ import annotations
 
+import ctypes
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import compress
+from itertools import chain, compress
 from operator import attrgetter
 from typing import Any, TypeAlias
 
@@ -41,6 +42,7 @@ _WORDS: dict[int, Any] = {1: "B", 2: "H", 4: "I", 8: "Q", 16: "Q"}  # by the byt
 _INTEGERS = {1: torch.uint8, 2: torch.int16}
 COLUMNS = 1021  # a prime, so that a checksum shows elements that have only moved
 SUMMED_BYTES = 1 << 30
+SUMMED = 128  # tensors whose checksums are computed together
 AUDIT_EVERY = 4096  # steps, after the powers of two
 AUDITED = 1024  # elements that are compared of a large parameter or average, which may not fit into memory twice
 
@@ -165,21 +167,33 @@ class Probe:
 @torch.no_grad()  # type: ignore[untyped-decorator]
 def checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return a checksum of the elements of each plain tensor. It waits for each GPU once."""
-    found: list[Any] = []
-    for tensor in tensors:
-        block = tensor.detach().resolve_conj().reshape(-1).contiguous()
-        if not block.numel() or (block.is_cpu and block.nbytes < LARGE_BYTES):
-            found.append(zlib.crc32(bytes_of(block)))
-            continue
-        words = block.as_strided(block.shape, (1,)).view(_INTEGERS.get(block.element_size(), torch.int32))
-        whole = len(words) // COLUMNS * COLUMNS  # sums in the type of the words need no converted copy
-        sums = torch.cat([words[:whole].view(-1, COLUMNS).sum(0, dtype=words.dtype), words[whole:]])
-        found.append((sums * (2 * torch.arange(len(sums), device=sums.device) ** 3 + 1)).sum())
-    for device in {it.device for it in found if isinstance(it, Tensor)}:
-        places = [at for at, it in enumerate(found) if isinstance(it, Tensor) and it.device == device]
-        for at, checksum in zip(places, torch.stack([found[at] for at in places]).tolist(), strict=True):
+    found = [0] * len(tensors)
+    summed: dict[torch.device, dict[torch.dtype, list[int]]] = defaultdict(lambda: defaultdict(list))
+    for at, it in enumerate(tensors):
+        if (size := it.nbytes) >= LARGE_BYTES or (size and not it.is_cpu):
+            summed[it.device][_INTEGERS.get(it.element_size(), torch.int32)].append(at)
+        elif type(it) in PLAIN and it.is_contiguous() and not (it.is_conj() or it.is_neg()) and it.data_ptr():
+            found[at] = zlib.crc32(ctypes.string_at(it.data_ptr(), size))
+        else:
+            found[at] = zlib.crc32(bytes_of(it))
+    for kinds in summed.values():
+        batches = [(kind, it[at : at + SUMMED]) for kind, it in kinds.items() for at in range(0, len(it), SUMMED)]
+        sums = [_weighted_sums([tensors[at] for at in places], kind) for kind, places in batches]
+        for at, checksum in zip(chain(*kinds.values()), torch.cat(sums).tolist(), strict=True):
             found[at] = checksum
     return found
+
+
+def _weighted_sums(tensors: Sequence[Tensor], kind: torch.dtype) -> Tensor:
+    """This runs two kernels for each tensor. Sums in the type of the words need no converted copy."""
+    table = torch.zeros(len(tensors), 2 * COLUMNS, dtype=kind, device=tensors[0].device)
+    for row, tensor in zip(table, tensors, strict=True):
+        block = tensor.detach().resolve_conj().contiguous()
+        words = block.as_strided((block.numel(),), (1,)).view(kind)
+        whole, rest = divmod(words.numel(), COLUMNS)
+        torch.sum(words.as_strided((whole, COLUMNS), (COLUMNS, 1)), 0, dtype=kind, out=row[:COLUMNS])
+        row[COLUMNS : COLUMNS + rest] = words[whole * COLUMNS :]
+    return (table * (2 * torch.arange(2 * COLUMNS, device=table.device) ** 3 + 1)).sum(1)
 
 
 def excerpt(tensor: Tensor, *, is_in_memory: bool = False) -> Tensor:

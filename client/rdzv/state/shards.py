@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from torch import Tensor
+from torch.nn import Parameter
 
 from rdzv.state import torch_private
 
@@ -15,6 +16,7 @@ Region: TypeAlias = tuple[tuple[int, int], ...]  # begin and end in each dimensi
 
 # Frameworks that show only a rank's elements, and not where they belong, by an attribute of their parameters.
 _PRIVATE_MARKS = ("ds_id", "_fsdp_flattened", "_is_flat_param")
+_LOCAL_MARKS = frozenset(("ds_tensor", "_local_shard", "_is_flat_param", "_local_tensor"))
 _PRIVATE_KINDS = ("ZeroRedundancyOptimizer", "FullyShardedDataParallel")
 
 
@@ -45,8 +47,10 @@ def shard_of(key: str, tensor: Tensor) -> Shard:
 
 def local_of(tensor: Tensor) -> Tensor:
     """Return the elements that this worker has of a DTensor, of a parameter of ZeRO-3 or FSDP1, or of a replica."""
-    if type(tensor) is Tensor:
+    if (kind := type(tensor)) is Tensor or (kind is Parameter and _LOCAL_MARKS.isdisjoint(tensor.__dict__)):
         return tensor
+    if kind.__name__ == "DTensor":
+        return torch_private.local(tensor)
     local: Tensor | None = getattr(tensor, "ds_tensor", getattr(tensor, "_local_shard", None))
     if local is None and is_flat(tensor):  # before its first forward pass, which gives it other elements for a while
         return tensor.data
@@ -69,13 +73,18 @@ def shards_of(tensors: Mapping[str, Tensor]) -> list[Shard]:
 
 def is_distributed(value: object) -> bool:
     """Return whether this is a DTensor. Importing its class takes a second."""
-    return isinstance(value, Tensor) and hasattr(value, "to_local")
+    return type(value) not in (Tensor, Parameter) and isinstance(value, Tensor) and hasattr(value, "to_local")
 
 
 def is_chunk(tensor: Tensor) -> bool:
     """Return whether this is a DTensor that only the last dimension of its mesh cuts, into one block for each rank."""
     *outer, last = getattr(tensor, "placements", [None])
     return type(last).__name__ == "Shard" and all(it.is_replicate() for it in outer)
+
+
+def placing(tensor: Tensor) -> object:
+    """Return a key that is equal for DTensors that are cut in the same way, whatever their shapes."""
+    return id(tensor.device_mesh), tensor.placements
 
 
 def is_sharded(tensors: Mapping[Any, Tensor]) -> bool:
@@ -106,4 +115,6 @@ def overlap(one: Region, other: Region) -> Region | None:
 
 def cut(local: Tensor, held: Region, wanted: Region) -> Tensor:
     """Return a region of the whole tensor from a local one, which has the region `held`."""
+    if wanted == held:
+        return local
     return local[tuple(slice(begin - at, end - at) for (begin, end), (at, _) in zip(wanted, held, strict=True))]

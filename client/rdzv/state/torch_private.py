@@ -36,11 +36,14 @@ def stamp(tensor: torch.Tensor) -> tuple[int, int]:
 
 def stamps(tensors: Sequence[torch.Tensor]) -> tuple[list[int], list[int]]:
     """Return the addresses and the versions of plain tensors."""
-    addresses = list(map(torch.Tensor.data_ptr, tensors))
+    return list(map(torch.Tensor.data_ptr, tensors)), versions(tensors)
+
+
+def versions(tensors: Sequence[torch.Tensor]) -> list[int]:
     try:
-        return addresses, list(map(_VERSION, tensors))
+        return list(map(_VERSION, tensors))
     except RuntimeError:  # one was made in inference mode
-        return addresses, list(map(version, tensors))
+        return list(map(version, tensors))
 
 
 def flat_copy(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

@@ -11,6 +11,7 @@ import sys
 import threading
 import traceback
 import zlib
+from array import array
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
@@ -199,7 +200,7 @@ def _of_elements(found: list[Tensor]) -> Sketch:
 
 def _folded(found: list[float], *more: float) -> Sketch:
     sums = [sum(found[at::NUMBERS]) for at in range(min(NUMBERS, len(found)))]
-    return Sketch("float", repr(found[0] if len(found) == 1 else zlib.crc32(repr(found).encode())), (*sums, *more))
+    return Sketch("float", repr(found[0] if len(found) == 1 else zlib.crc32(array("d", found))), (*sums, *more))
 
 
 def _difference(kind: str, number: int, then: Sketch, now: Sketch) -> str:

@@ -14,6 +14,8 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from itertools import compress
+from operator import is_not
 
 import torch
 from torch import Tensor
@@ -21,10 +23,11 @@ from torch import Tensor
 from rdzv.rescue.gpu import HIGH_PRIORITY, allow_captures
 from rdzv.rescue.shards import chunks, image
 from rdzv.rescue.shards.label import Label
-from rdzv.rescue.shards.parts import Key, ShardTensors, locals_of
+from rdzv.rescue.shards.parts import Key, ShardTensors, locals_of, sampled
 from rdzv.rescue.shards.samples import Views, by_kind
 from rdzv.rescue.shards.slots import Slot
 from rdzv.state import torch_private
+from rdzv.state.changes import Samples
 
 SPARE_BYTES = 1 << 20  # behind the tensors, so that a small state that grows seldom makes a slot be mapped again
 
@@ -36,12 +39,13 @@ class Layout:
         self.table, self.table_at = image.table_of(found)
         self.encoded = json.dumps(self.table).encode()
         self.sources = [it.detach() for it in locals_of(found.values())]  # these keep their addresses from reuse
-        self._signs = _signs(found)
+        self._keys, self._addresses = list(found), list(map(Tensor.data_ptr, self.sources))
         self.kinds = by_kind(self.sources, range(len(self.sources)))
-        self.samples = Views(self.sources, self.kinds)
+        self.sampled = list(map({key: at for at, key in enumerate(found)}.__getitem__, sampled(found)))
+        self.samples = Views([self.sources[at] for at in self.sampled])
 
-    def is_of(self, found: Mapping[Key, Tensor]) -> bool:
-        return self._signs == _signs(found)
+    def is_of(self, found: Mapping[Key, Tensor], addresses: list[int]) -> bool:
+        return self._addresses == addresses and self._keys == list(found)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +55,7 @@ class Mark:
     layout: Layout
     found: list[Tensor]
     stamps: object
-    samples: list[Tensor]
+    samples: list[Samples]
     on_gpu: torch.cuda.Event | None
 
     def holds(self) -> bool:
@@ -79,7 +83,7 @@ class _Mapped:
         limit = min(chunks.BYTES_MAX, layout.table_at // chunks.GPU_CHUNKS_MIN) if pins else chunks.BYTES_MAX
         kinds = (((views[at], layout.sources[at]) for at in kind) for kind in layout.kinds)
         self.chunks = [chunk for pairs in kinds for chunk in chunks.of(pairs, limit)]
-        self.samples, self._layout = Views(views, layout.samples.kinds), layout
+        self.samples, self._layout = Views([views[at] for at in layout.sampled], layout.samples), layout
 
     def unpin(self) -> None:
         if self._is_pinned:
@@ -143,12 +147,16 @@ class Copier:
     def mark(self) -> Mark:
         """Raises Refused."""
         found = self._parts.found
-        if self._layout is None or not self._layout.is_of(found):
+        try:
+            stamps = _stamps(listed := list(found.values()))
+        except RuntimeError:  # one has no address
+            self._parts.check()
+            raise
+        if self._layout is None or not self._layout.is_of(found, stamps[0]):
             self._parts.check()
             self._layout = Layout(found)
-        listed, samples = list(found.values()), self._layout.samples.copy()
+        samples = self._layout.samples.copy()
         event = None if self._stream is None else torch.cuda.current_stream(self._stream.device).record_event()
-        stamps = _stamps(listed)
         return Mark(layout=self._layout, found=listed, stamps=stamps, samples=samples, on_gpu=event)
 
     def copy(self, mark: Mark, small: bytes, slot: Slot, label: Label) -> Label | None:
@@ -196,10 +204,7 @@ def _enter_gpu(index: int) -> None:
     allow_captures()
 
 
-def _signs(found: Mapping[Key, Tensor]) -> object:
-    return list(found), list(map(Tensor.data_ptr, locals_of(found.values())))
-
-
-def _stamps(found: Sequence[Tensor]) -> object:
+def _stamps(found: Sequence[Tensor]) -> tuple[list[int], list[int], list[int]]:
     """An operation on a DTensor counts in its version, and one on its local tensor in that one's."""
-    return list(map(torch_private.version, found)), torch_private.stamps(locals_of(found))
+    local = locals_of(found)
+    return *torch_private.stamps(local), torch_private.versions(list(compress(found, map(is_not, found, local))))

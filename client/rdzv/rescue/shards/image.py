@@ -12,11 +12,13 @@ import math
 import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import groupby
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from rdzv.rescue.shards.chunks import BYTES_MAX
 from rdzv.rescue.shards.label import HEAD, Label
 from rdzv.rescue.shards.parts import OTHER, Key, locals_of
 from rdzv.state import shards, tensors
@@ -47,10 +49,12 @@ class Entry(NamedTuple):
 
 def table_of(found: Mapping[Key, Tensor]) -> tuple[list[Entry], int]:
     """Return the places of these tensors, and the end of the last one."""
-    table, at = [], HEAD
+    table, at, begins = [], HEAD, dict[object, tuple[int, ...]]()
     for (key, it), local in zip(found.items(), locals_of(found.values()), strict=True):
         dtype = str(local.dtype).removeprefix("torch.")
-        table.append(Entry(*key, dtype, local.is_cpu, tuple(it.shape), _begin(it), tuple(local.shape), at))
+        if (form := (shape := tuple(it.shape), shards.is_distributed(it) and shards.placing(it))) not in begins:
+            begins[form] = _begin(it)
+        table.append(Entry(*key, dtype, local.is_cpu, shape, begins[form], tuple(local.shape), at))
         at += -(-local.nbytes // ALIGN) * ALIGN
     return table, at
 
@@ -75,11 +79,19 @@ class Image:
         return self.table[key].view(self._memory)
 
     def require_finite(self, reading: Callable[[], AbstractContextManager[None]] = nullcontext) -> None:
-        """Raises Refused. Each tensor is read in a block of `reading`."""
-        for key in (it for it in self.table if it[1] != OTHER):
+        """Raises Refused. Each read is in a block of `reading`. Neighbours are first read together, with their gaps."""
+        for (_, is_checked, _), group in groupby(self.table.values(), _neighbourhood):
+            first, last = (entries := list(group))[0], entries[-1]
+            count = (last.at - first.at) // getattr(torch, first.dtype).itemsize + math.prod(last.shape)
             with reading():
-                if not tensors.is_finite(self.tensor(key)):
+                if not is_checked or tensors.is_finite(first._replace(shape=(count,)).view(self._memory)):
+                    continue
+                if not all(tensors.is_finite(it.view(self._memory)) for it in entries):
                     raise Refused(f"the state of step {self.label.name.step} is not finite")
+
+
+def _neighbourhood(entry: Entry) -> tuple[str, bool, int]:
+    return entry.dtype, entry.key != OTHER, entry.at // BYTES_MAX
 
 
 @torch.no_grad()  # type: ignore[untyped-decorator]

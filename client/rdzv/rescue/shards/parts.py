@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -14,6 +14,7 @@ from rdzv.state.errors import Refused
 
 Key: TypeAlias = tuple[str, str]  # the name of a tensor, and its kind. Release 0.5 has the optimizer's key as the kind
 WEIGHT, MOMENT, OTHER = "", "a moment", "another tensor"  # only another tensor, such as a mask, need not be finite
+SAMPLED_MOMENTS = 16  # about
 COPIES = 3  # of the trained weights in a checkpoint, with Adam
 
 
@@ -48,4 +49,10 @@ def reshard(model: Module) -> None:
 
 
 def locals_of(found: Iterable[Tensor]) -> list[Tensor]:
-    return list(map(shards.local_of, found))
+    return [it if type(it) is Tensor else shards.local_of(it) for it in found]
+
+
+def sampled(keys: Collection[Key]) -> list[Key]:
+    """Return the tensors whose elements each step compares. An optimizer changes all of its moments or none."""
+    moments = [it for it in keys if it[1] == MOMENT]
+    return [*(it for it in keys if it[1] != MOMENT), *moments[:: len(moments) // SAMPLED_MOMENTS | 1]]

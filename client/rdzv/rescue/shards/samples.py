@@ -1,44 +1,34 @@
-"""Samples of many tensors that are compared in each step. Unlike rdzv.state.changes, this runs kernels on a GPU."""
+"""Samples of many tensors that are compared in each step. This runs kernels on a GPU."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-import torch
 from torch import Tensor
 
 from rdzv.state import tensors, torch_private
+from rdzv.state.changes import Sampler, Samples
 
 
 class Views:
     """Views of some elements of each tensor, from near its beginning to its end."""
 
-    def __init__(self, found: Sequence[Tensor], kinds: Sequence[Sequence[int]] | None = None) -> None:
-        """`kinds`: see `by_kind`. A copy on another device takes those of its source."""
-        self.kinds = by_kind(found, range(len(found))) if kinds is None else kinds
-        self._views = [[_sample(found[at].detach()) for at in kind] for kind in self.kinds]
+    def __init__(self, found: Sequence[Tensor], like: Views | None = None) -> None:
+        """`like`: those of the sources, if these tensors are their contiguous copies on any device."""
+        are_flat = [it.is_contiguous() and it.itemsize <= 8 and not (it.is_conj() or it.is_neg()) for it in found]
+        flat, odd = (by_kind(found, (at for at, it in enumerate(are_flat) if it is want)) for want in (True, False))
+        self._kinds: tuple[list[list[int]], list[list[int]]] = (flat, odd) if like is None else like._kinds
+        self._samplers = [Sampler([found[at].detach() for at in kind]) for kind in self._kinds[0]]
+        self._views = [[_sample(found[at].detach()) for at in kind] for kind in self._kinds[1]]
 
-    def copy(self) -> list[Tensor]:
+    def copy(self) -> list[Samples]:
         """This does not wait for a GPU."""
-        with torch.no_grad():
-            return list(map(torch_private.flat_copy, self._views))
+        odd = map(torch_private.flat_copy, self._views)
+        return [*(it.take() for it in self._samplers), *(Samples((), views=([], [[it]])) for it in odd)]
 
-    def have(self, copies: Sequence[Tensor]) -> bool:
-        return list(map(tensors.bytes_of, copies)) == list(map(tensors.bytes_of, self.copy()))
-
-
-class Constant:
-    """Tensors that must not change."""
-
-    def __init__(self, found: Sequence[Tensor]) -> None:
-        self._addresses, self._views = _addresses(found), Views(found)
-        self._copies = self._views.copy()
-
-    def holds(self, found: Sequence[Tensor]) -> bool:
-        if self._addresses != (addresses := _addresses(found)):
-            self._addresses, self._views = addresses, Views(found)
-        return self._views.have(self._copies)
+    def have(self, copies: Sequence[Samples]) -> bool:
+        return list(map(Samples.digest, copies)) == list(map(Samples.digest, self.copy()))
 
 
 def by_kind(found: Sequence[Tensor], places: Iterable[int]) -> list[list[int]]:
@@ -48,10 +38,6 @@ def by_kind(found: Sequence[Tensor], places: Iterable[int]) -> list[list[int]]:
         if found[at].numel():
             kinds[found[at].dtype, found[at].device].append(at)
     return list(kinds.values())
-
-
-def _addresses(found: Sequence[Tensor]) -> list[int]:
-    return list(map(Tensor.data_ptr, found))
 
 
 def _sample(tensor: Tensor) -> Tensor:

@@ -1,0 +1,153 @@
+"""The work of a rescue for each tensor, counted in calls."""
+
+import json
+import sys
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from rdzv.rescue import layer_hooks, numbers, sharing
+from rdzv.rescue.shards import image
+from rdzv.rescue.shards.copier import Copier
+from rdzv.rescue.shards.parts import MOMENT, WEIGHT, ShardTensors
+from rdzv.rescue.shards.samples import Views
+from rdzv.state import changes, shards
+from rdzv.state.exchange import Exchange
+
+
+@contextmanager
+def counted():
+    """Yield a list with an item for each call that Python code makes."""
+    calls = []
+    sys.setprofile(lambda _, event, __: event in ("call", "c_call") and calls.append(None))
+    try:
+        yield calls
+    finally:
+        sys.setprofile(None)
+
+
+def state_of(count, make=lambda: torch.ones(4, 2)):
+    return {(f"{kind} {at}", kind): make() for at in range(count) for kind in (WEIGHT, MOMENT)}
+
+
+@pytest.fixture
+def shard():
+    module = pytest.importorskip("torch.distributed.tensor")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    mesh = module.init_device_mesh("cpu", (1,))
+    yield lambda: module.DTensor.from_local(torch.ones(4, 2), mesh, [module.Shard(0)])
+    dist.destroy_process_group()
+
+
+def compare(found):
+    return sharing.compare(found, Exchange(), per_rank=(), is_apart=False)
+
+
+def first_mark(found):
+    return Copier(ShardTensors(found=found)).mark()
+
+
+@pytest.mark.parametrize("work", [compare, first_mark, image.table_of, sharing.placing_of])
+def test_ten_times_the_shards_take_at_most_twelve_times_the_calls(shard, work):
+    def calls(count):
+        found = state_of(count, shard)
+        with counted() as made:
+            work(found)
+        return len(made)
+
+    calls(1)
+    assert calls(300) <= 12 * calls(30)
+
+
+def test_shards_that_are_cut_alike_are_examined_once(shard):
+    found = state_of(100, shard)
+    with mock.patch.object(shards, "shard_of", wraps=shards.shard_of) as region:
+        assert len(image.table_of(found)[0]) == 200
+    with mock.patch.object(sharing, "_place_of", wraps=sharing._place_of) as place:
+        assert set(compare(found).own) == found.keys()
+    assert region.call_count == 1
+    assert place.call_count < 10
+
+
+def test_a_mark_samples_all_weights_and_few_moments_without_a_call_for_each():
+    found = state_of(500)
+    copier = Copier(ShardTensors(found=found))
+    copier.mark()
+    with counted() as calls:
+        assert (mark := copier.mark()).holds()
+    assert len(calls) < 200
+    assert len(mark.layout.sampled) < 540
+    found[" 251", WEIGHT].data.zero_()
+    assert not mark.holds()
+    mark = copier.mark()
+    found[f"{MOMENT} 251", MOMENT].zero_()
+    assert not mark.holds()
+
+
+def test_a_copy_has_the_samples_of_its_source_with_any_strides():
+    found = [torch.rand(9, 7).t(), torch.rand(50), torch.rand(0), torch.rand(40, dtype=torch.complex128).conj()]
+    views = Views(found)
+    copies = [it.resolve_conj().clone(memory_format=torch.contiguous_format) for it in found]
+    assert Views(copies, views).have(views.copy())
+    copies[0].zero_()
+    assert not Views(copies, views).have(views.copy())
+
+
+def test_gradients_that_are_alike_take_no_call_for_each():
+    found = [torch.ones(3) for _ in range(500)] + [torch.ones(0)]
+    with counted() as calls:
+        assert numbers.Norms(found).is_finite()
+    assert len(calls) < 200
+    found.append(torch.full([8], torch.nan)[4:])
+    assert not numbers.Norms(found).is_finite()
+    found[-1].untyped_storage().resize_(0)
+    assert numbers.Norms(found).is_finite()
+
+
+def test_checksums_in_a_batch_are_those_of_release_0_6(monkeypatch):
+    monkeypatch.setattr(changes, "SUMMED", 2)
+    found = [torch.arange(40_000 + at).to(kind) for at in range(3) for kind in (torch.int32, torch.int16)]
+
+    def checksum(it):
+        whole = len(it) // 1021 * 1021
+        sums = torch.cat([it[:whole].view(-1, 1021).sum(0, dtype=it.dtype), it[whole:]])
+        return int((sums * (2 * torch.arange(len(sums)) ** 3 + 1)).sum())
+
+    assert changes.checksums(found) == list(map(checksum, found))
+
+
+def test_the_hooks_that_fsdp_adds_in_each_step_cause_few_searches():
+    hooks, layer, searches = layer_hooks.LayerHooks(), torch.nn.Linear(1, 1), []
+    hooks.follow({"layer": layer})
+    for _ in range(64):
+        torch.ones(1, requires_grad=True).register_hook(id)
+        tables = hooks._tables
+        hooks.read()
+        searches.append(hooks._tables is not tables)
+    assert sum(searches) < 8
+    torch.ones(1, requires_grad=True).register_hook(id)
+    layer.register_forward_hook(lambda *_: None)
+    assert len(hooks.read()) == len(hooks.added) == 1
+
+
+def test_the_old_logs_of_a_trainer_are_encoded_once():
+    pytest.importorskip("transformers")
+    from rdzv.integrations.transformers import old_logs
+
+    def restored():
+        count, packed = logs.pack(history, len(history))
+        return json.loads(old_logs.with_old_logs(json.dumps({"log_history": history[count:]}), packed))["log_history"]
+
+    logs, history = old_logs.OldLogs(), [{"step": at, "text": "a\nb"} for at in range(5000)]
+    assert restored() == history
+    history += ({"step": at} for at in range(100))
+    with mock.patch.object(old_logs, "_block", wraps=old_logs._block) as encode:
+        assert restored() == history
+    assert encode.call_count <= 4
+    del history[7]
+    assert restored() == history
+    del history[10:]
+    assert restored() == history
