@@ -35,7 +35,7 @@ def add_to(parser: argparse.ArgumentParser) -> None:
     add("--scale", type=_above(0, float), default=1.0, metavar="X", help="multiply layers, rows and log entries (1)")
     add("--steps", type=_above(2, int), metavar="N", help="steps in an epoch (6 to 200, by the cell)")
     add("--ranks", type=_above(0, int), default=1, metavar="N", help="workers (1)")
-    add("--bound", type=_above(0, float), default=180.0, metavar="S", help="end a side after this many seconds (180)")
+    add("--bound", type=_above(0, float), default=400.0, metavar="S", help="end a side after this many seconds (400)")
     add("--profile", type=Path, metavar="DIR", help="measure nothing; write cProfile's files of rank 0 to DIR")
 
 
