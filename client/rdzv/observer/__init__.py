@@ -37,12 +37,12 @@ from rdzv.observer.decoding import attached, unpacked
 from rdzv.observer.graph import GraphPart, Restoring, spelled
 from rdzv.observer.reach import Members, Positioned, release_locals
 from rdzv.observer.results import EpochTop
-from rdzv.observer.rows import digest_of
+from rdzv.observer.rows import digest_of, has_digest
 from rdzv.observer.variables import Arguments, Variables, outer_counters
 from rdzv.observer.watch import LeftOut, Watch
 
 __all__ = [  # noqa: RUF022  by subject
     "Watch", "GraphPart", "Restoring", "LeftOut", "Members", "Positioned", "Uncarried", "spelled", "policy",
     "DataState", "EpochTop", "beginning", "SanityChanges", "attached", "detached", "unpacked", "digest_of",
-    "Variables", "Arguments", "outer_counters", "release_locals", "allowance",
+    "Variables", "Arguments", "outer_counters", "release_locals", "allowance", "has_digest",
 ]  # fmt: skip

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from rdzv.state import changes, tensors
+from rdzv.state import changes, tensors, torch_private
 
 _COLUMNS = 509  # a prime, so that a checksum shows elements that have only moved
 _HOST_BYTES, _GPU_BYTES = 2 << 20, 1 << 30  # of a slice
@@ -31,6 +31,11 @@ class MappedFiles:
             return None
         start, end, offset, path = self._ranges[at - 1]
         return (path, offset + address - start) if address < end else None
+
+    def unchanged_place_of(self, value: Any) -> tuple[str, int] | None:
+        """The same, unless torch has counted a change."""
+        place = self.place_of(value)
+        return None if place and isinstance(value, Tensor) and torch_private.version(value) else place
 
     @cached_property
     def _ranges(self) -> list[tuple[int, int, int, str]]:

@@ -8,7 +8,7 @@ from itertools import chain, islice
 from pathlib import PosixPath
 from typing import Any, NoReturn
 
-from rdzv.observer import tables
+from rdzv.observer import memory, tables
 from rdzv.observer.codec import KEPT, Encoded, Encoder, Uncarried
 from rdzv.observer.columns import Columns
 from rdzv.observer.decoding import Decoder
@@ -26,7 +26,7 @@ class TopEncoder(Encoder):
         super().__init__(graph.named, older, lambda _: False)
         self.bytes_left, self._objects_left = KEPT_BYTES, KEPT_OBJECTS
         self.columns = {name: it for name in older.values() if type(it := graph.named[name]) is Columns}
-        self._unread = dict(self.columns)
+        self._unread, self._files = dict(self.columns), memory.MappedFiles()
 
     def define(self, value: Any, name: str) -> Any:
         """Return the entry of a table for a named object. Raises Uncarried."""
@@ -65,7 +65,8 @@ class TopEncoder(Encoder):
 
     def _mutable(self, value: Any, key: str) -> Any:
         self._objects_left -= 1
-        if self._objects_left < 0 or size_of(value) > self.bytes_left:
+        is_mapped = type(value).__name__ != "memmap" and self._files.unchanged_place_of(value)
+        if self._objects_left < 0 or size_of(value) > self.bytes_left or is_mapped:
             _refuse()
         return _refuse() if (found := super()._mutable(value, key)) is KEPT else found
 

@@ -15,14 +15,15 @@ from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
+from pathlib import Path
 from types import FunctionType
 from typing import Any
 
 from torch import Tensor
 
-from rdzv.observer import codec, reach, tables
+from rdzv.observer import codec, memory, reach, tables
 from rdzv.observer.digests import is_of_script
-from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES
+from rdzv.observer.policy import DIGEST_DEPTH, HASHED_BYTES, KEPT_BYTES, SAMPLED
 from rdzv.state import changes, shards, tensors
 from rdzv.state.tensors import CONSTANT
 
@@ -32,10 +33,14 @@ Mark = tuple[Any, ...]  # the checksum of all rows; whether they are sorted; the
 
 
 class ContentDigests:
-    """Makes digests of values with all their parts. An object with one of these `names`, by id, counts as its name."""
+    """Makes digests of values with all their parts. An object with one of these `names`, by id, counts as its name.
 
-    def __init__(self, names: Mapping[int, object]) -> None:
+    Data in a mapped file counts as its place there, and huge data as some slices of it."""
+
+    def __init__(self, names: Mapping[int, object], *, as_in_0_6: bool = False) -> None:
+        """`as_in_0_6`: read these too, to check a digest that release 0.6 may have stored."""
         self._names, self._depth = names, 0
+        self._files = None if as_in_0_6 else memory.MappedFiles()
         self._are_records: dict[type, bool] = {}
         self._known: dict[int, tuple[bytes, object]] = {}  # they live on, so no other object gets their ids
 
@@ -75,6 +80,8 @@ class ContentDigests:
             return value if kind is tuple else value.copy()  # the value itself may have a name
         if issubclass(kind, set | frozenset):  # their order depends on the process
             return sorted(value) if set(map(type, value)) in ({int}, {str}) else sorted(map(self.of, value))
+        if self._files is not None and (found := _excerpt_of(value, self._files)):
+            return found
         if found := _elements_of(value) or _cells_of(value) or _constants_of(value):
             return found
         if (members := reach.members_of(value)) is None:
@@ -88,6 +95,11 @@ class ContentDigests:
 def digest_of(value: Any, names: Mapping[int, object]) -> bytes:
     """Return a digest that is the same in each process; see `ContentDigests`."""
     return ContentDigests(names).of(value)
+
+
+def has_digest(value: Any, names: Mapping[int, object], saved: bytes) -> bool:
+    """Return whether a value has a result of `digest_of` from another process."""
+    return any(ContentDigests(names, as_in_0_6=it).of(value) == saved for it in (False, True))
 
 
 class _Writer(pickle.Pickler):
@@ -106,6 +118,23 @@ def _is_flat(value: Any) -> bool:
     if type(value) is dict:
         return CONSTANT.issuperset(map(type, value.values())) and CONSTANT.issuperset(map(type, value))
     return type(value) in (list, tuple) and CONSTANT.issuperset(map(type, value))
+
+
+def _excerpt_of(value: Any, files: memory.MappedFiles) -> Any:
+    """Return what stands for the cells of mapped or huge data. None: this is something else."""
+    if (kind := type(value)).__module__.startswith("pyarrow") and hasattr(value, "to_batches"):
+        rows = range(0, len(value), 1 + len(value) // SAMPLED)
+        return (len(value), [value.slice(at, 1).to_pylist() for at in rows]) if value.nbytes > KEPT_BYTES else None
+    if kind.__name__ == "memmap" and value.filename and not value.flags.writeable:
+        return None
+    if (place := files.unchanged_place_of(value)) is not None:
+        strides = value.stride() if isinstance(value, Tensor) else value.strides
+        return Path(place[0]).name, place[1], str(value.dtype), tuple(value.shape), strides
+    if not (tensors.is_readable(value) or memory.is_array(value)) or value.nbytes <= KEPT_BYTES:
+        return None
+    if isinstance(value, Tensor):
+        return str(value.dtype), tuple(value.shape), tensors.bytes_of(tensors.sample(value, tensors.SMALL))
+    return value.shape, value.flat[:: (value.size // tensors.SMALL) | 1]
 
 
 def _elements_of(value: Any) -> Any:
@@ -172,6 +201,7 @@ class Rows:
         self._last: tuple[Mark, list[Any]] = (), []
         self._numbers: dict[int, int] = {}
         self._ids: set[int] | None = None
+        self._as_in_0_6 = False  # see `ContentDigests`
 
     @property
     def ids(self) -> set[int]:
@@ -194,6 +224,9 @@ class Rows:
     def find(self, mark: Mark) -> list[Any]:
         """Return the items by the numbers of another process. Raises Uncarried."""
         own, found = self._numbered(mark[1:])
+        if own != mark and not self._as_in_0_6:
+            self._as_in_0_6, self._last = True, ((), [])
+            own, found = self._numbered(mark[1:])
         if own != mark:
             raise codec.Uncarried(OTHER_ROWS)
         return found
@@ -214,7 +247,7 @@ class Rows:
     def _digests(self, changing: Collection[str]) -> list[bytes]:
         rows: list[Any] = as_records(self.items)
         linked = {id(it): "row" for it in self.items if type(it) not in CONSTANT}
-        contents, left_out = ContentDigests(linked | dict(self.names)), set(changing)
+        contents, left_out = ContentDigests(linked | dict(self.names), as_in_0_6=self._as_in_0_6), set(changing)
         found = (
             contents.of(item if WHOLE in row else {key: it for key, it in row.items() if repr(key) not in left_out})
             for item, row in zip(self.items, rows, strict=True)

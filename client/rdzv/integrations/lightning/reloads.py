@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset
 from rdzv.integrations.lightning import loader as loaders
 from rdzv.integrations.lightning.datamodule import parts_of
 from rdzv.integrations.lightning.private import NAMES
-from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, unpacked
+from rdzv.observer import GraphPart, LeftOut, attached, detached, digest_of, has_digest, unpacked
 from rdzv.rescue.replay import TrainerRun
 from rdzv.rescue.shards.parts import OTHER
 from rdzv.state import exchange, generators, tensors, values
@@ -129,7 +129,9 @@ class Reloads:
             self._make(it)
             with self._run.reading():
                 if not self._run.problem:
-                    it.last = values.encode(call | {"digest": self._digest(it), "lasting": list(it.lasting)})
+                    it.last = values.encode(
+                        call | {"digest": digest_of(*self._content(it)), "lasting": list(it.lasting)}
+                    )
 
     def _setup_early(self, it: _Source) -> None:
         if not self._saved:
@@ -155,7 +157,7 @@ class Reloads:
             run.put_earlier(call["small"], self._read_large(it, call["large"], exchange.rank() % run.resumed.size))
             has_moved = self._put_position_of_data(it)
             self._make(it)
-        if run.resumed.size == exchange.size() and not has_moved and self._digest(it) != call["digest"]:
+        if run.resumed.size == exchange.size() and not has_moved and not has_digest(*self._content(it), call["digest"]):
             run.left_out.note({f"the result of {it.name}_dataloader()": LeftOut("it is other data than before")})
 
     def _make(self, it: _Source) -> None:
@@ -180,13 +182,14 @@ class Reloads:
             followed = set(map(id, parts_of(filter(loaders.is_mapped, source.loaders)).values()))
             self._held = {place: it for place, it in new.items() if id(it) in followed}
 
-    def _digest(self, source: _Source) -> bytes:
-        """Older objects count by their names, because their changes are carried and their caches are not."""
+    def _content(self, source: _Source) -> tuple[object, dict[int, str]]:
+        """Return the arguments of a digest. Older objects count by their names, because their changes are carried
+        and their caches are not."""
         names = self._run.state.graph.names | {id(it): name for name, it in source.lasting.items()}
         found = [[getattr(it, name, None) for name in ("dataset", "collate_fn", "batch_size")] for it in source.loaders]
         samplers = [getattr(it, "sampler", None) for it in source.loaders]
         found += [[getattr(it, name, None) for name in ("weights", "indices")] for it in samplers]
-        return digest_of(found, names)
+        return found, names
 
     def _owners(self) -> list[Any]:
         trainer = self._trainer
